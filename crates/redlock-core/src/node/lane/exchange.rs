@@ -93,7 +93,7 @@ async fn idle<C: Connector>(lane: &Lane<C>, link: &mut C::Link) -> Result<(), Fa
         [lane.mailbox.retry_at(), link.next_state_read(false)].into_iter().flatten().min();
     tokio::select! {
         biased;
-        () = lane.mailbox.changed() => Ok(()),
+        () = lane.mailbox.filled(1) => Ok(()),
         cause = poll_fn(|cx| link.poll_broken(cx)) => Err(Failure::Idle(cause.0)),
         () = until(wake_at) => Ok(()),
     }

@@ -1,9 +1,11 @@
 //! The commands and pending releases that a lane has still to send.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::mem::{replace, take};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -28,8 +30,6 @@ const FEW: RangeInclusive<usize> = 3..=32;
 #[derive(Debug, Default)]
 pub(crate) struct Mailbox {
     state: Mutex<State>,
-    changed: Notify,
-    filled: Notify,
     drained: Notify,
     /// For threads that wait until nothing is outstanding, or until a driver ends.
     idle: Condvar,
@@ -38,8 +38,8 @@ pub(crate) struct Mailbox {
 #[derive(Debug, Default)]
 struct State {
     queue: VecDeque<Command>,
-    /// The number of queued commands at which `filled` is notified.
-    filled_at: Option<usize>,
+    /// The driver, if it waits for this number of queued commands.
+    waiting: Option<(usize, Waker)>,
     in_flight: usize,
     pending: PendingReleases,
     /// The breaker is open for this reason: commands are refused at once. `None`: it is closed.
@@ -47,6 +47,8 @@ struct State {
     /// Commands that were refused since the breaker opened.
     refused: usize,
     closed: bool,
+    /// The mailbox was closed since the driver last waited.
+    has_just_closed: bool,
     /// Until then pending releases are sent although the mailbox is closed.
     flush_until: Option<Instant>,
     /// The number of the current driver.
@@ -73,22 +75,21 @@ impl Mailbox {
     /// driver.
     pub(crate) fn push(&self, command: Command, next: Option<Command>) -> Option<u64> {
         let mut state = self.state.lock();
-        let waiting = state.queue.len();
+        let before = state.queue.len();
         let refused = state.enqueue(command);
         let next_refused = next.and_then(|next| state.enqueue(next));
         let queued = state.queue.len();
-        let is_longer = queued > waiting;
-        let is_filled = state.filled_at.take_if(|count| *count <= queued).is_some();
-        let has_work = is_longer || state.pending.is_ready();
+        let waiting = state.waiting.take_if(|(count, _)| *count <= queued);
+        let has_work = queued > before || state.pending.is_ready();
         let driver_id = if has_work { state.next_driver() } else { None };
         drop(state);
-        if is_longer {
-            self.changed.notify_one();
+        if let Some((_, driver)) = waiting {
+            driver.wake();
         }
-        if is_filled {
-            self.filled.notify_one();
+        if let Some((command, why)) = refused {
+            command.answer(ServerAnswer::Refused(why));
         }
-        for (command, why) in refused.into_iter().chain(next_refused) {
+        if let Some((command, why)) = next_refused {
             command.answer(ServerAnswer::Refused(why));
         }
         driver_id
@@ -167,7 +168,7 @@ impl Mailbox {
         let count = state.queue.len().min(max);
         state.in_flight += count;
         // The driver asks again before it waits for the next ones.
-        state.filled_at = None;
+        state.waiting = None;
         state.queue.drain(..count).collect()
     }
 
@@ -282,8 +283,12 @@ impl Mailbox {
         if !replace(&mut state.closed, true) {
             state.flush_until = Some(Instant::now() + grace);
         }
+        state.has_just_closed = true;
+        let waiting = state.waiting.take();
         drop(state);
-        self.changed.notify_one();
+        if let Some((_, driver)) = waiting {
+            driver.wake();
+        }
     }
 
     /// Lets the driver send pending releases for this long although the mailbox may be closed.
@@ -315,29 +320,21 @@ impl Mailbox {
         state.queue.is_empty() && !state.pending.is_retry_due() && !flushes
     }
 
-    /// Waits until a command is pushed or the mailbox is closed. Returns at once if that has happened since
-    /// the last call.
-    pub(crate) async fn changed(&self) {
-        self.changed.notified().await;
-    }
-
     /// Whether this many commands can be [taken](Self::take).
     pub(crate) fn has(&self, count: usize) -> bool {
         self.state.lock().has(count)
     }
 
-    /// Waits until this many commands can be taken.
-    pub(crate) async fn filled(&self, count: usize) {
-        loop {
-            {
-                let mut state = self.state.lock();
-                if state.has(count) {
-                    return;
-                }
-                state.filled_at = Some(count);
+    /// Waits until this many commands can be taken, or the mailbox was closed since the last call. Only for the driver.
+    pub(crate) fn filled(&self, count: usize) -> impl Future<Output = ()> {
+        poll_fn(move |cx| {
+            let mut state = self.state.lock();
+            if state.has(count) || take(&mut state.has_just_closed) {
+                return Poll::Ready(());
             }
-            self.filled.notified().await;
-        }
+            state.waiting = Some((count, cx.waker().clone()));
+            Poll::Pending
+        })
     }
 
     /// The number of commands without an answer, and of pending releases whose keys may be there.
@@ -405,6 +402,8 @@ impl State {
     /// Closes the breaker as well. An open one would refuse the next command, which has to start a driver.
     fn end_driver(&mut self) {
         self.driver = None;
+        // Its waker would keep the files of its runtime open.
+        self.waiting = None;
         self.breaker = None;
     }
 
@@ -455,6 +454,10 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Context, Wake};
+
     use tokio::time::timeout;
 
     use super::*;
@@ -471,6 +474,58 @@ mod tests {
 
     fn acquire(token: &Token) -> Command {
         command(ACQUIRE, token)
+    }
+
+    /// Counts how often it is woken.
+    #[derive(Default)]
+    struct Task(AtomicUsize);
+
+    impl Wake for Task {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    impl Task {
+        fn finds_filled(self: &Arc<Self>, mailbox: &Mailbox, count: usize) -> bool {
+            let waker = Waker::from(Arc::clone(self));
+            pin!(mailbox.filled(count)).poll(&mut Context::from_waker(&waker)).is_ready()
+        }
+
+        fn wakes(&self) -> usize {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    #[test]
+    fn the_driver_is_woken_once_for_the_commands_that_it_waits_for() {
+        let (mailbox, driver) = (Mailbox::default(), Arc::new(Task::default()));
+        assert!(!driver.finds_filled(&mailbox, 2));
+        let wakes = [(); 3].map(|()| {
+            mailbox.push(acquire(&Token::none()), None);
+            driver.wakes()
+        });
+        assert_eq!(wakes, [0, 1, 1]);
+        assert!(driver.finds_filled(&mailbox, 2));
+    }
+
+    #[test]
+    fn closing_ends_one_wait_of_the_driver_even_if_that_begins_later() {
+        let (mailbox, driver) = (Mailbox::default(), Arc::new(Task::default()));
+        assert!(!driver.finds_filled(&mailbox, 1));
+        mailbox.close(Duration::ZERO);
+        assert_eq!(driver.wakes(), 1);
+        assert!(driver.finds_filled(&mailbox, 1));
+        assert!(!driver.finds_filled(&mailbox, 1), "a driver that waits for replies would spin");
+    }
+
+    #[test]
+    fn the_mailbox_keeps_no_task_of_a_driver_that_has_ended() {
+        let (mailbox, driver) = (Mailbox::default(), Arc::new(Task::default()));
+        let driver_id = mailbox.next_driver().unwrap();
+        assert!(!driver.finds_filled(&mailbox, 1));
+        mailbox.driver_ended(driver_id);
+        assert_eq!(Arc::strong_count(&driver), 1);
     }
 
     #[test]

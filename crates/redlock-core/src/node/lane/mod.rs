@@ -128,7 +128,7 @@ impl<C: Connector> Lane<C> {
             }
             let retry_at = self.mailbox.retry_at();
             tokio::select! {
-                () = self.mailbox.changed() => {}
+                () = self.mailbox.filled(1) => {}
                 () = until(retry_at) => {}
             }
         }
@@ -144,7 +144,8 @@ impl<C: Connector> Lane<C> {
             }
             tokio::select! {
                 () = sleep_until(end) => return true,
-                () = self.mailbox.changed() => {}
+                // Only when it is closed.
+                () = self.mailbox.filled(usize::MAX) => {}
             }
         }
     }
