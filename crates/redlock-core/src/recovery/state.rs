@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use twox_hash::XxHash3_64;
 
 use super::quarantine_report::Quarantine;
 use super::standing::Standings;
@@ -56,12 +57,12 @@ impl Incarnation {
             && since.saturating_add(Duration::from_millis(asked)) <= self.remembered
     }
 
-    /// The id as a number if only clocks put the counters above those of earlier incarnations;
+    /// A hash of the id if only clocks put the counters above those of earlier incarnations;
     /// otherwise 0.
     pub(crate) fn by_clock(&self) -> u64 {
         match self.floor {
             0 => 0,
-            _ => u64::from_str_radix(&self.id, 16).unwrap_or(u64::MAX).max(1),
+            _ => XxHash3_64::oneshot(self.id.as_bytes()).max(1),
         }
     }
 }

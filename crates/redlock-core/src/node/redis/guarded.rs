@@ -213,7 +213,7 @@ impl GuardedSession {
         let votes = self.votes.read(calls, frame, &self.parameters, incarnation, sent);
         let Some(votes) = votes else { return Ok(false) };
         self.sent_votes.pop_front();
-        if let Some(skewed) = skewed(&votes) {
+        if let Some(skewed) = skewed(votes.as_slice()) {
             self.report = self.report.skewed(skewed);
             self.slot.report(self.report.clone());
         }

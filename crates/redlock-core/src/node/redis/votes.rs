@@ -26,6 +26,7 @@
 
 use std::mem::take;
 use std::sync::Arc;
+use std::vec::Drain;
 
 use super::decode::{decode_call, describe};
 use super::encode::encode_call;
@@ -56,6 +57,14 @@ fn counter(command: &mut Arguments<'_>, id: &str, bucket: u64) {
     command.joined([id.as_bytes(), b":", itoa::Buffer::new().format(bucket).as_bytes()]);
 }
 
+/// Begins the command that raises this number of counters.
+fn raise<'r>(requests: &'r mut Requests, counters: &[u8], count: usize) -> Arguments<'r> {
+    let mut raise = requests.command(5 + 2 * count);
+    raise.fixed(1, "$4\r\nZADD\r\n").arg(counters);
+    raise.fixed(3, "$2\r\nXX\r\n$2\r\nGT\r\n$2\r\nCH\r\n");
+    raise
+}
+
 /// Writes the commands of [`Call::Votes`]. [`Part`] has their replies in the same order.
 pub(crate) fn encode_votes(
     requests: &mut Requests,
@@ -78,9 +87,7 @@ pub(crate) fn encode_votes(
         match call {
             Call::Single(command) => match command.op() {
                 Op::Raise { to } => {
-                    let mut raise = requests.command(7);
-                    raise.arg("ZADD").arg(counters).arg("XX").arg("GT").arg("CH");
-                    counter(raise.number(to), id, bucket_of(command.key()));
+                    counter(raise(requests, counters, 1).number(to), id, bucket_of(command.key()));
                 }
                 Op::Count => {
                     let mut read = requests.command(3);
@@ -93,8 +100,7 @@ pub(crate) fn encode_votes(
     }
     let raised = acquisitions(calls).count();
     if raised > 0 {
-        let mut raise = requests.command(5 + 2 * raised);
-        raise.arg("ZADD").arg(counters).arg("XX").arg("GT").arg("CH");
+        let mut raise = raise(requests, counters, raised);
         for (key, proposal) in acquisitions(calls) {
             counter(raise.number(proposal), id, bucket_of(key));
         }
@@ -102,7 +108,7 @@ pub(crate) fn encode_votes(
     if sent.reads_counter {
         counter(requests.command(3).arg("ZSCORE").arg(counters), id, 0);
     }
-    requests.command(2).arg("INFO").arg("replication");
+    requests.command(2).fixed(2, "$4\r\nINFO\r\n$11\r\nreplication\r\n");
     encode_time(requests);
 }
 
@@ -168,7 +174,7 @@ impl VotesReader {
         parameters: &GuardParameters,
         incarnation: &Incarnation,
         sent: SentVotes,
-    ) -> Option<Vec<Reply>> {
+    ) -> Option<Drain<'_, Reply>> {
         let compares_clocks = parameters.compares_clocks();
         let index = self.parts;
         self.parts += 1;
@@ -206,11 +212,10 @@ impl VotesReader {
             return None;
         }
         self.parts = 0;
-        let (mut replies, witness) = (take(&mut self.replies), take(&mut self.witness));
+        let witness = take(&mut self.witness);
         self.counter_reads.observe(&witness);
-        let ops = ops_of(calls);
-        witness.apply(ops, incarnation, &mut replies);
-        Some(replies)
+        witness.apply(ops_of(calls), incarnation, &mut self.replies);
+        Some(self.replies.drain(..))
     }
 
     /// Checks that `INFO replication` describes a primary with the dataset of the incarnation.
