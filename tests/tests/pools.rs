@@ -60,17 +60,6 @@ async fn pools_and_addresses_can_be_servers_of_one_group() {
 }
 
 #[tokio::test]
-async fn the_login_and_the_socket_are_those_of_the_pool() {
-    let with_password = RedisServer::options().password("s3cret").start().await;
-    let with_socket = RedisServer::options().unix_socket().start().await;
-    for url in [with_password.url(), with_socket.unix_url()] {
-        let redlock = Redlock::from(pool(&url).await);
-        provision(&redlock).await;
-        redlock.lock("order").await.unwrap().release().await;
-    }
-}
-
-#[tokio::test]
 async fn a_lock_takes_no_connection_out_of_the_pool() {
     let server = RedisServer::start().await;
     let pool = pool(&server.url()).await;

@@ -32,17 +32,22 @@ impl CheckedServer {
         &self.address
     }
 
-    /// Whether its connections receive what the server sends without a request. Those of a pool don't.
+    /// Whether the pool of an application makes its connections.
     #[cfg_attr(
         not(feature = "bb8-redis"),
         allow(clippy::unused_self, reason = "only pools differ")
     )]
-    pub(crate) fn gets_notifications(&self) -> bool {
+    pub(crate) fn has_pool(&self) -> bool {
         #[cfg(feature = "bb8-redis")]
         if self.pool.is_some() {
-            return false;
+            return true;
         }
-        true
+        false
+    }
+
+    /// Whether its connections receive what the server sends without a request.
+    pub(crate) fn gets_notifications(&self) -> bool {
+        !self.has_pool()
     }
 
     /// Whether both are the same database of one server. Different Sentinels can have primaries with the same name.

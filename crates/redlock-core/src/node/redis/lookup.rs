@@ -48,8 +48,7 @@ struct Answer {
 
 /// Returns the current addresses of a server. None for a server without a host name, or behind a pool.
 pub(super) async fn addresses(server: &CheckedServer) -> io::Result<Vec<SocketAddr>> {
-    #[cfg(feature = "bb8-redis")]
-    if server.pool.is_some() {
+    if server.has_pool() {
         return Ok(Vec::new());
     }
     let Endpoint::Tcp { host, port, .. } = &server.endpoint else { return Ok(Vec::new()) };

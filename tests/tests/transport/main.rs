@@ -1,6 +1,8 @@
 //! Connections by TLS, Unix socket, ACL user and database.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod pools;
+
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
@@ -285,8 +287,8 @@ const USER: &str = "lock/er@home";
 const PASSWORD: &str = "p@ss:w/o?r#d%20s3cret";
 const ENCODED: &str = "lock%2Fer%40home:p%40ss%3Aw%2Fo%3Fr%23d%2520s3cret";
 
-#[tokio::test]
-async fn an_acl_user_logs_in_by_url_and_by_fields() {
+/// Servers whose only user is [`USER`].
+async fn servers_with_acl_user() -> Fleet {
     let fleet = Fleet::start(3).await;
     for server in &fleet {
         let mut connection = server.connection().await;
@@ -296,6 +298,12 @@ async fn an_acl_user_logs_in_by_url_and_by_fields() {
         let mut off = redis::cmd("ACL");
         off.arg("SETUSER").arg("default").arg("off").exec_async(&mut connection).await.unwrap();
     }
+    fleet
+}
+
+#[tokio::test]
+async fn an_acl_user_logs_in_by_url_and_by_fields() {
+    let fleet = servers_with_acl_user().await;
     let by_url =
         fleet.iter().map(|server| format!("redis://{ENCODED}@127.0.0.1:{}", server.port()));
     works(&redlock(by_url), &fleet).await;
