@@ -1,4 +1,4 @@
-//! The same transports for connections that the pool of an application makes. Only the pool has the settings.
+//! The same transports for connections that the pool of an application makes.
 
 use std::fs::read;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::{
     servers_with_acl_user, works,
 };
 
-/// A server with a pool, and a name that leads nowhere.
+/// A server with a pool, and a host name that does not resolve.
 fn pooled(server: &RedisServer, settings: impl IntoConnectionInfo) -> Server {
     let manager = RedisConnectionManager::new(settings).unwrap();
     Server::new("pool.invalid").port(server.port()).pool(Pool::builder().build_unchecked(manager))
@@ -73,20 +73,24 @@ async fn locks_use_the_unix_socket_of_the_pool() {
 
 #[tokio::test]
 async fn locks_use_the_acl_user_of_the_pool_with_either_protocol() {
-    for protocol in ["resp2", "resp3"] {
+    for (protocol, wrong_password) in [("resp2", "authentication failed"), ("resp3", "WRONGPASS")] {
         let fleet = servers_with_acl_user().await;
         let with_login = |server: &RedisServer, login: &str| {
             let port = server.port();
             pooled(server, format!("redis://{login}127.0.0.1:{port}?protocol={protocol}"))
         };
         both_modes_work(&fleet, |server| with_login(server, &format!("{ENCODED}@"))).await;
-        is_refused(with_login(&fleet[0], "lock%2Fer%40home:s3cret@"), &["the pool"]).await;
+        is_refused(
+            with_login(&fleet[0], "lock%2Fer%40home:s3cret@"),
+            &["the pool", wrong_password],
+        )
+        .await;
         is_refused(with_login(&fleet[0], ""), &["NOAUTH", "the pool"]).await;
     }
 }
 
 #[tokio::test]
-async fn locks_use_the_database_of_the_pool() {
+async fn locks_work_on_a_pool_with_another_database_than_0() {
     let server = RedisServer::start().await;
     let in_database = |number| {
         pooled(&server, format!("redis://127.0.0.1:{}/{number}", server.port())).database(number)

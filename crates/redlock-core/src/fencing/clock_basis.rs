@@ -47,7 +47,7 @@ impl ClockBasis {
         for (server, counter) in counters {
             if let Counter::Raised { by_clock: by_clock @ 1.. } = counter
                 && let Some(had) = incarnations.get(server)
-                // Usually it is known, and a read leaves it in the caches of other processors.
+                // Read first: the value rarely changes, and a write invalidates the caches of other cores.
                 && had.load(Ordering::Relaxed) != by_clock
                 && had.swap(by_clock, Ordering::Relaxed) != by_clock
             {

@@ -86,8 +86,8 @@ impl Acquisition<'_> {
             loop {
                 // With the memory backend there are no other processes.
                 if ticket.attempt.is_none()
-                    && let Some(pause) =
-                        ticket.streak.yield_pause(|| self.gets_notifications(group))
+                    && ticket.streak.is_long()
+                    && let Some(pause) = ticket.streak.yield_pause(self.gets_notifications(group))
                     && !context.config.memory
                 {
                     // On the heap, like the backoff.

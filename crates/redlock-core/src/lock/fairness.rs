@@ -287,14 +287,14 @@ impl Streak {
 
     /// Ends a long streak, and returns the pause that follows it. If the others are not `notified` of the release, they
     /// notice only a long pause, and get one in a second.
-    pub(super) fn yield_pause(&mut self, notified: impl FnOnce() -> bool) -> Option<YieldPause> {
+    pub(super) fn yield_pause(&mut self, notified: bool) -> Option<YieldPause> {
         if !self.is_long() {
             return None;
         }
         let has_rival = self.has_rival();
         let is_due =
             self.without_long_pause.is_some_and(|since| since.elapsed() >= LONG_STREAK_TIME);
-        let is_long = has_rival || is_due && !notified();
+        let is_long = has_rival || is_due && !notified;
         let longest = if is_long { LONG_PAUSE } else { self.short_pause() };
         let long_pauses = self.long_pauses.saturating_sub(1);
         let without_long_pause = self.without_long_pause.filter(|_| !is_long);
@@ -412,7 +412,7 @@ mod tests {
         let mut rivals = 0;
         while {
             streak = long_streak(streak, Duration::ZERO).await;
-            streak.yield_pause(|| true).unwrap().has_rival
+            streak.yield_pause(true).unwrap().has_rival
         } {
             rivals += 1;
         }
@@ -426,8 +426,8 @@ mod tests {
         for (has_rival, acquired_within) in [(false, 0), (false, 10), (false, 5_000), (true, 0)] {
             let mut streak =
                 long_streak(Streak::interrupted(has_rival), millis(acquired_within)).await;
-            pauses.push(streak.yield_pause(|| true).map(|pause| pause.longest));
-            assert_eq!(streak.yield_pause(|| true), None);
+            pauses.push(streak.yield_pause(true).map(|pause| pause.longest));
+            assert_eq!(streak.yield_pause(true), None);
         }
         assert_eq!(pauses, [4, 34, 100, 100].map(|pause| Some(millis(pause))));
     }
@@ -438,7 +438,7 @@ mod tests {
             let (mut streak, mut pauses) = (Streak::default(), Vec::new());
             for _ in 0..20 {
                 streak = long_streak(streak, Duration::ZERO).await;
-                pauses.extend(streak.yield_pause(|| notified).map(|pause| pause.longest));
+                pauses.extend(streak.yield_pause(notified).map(|pause| pause.longest));
             }
             assert_eq!(pauses.len(), 20);
             assert_eq!(pauses.iter().filter(|pause| **pause == LONG_PAUSE).count(), long);

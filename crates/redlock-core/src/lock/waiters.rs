@@ -375,7 +375,7 @@ mod tests {
                 unreachable!()
             };
             let mut ticket = ticket(Some(admission));
-            yields.extend(ticket.streak.yield_pause(|| true).map(|_| lock));
+            yields.extend(ticket.streak.yield_pause(true).map(|_| lock));
             ticket.hold(&HeldLock::example());
             tokio::time::sleep(Duration::from_millis(3)).await;
             drop(ticket);
@@ -396,7 +396,7 @@ mod tests {
         let (waiters, key) = (Arc::new(Waiters::new(8)), key());
         for lock in 0..80 {
             let mut ticket = ticket(now(enter(&waiters, &key)));
-            assert_eq!(ticket.streak.yield_pause(|| true), None);
+            assert_eq!(ticket.streak.yield_pause(true), None);
             if lock % 10 == 0 {
                 ticket.failed(&LockError::held(None, None));
             }

@@ -131,7 +131,8 @@ impl<C: Connector> Lane<C> {
             lane.mailbox.allow_flush(SHUTDOWN_GRACE);
             spawn(driver.run());
             let all_sent = async {
-                // Another runtime may post further commands, which this driver has to send.
+                // Another runtime may post further commands, which this driver has to send. Once retired it is not polled
+                // again, so it can't replace the waker of the next driver.
                 while !lane.mailbox.retire_driver() {
                     lane.mailbox.drained().await;
                 }

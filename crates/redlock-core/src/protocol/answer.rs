@@ -118,7 +118,7 @@ impl fmt::Display for ServerAnswer {
 pub enum Counter {
     /// The server raised it from a smaller value to the token.
     Raised {
-        /// The incarnation of the server if only clocks put its counters above the tokens of earlier
+        /// A number for the incarnation of the server if only clocks put its counters above the tokens of earlier
         /// incarnations; otherwise 0.
         by_clock: u64,
     },

@@ -47,7 +47,7 @@ struct State {
     /// Commands that were refused since the breaker opened.
     refused: usize,
     closed: bool,
-    /// The mailbox was closed since the driver last waited.
+    /// `close` has not ended a wait of the driver yet.
     has_just_closed: bool,
     /// Until then pending releases are sent although the mailbox is closed.
     flush_until: Option<Instant>,
@@ -325,7 +325,7 @@ impl Mailbox {
         self.state.lock().has(count)
     }
 
-    /// Waits until this many commands can be taken, or the mailbox was closed since the last call. Only for the driver.
+    /// Waits until this many commands can be taken. Each `close` also ends one wait, now or later. Only for the driver.
     pub(crate) fn filled(&self, count: usize) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             let mut state = self.state.lock();
@@ -402,7 +402,7 @@ impl State {
     /// Closes the breaker as well. An open one would refuse the next command, which has to start a driver.
     fn end_driver(&mut self) {
         self.driver = None;
-        // Its waker would keep the files of its runtime open.
+        // Its waker would keep the file descriptors of its runtime open.
         self.waiting = None;
         self.breaker = None;
     }

@@ -144,7 +144,7 @@ impl<C: Connector> Lane<C> {
             }
             tokio::select! {
                 () = sleep_until(end) => return true,
-                // Only when it is closed.
+                // No queue gets this long, so only `close` ends this wait.
                 () = self.mailbox.filled(usize::MAX) => {}
             }
         }
