@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use bb8_redis::RedisConnectionManager;
+use bb8_redis::bb8::Pool;
 use redlock_core::{CheckPolicy, Config, ConfigBuilder, ErrorKind, Redlock, Safety, ServerCheck};
 use redlock_tests::{Fleet, Log, eventually};
 use tracing::Level;
@@ -109,6 +111,18 @@ async fn a_quarantine_logs_one_line_per_server_with_its_reason_and_one_at_its_en
     assert!(open.iter().all(|line| line.contains("counters=\"set by the clock\"")), "{open:?}");
     assert_eq!(log.text().lines().count(), 6, "{}", log.text());
     redlock.try_lock("order").await.unwrap().release().await;
+}
+
+/// The variables `REDLOCK_…` do not count for a pool.
+#[tokio::test]
+async fn the_cure_for_a_long_quarantine_also_fits_a_pool() {
+    let log = Log::listen(Level::INFO);
+    let fleet = Fleet::start(1).await;
+    let manager = RedisConnectionManager::new(fleet[0].url()).unwrap();
+    let _redlock = Redlock::from(Pool::builder().build_unchecked(manager));
+    let begun = async || of_each(&log, "server is in quarantine", 1);
+    let begun = eventually(HANG, "the quarantine", begun).await;
+    assert!(begun[0].contains("ConfigBuilder::max_ttl"), "{begun:?}");
 }
 
 #[tokio::test]

@@ -183,7 +183,10 @@ fn log(server: &str, is_known: bool, state: &State) {
         }
         State::Quarantined(Quarantine { left, reason, .. }) => {
             let is_long = *left > Duration::from_secs(3);
-            let cure = is_long.then_some("in development, REDLOCK_MAX_TTL=2s makes this short");
+            let cure = is_long.then_some(
+                "in development, make this short with ConfigBuilder::max_ttl, or with REDLOCK_MAX_TTL=2s for \
+                 Config::from_env",
+            );
             let for_ms = millis(*left);
             tracing::info!(target: EVENTS, server, for_ms, %reason, cure, "server is in quarantine");
         }

@@ -109,7 +109,7 @@ impl<'a> Handshake<'a> {
             {
                 let hint = match error.ends_with(b"(info)") {
                     true => {
-                        "; if no script of this service can read INFO, set REDLOCK_SAFETY=plain"
+                        "; if no script of this service can read INFO, set `safety`, as with REDLOCK_SAFETY=plain"
                     }
                     false => "",
                 };
