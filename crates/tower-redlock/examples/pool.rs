@@ -1,7 +1,8 @@
 //! A service whose locks use the Redis pool that it has already.
 //!
 //! `cargo run -p tower-redlock --features bb8-redis --example pool`, with a Redis on this machine. An application needs
-//! `cargo add tower-redlock --features bb8-redis`, and `bb8-redis` 0.26.
+//! `cargo add redlock-core tower-redlock --features tower-redlock/bb8-redis`, and `bb8-redis` 0.26. The server must not
+//! evict keys, as a cache does.
 
 use std::time::Duration;
 
@@ -33,10 +34,11 @@ async fn withdraw(
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let redis: Redis =
         Pool::builder().build(RedisConnectionManager::new("redis://localhost")?).await?;
-    // `max_ttl` is for development, where Redis and the service start together. The variables of `Config::from_env` do not
-    // count here. The default settings need `Redlock::from(redis.clone())` only.
-    let config = Config::servers([redis.clone()]).max_ttl(Duration::from_secs(2)).build()?;
-    let redlock = Redlock::new(config);
+    // With the default settings, `RedlockLayer::new(redis.clone(), key::path())` is enough. The variables `REDLOCK_…` do
+    // not count for a pool. `max_ttl` is for development, where Redis and the service start together.
+    let config =
+        Config::servers([redis.clone()]).key_prefix("bank:").max_ttl(Duration::from_secs(2));
+    let redlock = Redlock::new(config.build()?);
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
         .route_layer(RedlockLayer::new(redlock.clone(), key::path()))
