@@ -6,7 +6,7 @@ use redlock_core::{Config, Provisioned, Redlock, RingScheme, ServerAnswer};
 use redlock_tests::{Fleet, eventually, provision};
 use tokio::time::sleep;
 
-use crate::{HANG, LONG, provisioned, quarantined, settings};
+use crate::{HANG, LONG, provisioned, quarantined, redlock, settings};
 
 /// The length of a quarantine that ends within a test.
 const SHORT: Duration = Duration::from_secs(2);
@@ -103,9 +103,15 @@ async fn a_different_ttl_max_ttl_or_spelling_of_localhost_is_the_same_configurat
 #[tokio::test]
 async fn a_quarantine_lasts_as_long_as_the_longest_max_ttl_of_any_process() {
     let fleet = Fleet::start(3).await;
-    let old = provisioned(&fleet, Duration::from_secs(2)).await;
-    let new = settings(&fleet.urls(), Duration::from_secs(40)).build().unwrap();
-    let guard = Redlock::new(new).lock("order").await.unwrap();
+    // With this time, it waits two seconds for the third server.
+    let old = provisioned(&fleet, Duration::from_secs(6)).await;
+    let new = redlock(&fleet, Duration::from_secs(40));
+    // A lock needs only two servers.
+    let guard = eventually(HANG, "a lock that the third server knows", async || {
+        let guard = new.lock("order").await.ok()?;
+        (fleet[2].get("order").await.as_deref() == Some(guard.token().as_str())).then_some(guard)
+    })
+    .await;
     for server in [0, 1] {
         redis::cmd("FLUSHALL").exec_async(&mut fleet[server].connection().await).await.unwrap();
     }
