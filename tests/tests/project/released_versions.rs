@@ -164,12 +164,12 @@ async fn locks_of_version_0_2_1_and_of_this_version_exclude_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
-async fn commit_6776fdf_and_this_version_take_over_the_servers_of_each_other() {
-    take_over_the_servers_of_each_other(&released("6776fdf")).await;
+async fn version_0_2_2_and_this_version_take_over_the_servers_of_each_other() {
+    take_over_the_servers_of_each_other(&released("3317d7b")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
-async fn locks_of_commit_6776fdf_and_of_this_version_exclude_each_other() {
-    exclude_each_other(&released("6776fdf")).await;
+async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other() {
+    exclude_each_other(&released("3317d7b")).await;
 }
