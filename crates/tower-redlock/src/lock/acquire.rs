@@ -69,7 +69,7 @@ impl Settings {
             Coverage::Replaced => (Vec::new(), Some(self.on_unavailable)),
             _ => match self.acquire_on_servers(&keys, access, ttl, wait).await {
                 Ok(guards) => {
-                    self.outage.succeeded();
+                    self.state.outage.succeeded();
                     (guards.into_iter().collect(), None)
                 }
                 Err(error)
@@ -82,7 +82,7 @@ impl Settings {
                     Rejection::from(error).replaced(
                         self.on_unavailable.effect(),
                         about,
-                        &self.outage,
+                        &self.state.outage,
                     );
                     (Vec::new(), Some(self.on_unavailable))
                 }
@@ -94,7 +94,7 @@ impl Settings {
             OnUnavailable::ThisProcessOnly => {
                 let left = wait.saturating_sub(began.elapsed());
                 let holders = access.holders(self.redlock.config());
-                let locks = self.process_locks.lock_all(keys.clone(), holders, left).await;
+                let locks = self.state.registry.process_locks.lock_all(keys.clone(), holders, left).await;
                 locks.ok_or_else(|| access.rejected(Rejection::locked_in_process()))?
             }
             OnUnavailable::Refuse | OnUnavailable::RunUnlocked => Vec::new(),
@@ -112,7 +112,7 @@ impl Settings {
         let request = |wait| self.lock_request(keys.to_vec(), access, ttl).wait(wait);
         // With a fallback, only the first requests of an outage wait for a majority. Later ones try once, and wait
         // only if the key is locked.
-        if self.on_unavailable != OnUnavailable::Refuse && self.outage.is_on() {
+        if self.on_unavailable != OnUnavailable::Refuse && self.state.outage.is_on() {
             match request(Duration::ZERO).await {
                 Err(error) if error.is_contended() && !wait.is_zero() => {}
                 decided => return decided,

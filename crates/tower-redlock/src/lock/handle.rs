@@ -77,7 +77,7 @@ where
         Disconnect::Cancel => run(owner, Vec::new(), method, is_recorded, handler).await,
         Disconnect::Detach => {
             let around = owner.around();
-            match settings.detached.spawn(run(owner, around, method, is_recorded, handler)).await {
+            match settings.state.detached.spawn(run(owner, around, method, is_recorded, handler)).await {
                 Ok(handled) => handled,
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => resume_unwind(panic),

@@ -469,7 +469,7 @@ impl RedlockLayer {
     /// Returns the detached handlers of this layer and its clones.
     #[must_use]
     pub fn detached(&self) -> Detached {
-        self.settings.detached.clone()
+        self.settings.state.detached.clone()
     }
 
     /// Sets the function that returns the response for a rejected request. With the feature `axum`, it returns

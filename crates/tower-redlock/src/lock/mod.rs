@@ -15,6 +15,7 @@ mod scope;
 mod service;
 mod settings;
 mod shutdown;
+mod state;
 mod timer;
 mod unavailable;
 mod warnings;
@@ -33,4 +34,6 @@ pub(crate) use self::settings::Settings;
 pub use self::settings::{Disconnect, Hold, Lost};
 #[cfg(feature = "serve")]
 pub(crate) use self::shutdown::{ServerStops, Shutdown};
+#[cfg(feature = "serve")]
+pub(crate) use self::state::Registry;
 pub use self::unavailable::OnUnavailable;

@@ -1,14 +1,13 @@
 //! Locks within this process, for the time in which no majority of the lock servers votes.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
-use std::ptr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlock_core::{Key, Redlock};
+use redlock_core::Key;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
@@ -40,21 +39,6 @@ pub(super) struct ProcessLock {
 }
 
 impl ProcessLocks {
-    /// The locks that all layers with clones of this `Redlock` share.
-    pub(super) fn of(redlock: &Redlock) -> Self {
-        // Clones share their configuration, and each layer keeps a clone.
-        static BY_CONFIG: Mutex<BTreeMap<usize, Weak<Keys>>> = Mutex::new(BTreeMap::new());
-        let config = ptr::from_ref(redlock.config()).addr();
-        let mut by_config = BY_CONFIG.lock();
-        by_config.retain(|_, keys| keys.strong_count() > 0);
-        if let Some(keys) = by_config.get(&config).and_then(Weak::upgrade) {
-            return Self(keys);
-        }
-        let locks = Self::default();
-        by_config.insert(config, Arc::downgrade(&locks.0));
-        locks
-    }
-
     /// Locks all of these keys within `wait`, or none. Up to `holders` requests may have a key.
     pub(super) async fn lock_all(
         &self,

@@ -1,7 +1,6 @@
 //! When a request whose key is locked may try again.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -58,9 +57,9 @@ impl Settings {
                 self.warn_if_long(age, keys);
                 age
             }
-            None => self.locked_keys.refused(keys),
+            None => self.state.locked_keys.refused(keys),
         };
-        self.retry_after.of(rejection, &self.hold_times, age)
+        self.retry_after.of(rejection, &self.state.hold_times, age)
     }
 }
 
@@ -84,11 +83,11 @@ impl RetryAfter {
 }
 
 /// The keys for which a layer has refused requests, because the servers do not know the age of a lock. A key replaces an
-/// earlier one in the same place, so the memory is bounded. Clones share them.
-#[derive(Clone, Debug)]
+/// earlier one in the same place, so the memory is bounded.
+#[derive(Debug)]
 pub(super) struct LockedKeys {
     hasher: RandomState,
-    places: Arc<[Mutex<Option<Refusals>>]>,
+    places: Box<[Mutex<Option<Refusals>>]>,
 }
 
 /// The consecutive refusals of requests with the same keys.
@@ -132,9 +131,9 @@ impl LockedKeys {
     }
 }
 
-/// The recent times for which a layer has held the locks of a request. Clones share them.
-#[derive(Clone, Debug, Default)]
-pub(super) struct HoldTimes(Arc<Mutex<Option<HoldTime>>>);
+/// The recent times for which a layer has held the locks of a request.
+#[derive(Debug, Default)]
+pub(super) struct HoldTimes(Mutex<Option<HoldTime>>);
 
 #[derive(Clone, Copy, Debug)]
 struct HoldTime {

@@ -308,7 +308,7 @@ impl LockScope {
 
     /// Returns the tasks that may outlive the request.
     pub(crate) fn detached(&self) -> &Detached {
-        &self.shared.settings.detached
+        &self.shared.settings.state.detached
     }
 
     pub(super) fn settings(&self) -> &Settings {
@@ -336,7 +336,7 @@ impl LockScope {
     pub(super) fn reject(&self, rejection: impl Into<Rejection>, keys: &[Key]) -> Rejection {
         let settings = &self.shared.settings;
         let rejection = settings.with_retry_after(rejection.into(), keys);
-        self.with_responder(rejection).logged_about(settings.about(keys), &settings.outage)
+        self.with_responder(rejection).logged_about(settings.about(keys), &settings.state.outage)
     }
 
     /// Rejects a request that has lost one of its locks.
@@ -467,13 +467,13 @@ impl ScopeOwner {
     fn end(&self) -> Vec<Guard> {
         let mut held = self.0.shared.held.lock().end();
         if let Some(held_for) = held.held_for() {
-            self.settings().hold_times.add(held_for);
+            self.settings().state.hold_times.add(held_for);
         }
         let mut writes = mem::take(&mut held.writes);
         writes.retain_mut(|written| written.try_recv() == Err(TryRecvError::Empty));
         if !writes.is_empty() && Handle::try_current().is_ok() {
             let guards = held.take_guards_of_layer();
-            self.settings().detached.spawn(async move {
+            self.settings().state.detached.spawn(async move {
                 let _ended = timeout(LONGEST_WRITE, join_all(writes)).await;
                 join_all(guards.into_iter().map(Guard::release)).await;
             });

@@ -9,14 +9,11 @@ use http::request::Parts;
 use redlock_core::{Key, LockRequest, Redlock};
 
 use super::access::Access;
-use super::detached::Detached;
-use super::process_locks::ProcessLocks;
-use super::retry_after::{HoldTimes, LockedKeys, RetryAfter};
-use super::shutdown::Shutdown;
+use super::retry_after::RetryAfter;
+use super::state::State;
 use super::unavailable::OnUnavailable;
-use super::warnings::LastWarning;
 use crate::key::{self, KeyFn, is_selected};
-use crate::rejection::{About, Outage, Rejection, Responder};
+use crate::rejection::{About, Rejection, Responder};
 
 /// The point at which the lock of a request is released.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -100,26 +97,18 @@ pub(crate) struct Settings {
     pub(super) on_disconnect: Option<Disconnect>,
     pub(super) on_lost: Lost,
     pub(super) on_unavailable: OnUnavailable,
-    pub(super) process_locks: ProcessLocks,
-    pub(super) shutdown: Arc<Shutdown>,
     pub(super) responder: Responder,
     pub(super) retry_after: RetryAfter,
-    pub(super) hold_times: HoldTimes,
-    pub(super) locked_keys: LockedKeys,
     /// Empty if the layer has no name.
     pub(super) name: &'static str,
     pub(super) log_keys: bool,
-    pub(super) detached: Detached,
-    pub(super) outage: Outage,
-    pub(super) last_stopped: LastWarning,
-    pub(super) last_long_hold: LastWarning,
+    pub(super) state: Arc<State>,
 }
 
 impl Settings {
     pub(super) fn new(redlock: Redlock, key_fn: KeyFn<Vec<Key>>) -> Self {
         Self {
-            process_locks: ProcessLocks::of(&redlock),
-            shutdown: Shutdown::of(&redlock),
+            state: Arc::new(State::new(&redlock)),
             redlock,
             key_fn,
             tenant: None,
@@ -136,14 +125,8 @@ impl Settings {
             on_unavailable: OnUnavailable::default(),
             responder: Responder::default(),
             retry_after: RetryAfter::default(),
-            hold_times: HoldTimes::default(),
-            locked_keys: LockedKeys::default(),
             name: "",
             log_keys: false,
-            detached: Detached::default(),
-            outage: Outage::default(),
-            last_stopped: LastWarning::default(),
-            last_long_hold: LastWarning::default(),
         }
     }
 
@@ -197,18 +180,11 @@ impl fmt::Debug for Settings {
             on_disconnect,
             on_lost,
             on_unavailable,
-            process_locks: _,
-            shutdown: _,
             responder: _,
             retry_after,
-            hold_times: _,
-            locked_keys: _,
             name,
             log_keys,
-            detached,
-            outage: _,
-            last_stopped: _,
-            last_long_hold: _,
+            state,
         } = self;
         f.debug_struct("Settings")
             .field("redlock", redlock)
@@ -226,7 +202,7 @@ impl fmt::Debug for Settings {
             .field("retry_after", retry_after)
             .field("name", name)
             .field("log_keys", log_keys)
-            .field("detached", detached)
+            .field("detached", &state.detached)
             .finish_non_exhaustive()
     }
 }

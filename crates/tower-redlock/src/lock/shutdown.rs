@@ -3,14 +3,10 @@
 //! A handler that holds a lock finishes, and may lock further keys. A request that only waits for a lock is refused,
 //! because another instance of the service can handle it.
 
-use std::collections::BTreeMap;
 use std::future::pending;
-use std::ptr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use redlock_core::Redlock;
 use tokio::sync::SetOnce;
 #[cfg(feature = "serve")]
 use tokio::sync::watch;
@@ -21,7 +17,8 @@ use super::held::Requester;
 use super::scope::LockScope;
 use crate::rejection::{Rejection, RejectionKind};
 
-/// The state that all layers and servers with clones of one `Redlock` share.
+/// The requests and the servers that a shutdown waits for.
+#[derive(Default)]
 pub(crate) struct Shutdown {
     /// The requests that acquire a lock, and those whose handlers run under one.
     pub(crate) handlers: TaskTracker,
@@ -29,8 +26,6 @@ pub(crate) struct Shutdown {
     pub(crate) closing: SetOnce<()>,
     #[cfg(feature = "serve")]
     pub(crate) servers: watch::Sender<Servers>,
-    /// Keeps another `Redlock` from getting the address by which this value is found.
-    _redlock: Redlock,
 }
 
 /// The numbers of servers of a `Redlock`.
@@ -43,28 +38,6 @@ pub(crate) struct Servers {
     pub(crate) serving: usize,
     /// Servers that were asked to stop, and are finishing their own requests.
     pub(crate) finishing: usize,
-}
-
-impl Shutdown {
-    pub(crate) fn of(redlock: &Redlock) -> Arc<Self> {
-        // Clones share their configuration.
-        static BY_CONFIG: Mutex<BTreeMap<usize, Weak<Shutdown>>> = Mutex::new(BTreeMap::new());
-        let config = ptr::from_ref(redlock.config()).addr();
-        let mut by_config = BY_CONFIG.lock();
-        by_config.retain(|_, shutdown| shutdown.strong_count() > 0);
-        if let Some(shutdown) = by_config.get(&config).and_then(Weak::upgrade) {
-            return shutdown;
-        }
-        let shutdown = Arc::new(Self {
-            handlers: TaskTracker::new(),
-            closing: SetOnce::new(),
-            #[cfg(feature = "serve")]
-            servers: watch::Sender::new(Servers::default()),
-            _redlock: redlock.clone(),
-        });
-        by_config.insert(config, Arc::downgrade(&shutdown));
-        shutdown
-    }
 }
 
 /// An extension of each request of a server. It is set when that server is asked to stop.
@@ -83,7 +56,7 @@ impl LockScope {
             return Ok(Locks::default());
         }
         let settings = self.settings();
-        let Shutdown { handlers, closing, .. } = &*settings.shutdown;
+        let Shutdown { handlers, closing, .. } = &settings.state.registry.shutdown;
         // Before the check, so that a shutdown either waits for this request or refuses it.
         let counted = handlers.token();
         let has_locks = self.and_outer().any(|scope| scope.held().has_begun());
@@ -116,7 +89,7 @@ impl LockScope {
             }
             _ => rejection,
         })?;
-        settings.locked_keys.granted(&locks.keys);
+        settings.state.locked_keys.granted(&locks.keys);
         self.held().delay_shutdown(counted);
         Ok(locks)
     }

@@ -1,7 +1,6 @@
 //! Warnings about handlers that stop halfway, and about those that hang.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -21,9 +20,9 @@ const PAUSE: Duration = Duration::from_secs(60);
 const LONG_HOLD: Duration = Duration::from_secs(10);
 const TIMES_THE_ESTIMATE: u32 = 4;
 
-/// The time of a layer's last warning of one kind. Clones share it.
-#[derive(Clone, Debug, Default)]
-pub(super) struct LastWarning(Arc<Mutex<Option<Instant>>>);
+/// The time of a layer's last warning of one kind.
+#[derive(Debug, Default)]
+pub(super) struct LastWarning(Mutex<Option<Instant>>);
 
 impl LastWarning {
     /// Returns whether to log a warning, and notes its time if so.
@@ -88,7 +87,7 @@ impl Drop for Running<'_> {
                  `tower_redlock::serve`, which waits for such handlers"
             ),
             None if !method.is_safe() => warn_if_due!(
-                settings.last_stopped,
+                settings.state.last_stopped,
                 name = about.name(),
                 key = about.keys(),
                 %method,
@@ -109,18 +108,18 @@ impl Settings {
         }
         let about = self.about(keys);
         warn_if_due!(
-            self.last_long_hold,
+            self.state.last_long_hold,
             name = about.name(),
             key = about.keys(),
             held_ms = held_for.as_millis(),
-            usual_ms = self.hold_times.estimate().map(|usual| usual.as_millis()),
+            usual_ms = self.state.hold_times.estimate().map(|usual| usual.as_millis()),
             "a lock is held for an unusually long time, and other requests for its key are refused; \
              if the handler hangs, limit its run time with `.finish_within(limit)?` on the layer"
         );
     }
 
     fn long_hold(&self) -> Duration {
-        let usual = self.hold_times.estimate().unwrap_or_default();
+        let usual = self.state.hold_times.estimate().unwrap_or_default();
         usual.saturating_mul(TIMES_THE_ESTIMATE).max(LONG_HOLD)
     }
 }

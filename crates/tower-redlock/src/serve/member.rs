@@ -8,14 +8,14 @@ use std::time::Duration;
 use redlock_core::Redlock;
 use tokio::time::sleep;
 
-use crate::lock::Shutdown;
+use crate::lock::{Registry, Shutdown};
 
 /// The time in which the other servers of a process notice the same signal.
 const SAME_SIGNAL: Duration = Duration::from_secs(5);
 
 /// Counts a server until it is dropped.
 pub(super) struct Member {
-    shutdown: Arc<Shutdown>,
+    registry: Arc<Registry>,
     phase: Phase,
 }
 
@@ -31,7 +31,7 @@ enum Phase {
 
 impl Member {
     pub(super) fn of(redlock: &Redlock) -> Self {
-        let mut member = Self { shutdown: Shutdown::of(redlock), phase: Phase::Ended };
+        let mut member = Self { registry: Registry::of(redlock), phase: Phase::Ended };
         member.enter(Phase::Serving);
         member
     }
@@ -46,7 +46,7 @@ impl Member {
     /// `Redlock` may be closed.
     pub(super) async fn wait_for_others(&mut self) -> bool {
         self.enter(Phase::Waiting);
-        let Shutdown { handlers, closing, servers, .. } = &*self.shutdown;
+        let Shutdown { handlers, closing, servers, .. } = &self.registry.shutdown;
         let mut servers = servers.subscribe();
         let finished = servers.wait_for(|servers| servers.finishing == 0);
         let is_last = finished.await.is_ok_and(|servers| servers.serving == 0);
@@ -70,13 +70,13 @@ impl Member {
 
     /// Whether all servers were asked to stop.
     pub(super) fn all_stop(&self) -> bool {
-        self.shutdown.servers.borrow().serving == 0
+        self.registry.shutdown.servers.borrow().serving == 0
     }
 
     /// Ends the server. Returns whether all others have ended.
     pub(super) fn end(&mut self) -> bool {
         self.enter(Phase::Ended);
-        self.shutdown.servers.borrow().running == 0
+        self.registry.shutdown.servers.borrow().running == 0
     }
 
     fn enter(&mut self, next: Phase) {
@@ -84,7 +84,7 @@ impl Member {
         let count = |count: &mut usize, is_counted: fn(Phase) -> bool| {
             *count = *count + usize::from(is_counted(next)) - usize::from(is_counted(before));
         };
-        self.shutdown.servers.send_modify(|servers| {
+        self.registry.shutdown.servers.send_modify(|servers| {
             count(&mut servers.running, |phase| phase != Phase::Ended);
             count(&mut servers.serving, |phase| phase == Phase::Serving);
             count(&mut servers.finishing, |phase| phase == Phase::Finishing);

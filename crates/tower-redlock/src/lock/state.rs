@@ -1,0 +1,68 @@
+//! What requests change while they run: the state of one layer, and that of all layers of one `Redlock`.
+
+use std::collections::BTreeMap;
+use std::ptr;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use redlock_core::Redlock;
+
+use super::detached::Detached;
+use super::process_locks::ProcessLocks;
+use super::retry_after::{HoldTimes, LockedKeys};
+use super::shutdown::Shutdown;
+use super::warnings::LastWarning;
+use crate::rejection::Outage;
+
+/// The state of a layer. Its clones share it, even if their settings differ.
+pub(super) struct State {
+    pub(super) registry: Arc<Registry>,
+    pub(super) hold_times: HoldTimes,
+    pub(super) locked_keys: LockedKeys,
+    pub(super) detached: Detached,
+    pub(super) outage: Outage,
+    pub(super) last_stopped: LastWarning,
+    pub(super) last_long_hold: LastWarning,
+}
+
+impl State {
+    pub(super) fn new(redlock: &Redlock) -> Self {
+        Self {
+            registry: Registry::of(redlock),
+            hold_times: HoldTimes::default(),
+            locked_keys: LockedKeys::default(),
+            detached: Detached::default(),
+            outage: Outage::default(),
+            last_stopped: LastWarning::default(),
+            last_long_hold: LastWarning::default(),
+        }
+    }
+}
+
+/// The state that all layers and servers with clones of one `Redlock` share.
+pub(crate) struct Registry {
+    pub(crate) shutdown: Shutdown,
+    pub(super) process_locks: ProcessLocks,
+    /// Keeps another `Redlock` from getting the address by which this value is found.
+    _redlock: Redlock,
+}
+
+impl Registry {
+    pub(crate) fn of(redlock: &Redlock) -> Arc<Self> {
+        // Clones share their configuration.
+        static BY_CONFIG: Mutex<BTreeMap<usize, Weak<Registry>>> = Mutex::new(BTreeMap::new());
+        let config = ptr::from_ref(redlock.config()).addr();
+        let mut by_config = BY_CONFIG.lock();
+        by_config.retain(|_, registry| registry.strong_count() > 0);
+        if let Some(registry) = by_config.get(&config).and_then(Weak::upgrade) {
+            return registry;
+        }
+        let registry = Arc::new(Self {
+            shutdown: Shutdown::default(),
+            process_locks: ProcessLocks::default(),
+            _redlock: redlock.clone(),
+        });
+        by_config.insert(config, Arc::downgrade(&registry));
+        registry
+    }
+}
