@@ -207,6 +207,7 @@ mod sql;
 mod store;
 mod subject;
 mod webhooks;
+mod writes;
 
 use http::HeaderName;
 

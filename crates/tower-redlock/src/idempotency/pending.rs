@@ -13,7 +13,7 @@ use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::settings::{KEEP_UNFINISHED, Settings, Unfinished};
 use super::store::Attempt;
-use crate::rejection::{Mark, NothingDone};
+use crate::rejection::Mark;
 
 /// The record of the request that is being handled.
 ///
@@ -136,8 +136,7 @@ impl PendingRecord {
     /// ```
     #[must_use = "the handler has to return this response"]
     pub fn discard<B>(&self, mut response: Response<B>) -> Response<B> {
-        response.extensions_mut().insert(NothingDone);
-        Mark::NothingDone.add_to(response.headers_mut());
+        Mark::NothingDone.set(&mut response);
         response
     }
 
@@ -175,8 +174,7 @@ impl PendingRecord {
     /// ```
     #[must_use = "the handler has to return this response"]
     pub fn leave_unfinished<B>(&self, mut response: Response<B>) -> Response<B> {
-        response.extensions_mut().insert(NotStored::Unfinished);
-        Mark::Unfinished.add_to(response.headers_mut());
+        Mark::Unfinished.set(&mut response);
         response
     }
 
@@ -209,17 +207,6 @@ impl fmt::Debug for PendingRecord {
             .field("earlier", &self.earlier)
             .finish_non_exhaustive()
     }
-}
-
-/// The decision of a handler that the layer does not store its response. It is an extension of the response,
-/// so that the layer stores another response, for example after a failed commit.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum NotStored {
-    /// The handler has saved the response itself.
-    #[cfg(feature = "sql")]
-    Saved { expires_at: u64 },
-    /// The outcome of the request is unknown.
-    Unfinished,
 }
 
 #[cfg(feature = "axum")]

@@ -20,7 +20,7 @@ use super::settings::Settings;
 use super::store::RecordStore;
 use crate::lock::{self, Requester};
 use crate::read_body;
-use crate::rejection::{Mark, NothingDone, Recorded, Rejection, RejectionKind};
+use crate::rejection::{Mark, Rejection, RejectionKind, Work};
 use crate::{BoxError, BoxFuture};
 
 /// A service that handles a request with an `Idempotency-Key` once. [`IdempotencyLayer`](super::IdempotencyLayer)
@@ -111,14 +111,15 @@ where
                 return Ok(response.map(ResponseBody::buffered));
             }
             let keys = Ok(identities.lock_keys());
-            // Locks in the handler must know that the request is recorded. `Recorder` sets the final id.
-            parts.extensions.insert(Recorded);
+            let work = Work::default();
+            parts.extensions.insert(work.clone());
+            // `Recorder` sets the final id.
             parts.extensions.insert(identity.id);
             let request = (parts, BufferedBody::whole(bytes, trailers));
             let mut is_locked = false;
-            let response = lock::handle(lock, Requester::Record, keys, request, |scope| {
+            let response = lock::handle(lock, Requester::Internal, keys, request, |scope| {
                 is_locked = true;
-                Recorder { inner, settings, store, identities, scope: scope.clone() }
+                Recorder { inner, settings, store, identities, work, scope: scope.clone() }
             })
             .await?;
             // Under the lock, `Recorder` counts the request.
@@ -131,8 +132,7 @@ where
             let mut response = handled.await?;
             if is_outermost {
                 // A handler may pass the response on, and that of its own request is recorded as well.
-                response.extensions_mut().remove::<NothingDone>();
-                Mark::take_from(response.headers_mut());
+                Mark::take(&mut response);
             }
             Ok(response)
         })

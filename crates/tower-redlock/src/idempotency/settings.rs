@@ -17,12 +17,12 @@ use super::fingerprint::Fingerprint;
 use super::identity::{Identity, Ids};
 use super::key_source::KeySource;
 use super::outcome::Outcome;
-use super::pending::{NotStored, PendingRecord};
+use super::pending::PendingRecord;
 use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::store::Attempt;
 use crate::key::idempotency_key::HEADER;
-use crate::rejection::{NothingDone, Outage, Rejection, RejectionBody, Responder};
+use crate::rejection::{Outage, Rejection, RejectionBody, Responder};
 
 /// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These headers are neither stored
 /// nor replayed, because they contain credentials that are meant only for the client that got the first response.
@@ -225,15 +225,11 @@ impl Settings {
         }
     }
 
-    /// Returns whether the layer stores this response. `has_route` is false if no route matches the request.
+    /// Returns whether the layer stores this response, which has no mark. `has_route` is false if no route matches the request.
     pub(super) fn is_recorded(&self, response: &response::Parts, has_route: bool) -> bool {
-        let extensions = &response.extensions;
         // During a deployment, another instance may have the route, and handles the retry.
         let is_unknown = response.status == StatusCode::NOT_FOUND && !has_route;
-        !is_unknown
-            && extensions.get::<NothingDone>().is_none()
-            && extensions.get::<NotStored>().is_none()
-            && (self.record_if)(response)
+        !is_unknown && (self.record_if)(response)
     }
 
     /// Creates the record of a response. `whole` has the body and the trailers if they were read to the end.

@@ -94,7 +94,8 @@ impl Settings {
             OnUnavailable::ThisProcessOnly => {
                 let left = wait.saturating_sub(began.elapsed());
                 let holders = access.holders(self.redlock.config());
-                let locks = self.state.registry.process_locks.lock_all(keys.clone(), holders, left).await;
+                let locks =
+                    self.state.registry.process_locks.lock_all(keys.clone(), holders, left).await;
                 locks.ok_or_else(|| access.rejected(Rejection::locked_in_process()))?
             }
             OnUnavailable::Refuse | OnUnavailable::RunUnlocked => Vec::new(),

@@ -21,7 +21,7 @@ use super::settings::{Disconnect, Hold, Lost, Settings};
 use super::timer::sleep;
 use super::unavailable::OnUnavailable;
 use super::warnings::{Running, watch_hold};
-use crate::rejection::{Recorded, Rejection};
+use crate::rejection::Rejection;
 
 type Handled<B, E> = Result<Response<ResponseBody<B>>, E>;
 
@@ -57,9 +57,18 @@ where
     let service = service(&scope);
     parts.extensions.insert(scope.clone());
     let method = parts.method.clone();
-    let is_recorded = by != Requester::Record && parts.extensions.get::<Recorded>().is_some();
+    // A layer with internal keys watches the work itself.
+    let work = scope.work().filter(|_| by != Requester::Internal).cloned();
+    let is_watched = work.is_some();
     let handler = match call(service, Request::from_parts(parts, body), &owner).await {
-        Ok(handler) => scope.clone().watch(handler),
+        Ok(handler) => {
+            async move {
+                match work {
+                    Some(work) => work.watch(handler).await,
+                    None => handler.await,
+                }
+            }
+        }
         Err(why) => {
             let result = match why {
                 NotCalled::Failed(error) => Err(error),
@@ -74,10 +83,15 @@ where
     };
     let settings = Arc::clone(owner.settings());
     match settings.on_disconnect.unwrap_or_default() {
-        Disconnect::Cancel => run(owner, Vec::new(), method, is_recorded, handler).await,
+        Disconnect::Cancel => run(owner, Vec::new(), method, is_watched, handler).await,
         Disconnect::Detach => {
             let around = owner.around();
-            match settings.state.detached.spawn(run(owner, around, method, is_recorded, handler)).await {
+            match settings
+                .state
+                .detached
+                .spawn(run(owner, around, method, is_watched, handler))
+                .await
+            {
                 Ok(handled) => handled,
                 Err(error) => match error.try_into_panic() {
                     Ok(panic) => resume_unwind(panic),
@@ -115,13 +129,13 @@ where
 
 /// Runs the handler until it returns or loses a lock, and releases the locks.
 ///
-/// A detached handler may run longer than the layers `around` this one, and needs their locks as well. `is_recorded`: a
-/// layer around this one stores the response.
+/// A detached handler may run longer than the layers `around` this one, and needs their locks as well. `is_watched`: a
+/// layer around this one has to learn the result of the work.
 async fn run<F, B, E>(
     owner: ScopeOwner,
     around: Vec<ScopeOwner>,
     method: Method,
-    is_recorded: bool,
+    is_watched: bool,
     handler: F,
 ) -> Handled<B, E>
 where
@@ -139,7 +153,7 @@ where
             // Nothing stops a handler that blocks its thread.
             result = handler => match lost_by_now(once(&owner).chain(&around)) {
                 // The work is done. After an error in place of its response, a retry might do it again.
-                Some(reason) if is_recorded => {
+                Some(reason) if is_watched => {
                     let _logged = owner.scope().reject_lost(Rejection::finished_after_loss(reason));
                     Ok(result)
                 }

@@ -33,7 +33,7 @@ pub(super) struct Held {
     fallback: Option<OnUnavailable>,
     /// Whether a handler has requested a lock in its body. It may have done some work since, with or without it.
     handler_has_called: bool,
-    /// The writes that the lock of a record has to outlive.
+    /// The writes that the locks of the layer have to outlive.
     pub(super) writes: Vec<oneshot::Receiver<()>>,
     /// The time of the first lock on the servers.
     since: Option<Instant>,
@@ -51,8 +51,9 @@ pub(super) struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     Layer,
-    /// The `IdempotencyLayer`. Its key has no tenant, because the recovery locks it without a request.
-    Record,
+    /// A layer with keys of its own, which the application has not chosen. They are exclusive and on the servers,
+    /// whatever the settings are. They have no tenant, and do not count for `max_keys`.
+    Internal,
     /// An argument of a handler that has not begun.
     #[cfg(feature = "axum")]
     Argument(Access),
@@ -65,8 +66,7 @@ impl Requester {
             Self::Layer => settings.access,
             #[cfg(feature = "axum")]
             Self::Argument(access) => access,
-            // A request with an idempotency key must not run twice, whatever the layer is set to.
-            Self::Record | Self::Handler => Access::Exclusive,
+            Self::Internal | Self::Handler => Access::Exclusive,
         }
     }
 }
@@ -182,7 +182,7 @@ impl Held {
                 if seen.insert(key) {
                     missing.push(key.clone());
                 }
-                if by != Requester::Record && self.key_count + missing.len() > settings.max_keys {
+                if by != Requester::Internal && self.key_count + missing.len() > settings.max_keys {
                     return Err(Rejection::too_many_keys(settings.max_keys));
                 }
                 continue;
@@ -202,8 +202,7 @@ impl Held {
         let wait = if is_in_order { settings.wait } else { Duration::ZERO };
         let coverage = match self.fallback() {
             Some(_) => Coverage::Replaced,
-            // A request with an idempotency key must not run twice, whatever the policy is.
-            None if !matches!(by, Requester::Handler | Requester::Record) && self.is_empty() => {
+            None if !matches!(by, Requester::Handler | Requester::Internal) && self.is_empty() => {
                 Coverage::Replaceable
             }
             None => Coverage::Servers,
@@ -229,10 +228,10 @@ impl Held {
             self.replaced_at.get_or_insert_with(Instant::now);
         }
         self.fallback = self.fallback.or(locks.fallback);
-        if by != Requester::Record {
+        if by != Requester::Internal {
             self.key_count += locks.keys.len();
         }
-        let is_of_layer = matches!(by, Requester::Layer | Requester::Record);
+        let is_of_layer = matches!(by, Requester::Layer | Requester::Internal);
         let place = (!is_of_layer).then_some(self.handler.len());
         self.places.extend(locks.keys.iter().map(|key| (key.clone(), place)));
         if is_of_layer {

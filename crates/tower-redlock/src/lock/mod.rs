@@ -9,7 +9,6 @@ mod held;
 mod into_redlock;
 mod layer;
 mod process_locks;
-mod refusal;
 mod retry_after;
 mod scope;
 mod service;

@@ -1,7 +1,7 @@
 //! Locks within this process, for the time in which no majority of the lock servers votes.
 
-use std::collections::hash_map::Entry;
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use http::Response;
 use http::request::Parts;
 use parking_lot::{Mutex, MutexGuard};
 use redlock_core::{FencingToken, Guard, IntoKey, Key, Lease, LeaseState, LostReason};
@@ -24,11 +23,10 @@ use tokio::time::timeout;
 use super::access::Access;
 use super::detached::Detached;
 use super::held::{Held, Requester};
-use super::refusal::Refusal;
 use super::settings::Settings;
 use super::unavailable::OnUnavailable;
 use crate::key::{self, KeyRejection};
-use crate::rejection::{Rejection, RejectionKind, Responder};
+use crate::rejection::{Rejection, RejectionKind, Responder, Work};
 
 /// The longest time for which a lock outlives its request.
 const LONGEST_WRITE: Duration = Duration::from_secs(30);
@@ -79,7 +77,7 @@ struct Shared {
     settings: Arc<Settings>,
     /// The scope of the layer around this one.
     outer: Option<LockScope>,
-    /// Whether handlers lock in the outer scope, with the settings of its layer. This one has the lock of a record.
+    /// Whether handlers lock in the outer scope, with the settings of its layer. This one has only internal keys.
     locks_outside: bool,
     /// The layer, and the detached handlers below it. The last of them releases the locks.
     owners: AtomicUsize,
@@ -93,7 +91,6 @@ struct Shared {
     added: Notify,
     /// Held while a lock is acquired, so that concurrent requests for the same key share one lease.
     acquiring: tokio::sync::Mutex<()>,
-    refusal: Refusal,
 }
 
 impl LockScope {
@@ -193,7 +190,9 @@ impl LockScope {
         keys: impl IntoIterator<Item = K>,
     ) -> Result<Vec<Lease>, Rejection> {
         let is_first = self.shared.held.lock().handler_locks();
-        self.shared.refusal.forget();
+        if let Some(work) = self.work() {
+            work.goes_on();
+        }
         let keys: Result<Vec<Key>, _> = keys.into_iter().map(IntoKey::into_key).collect();
         let locked = match keys {
             Ok(keys) => self.lock_keys(keys, None, Requester::Handler).await,
@@ -202,8 +201,8 @@ impl LockScope {
             }
         };
         locked.map_err(|rejection| match is_first {
-            true => self.shared.refusal.note(rejection),
-            false => rejection.after_work(),
+            true => self.refuse(rejection, true),
+            false => self.refuse(rejection, false).after_work(),
         })
     }
 
@@ -218,19 +217,21 @@ impl LockScope {
         // A middleware may have taken a lock and worked under it.
         let is_first = !self.held().handler_has_called();
         let locked = self.lock_keys(keys, ttl, Requester::Argument(access)).await;
-        locked.map_err(|rejection| match is_first {
-            true => self.shared.refusal.note(rejection),
-            false => rejection,
-        })
+        locked.map_err(|rejection| self.refuse(rejection, is_first))
     }
 
-    /// Runs the handler that has this scope. If it fails because its first lock was refused, the response gets the mark
-    /// that nothing was done.
-    pub(crate) async fn watch<B, E>(
-        self,
-        handler: impl Future<Output = Result<Response<B>, E>>,
-    ) -> Result<Response<B>, E> {
-        self.shared.refusal.watch(handler).await
+    /// Reports the rejection of a lock that a handler has asked for.
+    fn refuse(&self, rejection: Rejection, is_first: bool) -> Rejection {
+        let Some(work) = self.work() else { return rejection };
+        if is_first {
+            work.refused(&rejection);
+        }
+        rejection.reporting_to(work)
+    }
+
+    /// Returns `None` unless a layer wants to know whether the handler has done any work.
+    pub(super) fn work(&self) -> Option<&Work> {
+        self.shared.responder.work()
     }
 
     pub(super) async fn lock_keys(
@@ -242,15 +243,13 @@ impl LockScope {
         let Shared { settings, outer, locks_outside, held, acquiring, added, .. } = &*self.shared;
         if let Some(outer) = outer
             && *locks_outside
-            && !matches!(by, Requester::Layer | Requester::Record)
+            && !matches!(by, Requester::Layer | Requester::Internal)
         {
-            let locked = Box::pin(outer.lock_keys(keys, ttl, by)).await;
-            // The layer around this one does not know that the request is recorded.
-            return locked.map_err(Rejection::of_recorded);
+            return Box::pin(outer.lock_keys(keys, ttl, by)).await;
         }
-        let keys = if by == Requester::Record { keys } else { self.of_tenant(keys)? };
+        let keys = if by == Requester::Internal { keys } else { self.of_tenant(keys)? };
         // No handler runs while the layer acquires its locks.
-        let _acquiring = if matches!(by, Requester::Layer | Requester::Record) {
+        let _acquiring = if matches!(by, Requester::Layer | Requester::Internal) {
             None
         } else {
             Some(acquiring.lock().await)
@@ -271,7 +270,7 @@ impl LockScope {
             return Err(self.with_responder(Rejection::request_ended()));
         }
         held.add(locks, by);
-        if matches!(by, Requester::Layer | Requester::Record) {
+        if matches!(by, Requester::Layer | Requester::Internal) {
             // The layer begins to watch its locks later, and needs no leases.
             return Ok(Vec::new());
         }
@@ -298,8 +297,8 @@ impl LockScope {
         self.leases().iter().find(|lease| lease.key() == key)?.fencing_token()
     }
 
-    /// Keeps the lock of a record while its response is written, even if the request ends first. Without the lock, a
-    /// retry would see the request as interrupted. The write ends when the returned value is dropped.
+    /// Keeps the locks of the layer during a write, even if the request ends first. The write ends when the returned
+    /// value is dropped.
     pub(crate) fn keep_until_dropped(&self) -> oneshot::Sender<()> {
         let (writes, written) = oneshot::channel();
         self.shared.held.lock().writes.push(written);
@@ -379,13 +378,12 @@ impl ScopeOwner {
                 responder: settings.responder.to(parts),
                 tenant,
                 settings,
-                locks_outside: by == Requester::Record && outer.is_some(),
+                locks_outside: by == Requester::Internal && outer.is_some(),
                 outer,
                 owners: AtomicUsize::new(1),
                 held: Mutex::default(),
                 added: Notify::new(),
                 acquiring: tokio::sync::Mutex::default(),
-                refusal: Refusal::default(),
             }),
         })
     }

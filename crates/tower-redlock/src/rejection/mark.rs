@@ -3,10 +3,9 @@
 //! A mark is an extension of the response. A handler of tonic returns a `Status`, which keeps the headers of a response and
 //! not its extensions. So the response to a gRPC request has a header as well, until the layer removes it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, Response};
 
 use super::grpc;
 
@@ -15,42 +14,51 @@ const HEADER: HeaderName = HeaderName::from_static("redlock-mark");
 /// Random, so that no mark of another process counts. A handler may pass on the response of another service.
 static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX));
 
+/// The reason why a response is not stored. It belongs to the response and not to the request, so that another response is
+/// stored, for example after a failed commit.
+///
+/// Only responses to recorded requests have a mark. Otherwise a handler could pass on the marked response of another
+/// service in this process, and its own work would count as not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// The handler did no work.
+    /// The handler did no work. This lets a retry run, so it never replaces another mark.
     NothingDone,
     /// The handler can't find out whether its work was done.
     Unfinished,
+    /// The handler has saved the response itself.
+    #[cfg(feature = "sql")]
+    Saved { expires_at: u64 },
 }
 
+/// The marks that a header can have, by their distance from [`FIRST`].
+const IN_HEADER: [(u64, Mark); 2] = [(0, Mark::NothingDone), (1, Mark::Unfinished)];
+
 impl Mark {
-    /// Adds the header, if these are the headers of a gRPC response.
-    pub(crate) fn add_to(self, headers: &mut HeaderMap) {
-        if grpc::content_type(headers).is_some() {
-            headers.insert(HEADER, (*FIRST + self as u64).into());
+    pub(crate) fn set<B>(self, response: &mut Response<B>) {
+        let mark = Self::either(Some(self), Self::take(response)).unwrap_or(self);
+        response.extensions_mut().insert(mark);
+        if grpc::content_type(response.headers()).is_some()
+            && let Some((distance, _)) = IN_HEADER.into_iter().find(|(_, other)| *other == mark)
+        {
+            response.headers_mut().insert(HEADER, (*FIRST + distance).into());
         }
+    }
+
+    /// Removes the extension and the header.
+    pub(crate) fn take<B>(response: &mut Response<B>) -> Option<Self> {
+        let in_header = Self::take_from(response.headers_mut());
+        Self::either(response.extensions_mut().remove(), in_header)
     }
 
     /// Removes the header.
     pub(crate) fn take_from(headers: &mut HeaderMap) -> Option<Self> {
         let value: u64 = headers.remove(HEADER)?.to_str().ok()?.parse().ok()?;
-        [Self::NothingDone, Self::Unfinished]
+        IN_HEADER
             .into_iter()
-            .find(|mark| *FIRST + *mark as u64 == value)
-    }
-}
-
-/// Tells the scope of a request that its handler has called [`after_work`](super::Rejection::after_work) on a rejection.
-/// The response can't tell that if the handler converts the rejection to an error of its own.
-#[derive(Clone, Default)]
-pub(crate) struct AfterWork(Arc<AtomicBool>);
-
-impl AfterWork {
-    pub(super) fn set(&self) {
-        self.0.store(true, Ordering::Release);
+            .find_map(|(distance, mark)| (*FIRST + distance == value).then_some(mark))
     }
 
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.load(Ordering::Acquire)
+    fn either(first: Option<Self>, second: Option<Self>) -> Option<Self> {
+        first.filter(|first| *first != Self::NothingDone).or(second).or(first)
     }
 }

@@ -10,6 +10,7 @@ mod outage;
 mod problem;
 mod reasons;
 mod responder;
+mod work;
 
 use std::error::Error;
 use std::fmt;
@@ -24,11 +25,12 @@ pub(crate) use self::body::RejectionBody;
 pub use self::kind::RejectionKind;
 pub(crate) use self::lock_error::is_ours;
 pub(crate) use self::log::About;
-pub(crate) use self::mark::{AfterWork, Mark};
+pub(crate) use self::mark::Mark;
 pub(crate) use self::outage::Outage;
 pub(crate) use self::reasons::why_lost;
 pub use self::responder::RejectionResponse;
-pub(crate) use self::responder::{Recorded, Responder};
+pub(crate) use self::responder::Responder;
+pub(crate) use self::work::Work;
 
 /// The reason why a layer rejects a request, and the response for it. For example, the lock was not acquired or was
 /// lost.
@@ -124,16 +126,7 @@ pub struct Rejection {
     source: Option<Arc<dyn Error + Send + Sync>>,
     responder: Responder,
     nothing_done: bool,
-    after_work: Option<AfterWork>,
 }
-
-/// Marks the response of a request that was rejected before its handler did any work. It is an extension of
-/// the response, so that the response of a handler is never mistaken for a rejection.
-///
-/// Only responses to recorded requests have it. Otherwise a handler could pass on the marked response of another
-/// service in this process, and its own work would count as not done.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NothingDone;
 
 impl Rejection {
     /// Returns the reason for the rejection.
@@ -241,8 +234,7 @@ impl Rejection {
             response.headers_mut().entry(RETRY_AFTER).or_insert(millis.div_ceil(1000).into());
         }
         if self.nothing_done && !self.responder.is_unrecorded() {
-            response.extensions_mut().insert(NothingDone);
-            Mark::NothingDone.add_to(response.headers_mut());
+            Mark::NothingDone.set(&mut response);
         }
         response
     }
@@ -260,17 +252,10 @@ impl Rejection {
         self
     }
 
-    /// Marks the rejection of a request that an `IdempotencyLayer` records.
-    pub(crate) fn of_recorded(mut self) -> Self {
-        self.responder.set_recorded();
+    /// Lets the rejection report to the work of its request. A layer above the `IdempotencyLayer` does not know that work.
+    pub(crate) fn reporting_to(mut self, work: &Work) -> Self {
+        self.responder.set_work(work.clone());
         self
-    }
-
-    /// Returns the flag that [`after_work`](Self::after_work) sets on this rejection and its clones. `None` if work may be
-    /// done already, or if no `IdempotencyLayer` records the request.
-    pub(crate) fn watch_after_work(&mut self) -> Option<AfterWork> {
-        let is_watched = self.nothing_done && !self.responder.is_unrecorded();
-        is_watched.then(|| self.after_work.get_or_insert_default().clone())
     }
 
     /// Returns `retry_after` in milliseconds. At least 1, so that neither the body nor the header is ever 0.

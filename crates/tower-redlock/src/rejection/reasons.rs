@@ -23,7 +23,6 @@ impl Rejection {
             lease_remaining: None,
             source: None,
             responder: Responder::default(),
-            after_work: None,
             // With these, a handler has run.
             nothing_done: !matches!(
                 kind,
@@ -111,8 +110,8 @@ impl Rejection {
     /// ```
     #[must_use]
     pub fn after_work(self) -> Self {
-        if let Some(after_work) = &self.after_work {
-            after_work.set();
+        if let Some(work) = self.responder.work() {
+            work.done();
         }
         Self { nothing_done: false, ..self }
     }

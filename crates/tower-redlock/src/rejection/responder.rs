@@ -6,7 +6,7 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{Rejection, RejectionBody, grpc};
+use super::{Rejection, RejectionBody, Work, grpc};
 #[cfg(not(feature = "axum"))]
 use crate::BoxError;
 
@@ -18,17 +18,14 @@ const NOT_IN_URI: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>');
 
 type Render = Arc<dyn Fn(&Rejection) -> Response<RejectionBody> + Send + Sync>;
 
-/// The extension of a request that an `IdempotencyLayer` records.
-#[derive(Clone, Copy)]
-pub(crate) struct Recorded;
-
 /// Selects the response to a rejected request. Each layer has one, and each of its rejections a clone.
 #[derive(Clone, Default)]
 pub(crate) struct Responder {
     settings: Arc<Settings>,
     /// The content type of a gRPC request.
     grpc: Option<Arc<HeaderValue>>,
-    /// No `IdempotencyLayer` records the request.
+    work: Option<Work>,
+    /// The request is known, and has no `work`. A rejection that a handler has made itself knows no request.
     is_unrecorded: bool,
 }
 
@@ -60,15 +57,21 @@ impl Responder {
 
     /// Returns the responder for a request.
     pub(crate) fn to(&self, request: &Parts) -> Self {
+        let work = request.extensions.get::<Work>().cloned();
         Self {
             settings: Arc::clone(&self.settings),
             grpc: grpc::content_type(&request.headers).map(Arc::new),
-            is_unrecorded: request.extensions.get::<Recorded>().is_none(),
+            is_unrecorded: work.is_none(),
+            work,
         }
     }
 
-    pub(super) fn set_recorded(&mut self) {
-        self.is_unrecorded = false;
+    pub(super) fn set_work(&mut self, work: Work) {
+        (self.work, self.is_unrecorded) = (Some(work), false);
+    }
+
+    pub(crate) fn work(&self) -> Option<&Work> {
+        self.work.as_ref()
     }
 
     pub(super) fn is_unrecorded(&self) -> bool {

@@ -9,11 +9,12 @@ use http_body::Body;
 use http_body_util::BodyExt;
 use sqlx::{Database, Transaction};
 
-use super::super::pending::{NotStored, PendingRecord};
+use super::super::pending::PendingRecord;
 use super::super::store::{Entry, Existing, WriteResult};
 use super::statement::RunStatement;
 use super::{row, write_result};
 use crate::BoxError;
+use crate::rejection::Mark;
 
 impl PendingRecord {
     /// Saves the response in a transaction of the handler, so that the work and its record are committed
@@ -120,7 +121,7 @@ impl PendingRecord {
         let written = connection.run(&write, connection.preparation()).await;
         match written.map(|answer| write_result(answer.changed)) {
             Ok(WriteResult::Stored) => {
-                parts.extensions.insert(NotStored::Saved { expires_at });
+                parts.extensions.insert(Mark::Saved { expires_at });
                 Ok(Response::from_parts(parts, body))
             }
             Ok(WriteResult::Superseded) => Err(SaveError::Superseded),
