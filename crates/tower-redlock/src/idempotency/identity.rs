@@ -111,6 +111,11 @@ impl Identities {
         keys
     }
 
+    /// Returns whether the request has a single entry in the store, and a single lock.
+    pub(super) fn is_one(&self) -> bool {
+        self.other().is_none() && self.alias.is_none()
+    }
+
     /// The second identity, if it has an id of its own.
     fn other(&self) -> Option<Identity> {
         self.as_sent.filter(|as_sent| as_sent.id != self.usual.id)

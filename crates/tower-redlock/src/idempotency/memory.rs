@@ -13,7 +13,7 @@ use redlock_core::FencingToken;
 
 use super::record::Record;
 use super::record_id::RecordId;
-use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
+use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 
 /// A store in the memory of this process, for tests. A new process has no records, so it handles the retries of earlier
@@ -146,7 +146,16 @@ impl RecordStore for MemoryRecords {
         existing: Existing,
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
-        Ok(self.write(id, Entry::Unfinished(attempt), existing, token))
+        Ok(written(&self.write(id, Entry::Unfinished(attempt), existing, token)))
+    }
+
+    async fn find_or_begin(
+        &self,
+        id: &RecordId,
+        attempt: Attempt,
+        token: Option<FencingToken>,
+    ) -> Result<Begun, BoxError> {
+        Ok(self.write(id, Entry::Unfinished(attempt), Existing::Keep, token))
     }
 
     async fn save(
@@ -160,7 +169,7 @@ impl RecordStore for MemoryRecords {
             // The status is sufficient for a 410.
             (record.body, record.headers, record.trailers) = Default::default();
         }
-        Ok(self.write(id, Entry::Finished(record), Existing::Replace, token))
+        Ok(written(&self.write(id, Entry::Finished(record), Existing::Replace, token)))
     }
 
     async fn abort(
@@ -199,7 +208,7 @@ impl MemoryRecords {
         entry: Entry,
         attempts: Existing,
         token: Option<FencingToken>,
-    ) -> WriteResult {
+    ) -> Begun {
         let size = match &entry {
             Entry::Finished(record) => size(record),
             Entry::Unfinished(_) => OVERHEAD,
@@ -211,8 +220,8 @@ impl MemoryRecords {
         let may_replace = |stored: &StoredEntry| {
             stored.is_unfinished() && attempts == Existing::Replace && stored.token <= token
         };
-        if existing.is_some_and(|stored| !may_replace(stored)) {
-            return WriteResult::Superseded;
+        if let Some(kept) = existing.filter(|stored| !may_replace(stored)) {
+            return Begun::Found(kept.entry.clone());
         }
         let caller = existing.map_or_else(|| id.caller_group(), |stored| stored.caller);
         records.remove(id);
@@ -227,8 +236,12 @@ impl MemoryRecords {
                 "`MemoryRecords` is full and evicts records before they expire, so their retries are handled again: use `SqlRecords` or `RedisRecords`"
             );
         }
-        WriteResult::Stored
+        Begun::Stored
     }
+}
+
+fn written(begun: &Begun) -> WriteResult {
+    if matches!(begun, Begun::Stored) { WriteResult::Stored } else { WriteResult::Superseded }
 }
 
 impl StoredEntry {

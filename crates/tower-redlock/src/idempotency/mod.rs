@@ -225,7 +225,7 @@ pub use self::service::IdempotencyService;
 pub use self::settings::{CREDENTIAL_HEADERS, Unfinished};
 #[cfg(feature = "sql")]
 pub use self::sql::{RecordConnection, RecordPool, SaveError, SqlRecords};
-pub use self::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
+pub use self::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 pub use self::webhooks::EventId;
 pub use crate::key::idempotency_key::{HEADER, key};
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::{Extensions, Request, Response, StatusCode};
+use http::{Extensions, HeaderMap, Request, Response, StatusCode};
 use http_body::Body;
 use redlock_core::LostReason;
 use tower_service::Service;
@@ -20,7 +20,7 @@ use super::record::publish_expiry;
 use super::record_id::RecordId;
 use super::recovery::NEEDS_TOKEN;
 use super::settings::{Settings, Unfinished};
-use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
+use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use super::writes::{abort, begin_in_time, end};
 use crate::cause::root_cause;
 use crate::lock::LockScope;
@@ -32,12 +32,22 @@ use crate::{BoxError, BoxFuture};
 /// run unrecorded because a layer in between lost them.
 pub(super) struct Recorder<S, T> {
     pub(super) inner: S,
+    pub(super) recording: Arc<Recording<T>>,
+}
+
+/// One request that has its lock.
+pub(super) struct Recording<T> {
     pub(super) settings: Arc<Settings>,
     pub(super) store: Arc<T>,
     pub(super) identities: Identities,
+    /// The store had no entry before the lock was acquired.
+    pub(super) is_new: bool,
     pub(super) work: Work,
     pub(super) scope: LockScope,
 }
+
+/// Breaks with the response to a request whose handler must not run.
+type Step<B, T> = ControlFlow<Response<BufferedBody<B>>, T>;
 
 impl<S, T, ReqBody, ResBody> Service<Request<ReqBody>> for Recorder<S, T>
 where
@@ -59,74 +69,109 @@ where
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
         // Calls the instance that was polled ready, because its clone may not be ready.
         let unready = self.inner.clone();
-        let ready = Self {
-            inner: mem::replace(&mut self.inner, unready),
-            settings: Arc::clone(&self.settings),
-            store: Arc::clone(&self.store),
-            identities: self.identities,
-            work: self.work.clone(),
-            scope: self.scope.clone(),
-        };
-        let (identities, store, scope) =
-            (self.identities, Arc::clone(&self.store), self.scope.clone());
-        let policy = self.settings.on_unfinished;
+        let ready = mem::replace(&mut self.inner, unready);
+        let recording = Arc::clone(&self.recording);
         Box::pin(async move {
-            let response = ready.handle(request).await;
-            identities.copy(&*store, &scope).await;
+            let response = match recording.admit().await {
+                ControlFlow::Continue(admitted) => recording.handle(admitted, ready, request).await,
+                ControlFlow::Break(response) => Ok(response),
+            };
+            let Recording { settings, store, identities, scope, .. } = &*recording;
+            identities.copy(&**store, scope).await;
             if let Some(alias) = identities.alias {
-                alias.end(&*store, &scope, policy).await;
+                alias.end(&**store, scope, settings.on_unfinished).await;
             }
             response
         })
     }
 }
 
-impl<S, T: RecordStore> Recorder<S, T> {
-    async fn handle<ReqBody, ResBody>(
-        self,
+impl<T: RecordStore> Recording<T> {
+    /// Decides whether the handler runs, and stores its attempt.
+    async fn admit<B>(&self) -> Step<B, (Identity, PendingRecord)> {
+        let Self { settings, store, identities, scope, .. } = self;
+        let identity = available(settings, identities.stored(&**store).await)?;
+        let Identity { id, fingerprint, .. } = identity;
+        let token = scope.token(&id.lock_key());
+        let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
+        let mut record =
+            PendingRecord { id, fingerprint, token, earlier: None, settings: Arc::clone(settings) };
+        // Looks the entry up again, because a duplicate may have come before the lock was acquired. That is rare, so a
+        // new request begins in the same call.
+        let found = if self.is_new && stores_attempts && token.is_some() && identities.is_one() {
+            match available(settings, begin_in_time(store, &record, false, scope).await)? {
+                Begun::Stored => return ControlFlow::Continue((identity, record)),
+                Begun::Found(entry) => Some(entry),
+                Begun::Superseded => return self.superseded(&identity, &record).await,
+            }
+        } else {
+            available(settings, in_time(store.find(&id)).await)?
+        };
+        record.earlier = replay(settings, &identity, found)?;
+        if let Some(refusal) =
+            record.earlier.and_then(|earlier| settings.refusal(earlier, &identity))
+        {
+            if refusal.kind() == RejectionKind::OutcomeUnknown {
+                log_interrupted(&id);
+            }
+            return refuse(settings, refusal);
+        }
+        let alias = match free_alias(&**store, identities.alias, id).await {
+            Ok(alias) => alias,
+            Err(refusal) => return refuse(settings, refusal),
+        };
+        if stores_attempts {
+            let begun = available(settings, begin_in_time(store, &record, true, scope).await)?;
+            if !matches!(begun, Begun::Stored) {
+                return self.superseded(&identity, &record).await;
+            }
+        }
+        if let Some((alias, existing)) = alias
+            && let Err(rejection) = alias.begin(&**store, &record, existing, scope).await
+        {
+            abort(store, &record, scope).await;
+            return refuse(settings, rejection);
+        }
+        ControlFlow::Continue((identity, record))
+    }
+
+    /// Answers a request whose attempt the store has not accepted.
+    async fn superseded<B, C>(&self, identity: &Identity, record: &PendingRecord) -> Step<B, C> {
+        let found = find(&*self.store, &self.settings, identity).await?;
+        let is_older = record.earlier.is_some() && record.token.is_none();
+        if found.is_some() && is_older {
+            tracing::warn!(id = %record.id, "a retry is refused: {NEEDS_TOKEN}");
+            return refuse(&self.settings, Rejection::outcome_unknown());
+        }
+        // This request lost its lock.
+        refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
+    }
+
+    /// Notes that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
+    fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
+        publish_expiry(expires_at, response);
+        if self.identities.is_one() {
+            self.scope.release_in_background();
+        }
+    }
+
+    /// Calls the handler, and stores its response.
+    async fn handle<S, ReqBody, ResBody>(
+        &self,
+        (identity, record): (Identity, PendingRecord),
+        mut inner: S,
         mut request: Request<ReqBody>,
     ) -> Result<Response<BufferedBody<ResBody>>, S::Error>
     where
         S: Service<Request<ReqBody>, Response = Response<ResBody>>,
         ResBody: Body<Data = Bytes, Error: Into<BoxError>>,
     {
-        let Self { mut inner, settings, store, identities, work, scope } = self;
-        let identity = match identities.stored(&*store).await {
-            Ok(stored) => stored,
-            Err(error) => return Ok(rejected(&settings, Rejection::records_unavailable(error))),
-        };
-        let Identity { id, fingerprint, .. } = identity;
-        // Looks the record up again, because a duplicate may have finished before the lock was acquired.
-        let earlier = match find(&*store, &settings, &identity).await {
-            ControlFlow::Continue(earlier) => earlier,
-            ControlFlow::Break(response) => return Ok(response),
-        };
-        if let Some(refusal) = earlier.and_then(|earlier| settings.refusal(earlier, &identity)) {
-            if refusal.kind() == RejectionKind::OutcomeUnknown {
-                log_interrupted(&id);
-            }
-            return Ok(rejected(&settings, refusal));
-        }
-        let alias = match free_alias(&*store, identities.alias, id).await {
-            Ok(alias) => alias,
-            Err(refusal) => return Ok(rejected(&settings, refusal)),
-        };
-        let token = scope.token(&id.lock_key());
-        let record = PendingRecord { id, fingerprint, token, earlier, settings };
-        if let ControlFlow::Break(response) = begin(&store, &record, &identity, &scope).await {
-            return Ok(response);
-        }
-        if let Some((alias, existing)) = alias
-            && let Err(rejection) = alias.begin(&*store, &record, existing, &scope).await
-        {
-            abort(&store, &record, &scope).await;
-            return Ok(rejected(&record.settings, rejection));
-        }
+        let Self { settings, store, work, scope, .. } = self;
+        let id = record.id;
         Outcome::Handled.count();
         request.extensions_mut().insert(id);
         request.extensions_mut().insert(record.clone());
 
-        let settings = &*record.settings;
         let has_route = has_route(request.extensions());
         // The attempt stays after an error or a panic, because part of the work may be done.
         let mut response = work.watch(inner.call(request)).await?;
@@ -142,14 +187,16 @@ impl<S, T: RecordStore> Recorder<S, T> {
         if mark.is_some() || !is_recorded {
             match mark {
                 #[cfg(feature = "sql")]
-                Some(Mark::Saved { expires_at }) => publish_expiry(expires_at, &mut parts.headers),
+                Some(Mark::Saved { expires_at }) => {
+                    self.note_stored(expires_at, &mut parts.headers)
+                }
                 Some(Mark::Unfinished) => {}
                 Some(Mark::NothingDone) | None => {
                     // For a layer around this one.
                     if let Some(mark) = mark {
                         parts.extensions.insert(mark);
                     }
-                    abort(&store, &record, &scope).await;
+                    abort(store, &record, scope).await;
                 }
             }
             return Ok(Response::from_parts(parts, body));
@@ -160,8 +207,8 @@ impl<S, T: RecordStore> Recorder<S, T> {
         }
         let finished = record.finished(&parts, whole);
         let expires_at = finished.expires_at;
-        match end(&store, &record, Some(finished), &scope).await {
-            Some(WriteResult::Stored) => publish_expiry(expires_at, &mut parts.headers),
+        match end(store, &record, Some(finished), scope).await {
+            Some(WriteResult::Stored) => self.note_stored(expires_at, &mut parts.headers),
             // This handler may have found the work of an earlier attempt done, whose response is the right one.
             Some(WriteResult::Superseded) => {
                 if let Ok(Some(Entry::Finished(stored))) = in_time(store.find(&id)).await
@@ -193,34 +240,37 @@ fn has_route(_: &Extensions) -> bool {
     true
 }
 
-/// Looks up an earlier request with this id. Breaks with the response to a duplicate, or with a rejection if
-/// the record can't be replayed or looked up. Continues with an attempt that has no response yet.
+/// Looks up an earlier request with this id, and goes on as [`replay`].
 pub(super) async fn find<B>(
     store: &impl RecordStore,
     settings: &Settings,
     request: &Identity,
-) -> ControlFlow<Response<BufferedBody<B>>, Option<Attempt>> {
-    let rejection = match in_time(store.find(&request.id)).await {
-        Ok(found) => {
-            settings.outage.succeeded();
-            let record = match found {
-                None => return ControlFlow::Continue(None),
-                Some(Entry::Unfinished(attempt)) => return ControlFlow::Continue(Some(attempt)),
-                Some(Entry::Finished(record)) => record,
-            };
-            if let Some(other) = settings.mismatch(request, record.fingerprint, Some(record.status))
-            {
-                other
-            } else if let Some(response) = settings.replay(&record) {
-                Outcome::Replayed.count();
-                return ControlFlow::Break(response);
-            } else {
-                Rejection::response_not_stored(record.status)
-            }
-        }
-        Err(error) => Rejection::records_unavailable(error),
+) -> Step<B, Option<Attempt>> {
+    let found = available(settings, in_time(store.find(&request.id)).await)?;
+    settings.outage.succeeded();
+    replay(settings, request, found)
+}
+
+/// Breaks with the response to a duplicate, or with a rejection if the record can't be replayed. Continues with an
+/// attempt that has no response yet.
+fn replay<B>(
+    settings: &Settings,
+    request: &Identity,
+    found: Option<Entry>,
+) -> Step<B, Option<Attempt>> {
+    let record = match found {
+        None => return ControlFlow::Continue(None),
+        Some(Entry::Unfinished(attempt)) => return ControlFlow::Continue(Some(attempt)),
+        Some(Entry::Finished(record)) => record,
     };
-    ControlFlow::Break(rejected(settings, rejection))
+    if let Some(other) = settings.mismatch(request, record.fingerprint, Some(record.status)) {
+        return refuse(settings, other);
+    }
+    let Some(response) = settings.replay(&record) else {
+        return refuse(settings, Rejection::response_not_stored(record.status));
+    };
+    Outcome::Replayed.count();
+    ControlFlow::Break(response)
 }
 
 /// Returns the alias that the request has to store, or its refusal if it was sent with an earlier token.
@@ -242,37 +292,16 @@ async fn free_alias(
     }
 }
 
-/// Stores that the request begins. Breaks with the response if it must not be handled.
-async fn begin<T: RecordStore, B>(
-    store: &Arc<T>,
-    record: &PendingRecord,
-    identity: &Identity,
-    scope: &LockScope,
-) -> ControlFlow<Response<BufferedBody<B>>> {
-    let settings = &*record.settings;
-    if settings.on_unfinished == Unfinished::Rerun {
-        return ControlFlow::Continue(());
-    }
-    match begin_in_time(store, record, scope).await {
-        Ok(WriteResult::Stored) => ControlFlow::Continue(()),
-        Ok(WriteResult::Superseded) => {
-            let found = find(&**store, settings, identity).await?;
-            let is_older = record.earlier.is_some() && record.token.is_none();
-            let rejection = if found.is_some() && is_older {
-                tracing::warn!(id = %record.id, "a retry is refused: {NEEDS_TOKEN}");
-                Rejection::outcome_unknown()
-            } else {
-                // This request lost its lock.
-                Rejection::lost(LostReason::TakenOver).before_the_handler()
-            };
-            ControlFlow::Break(rejected(settings, rejection))
-        }
-        Err(error) => ControlFlow::Break(rejected(settings, Rejection::records_unavailable(error))),
+/// Continues with the answer of the store.
+fn available<B, T>(settings: &Settings, answer: Result<T, BoxError>) -> Step<B, T> {
+    match answer {
+        Ok(answer) => ControlFlow::Continue(answer),
+        Err(error) => refuse(settings, Rejection::records_unavailable(error)),
     }
 }
 
-fn rejected<B>(settings: &Settings, rejection: Rejection) -> Response<BufferedBody<B>> {
-    settings.reject(rejection).map(BufferedBody::rejected)
+fn refuse<B, T>(settings: &Settings, rejection: Rejection) -> Step<B, T> {
+    ControlFlow::Break(settings.reject(rejection).map(BufferedBody::rejected))
 }
 
 fn log_without_body(id: &RecordId, status: StatusCode, error: Option<&BoxError>) {

@@ -15,7 +15,7 @@ use super::body::{BufferedBody, ResponseBody};
 use super::identity::Identities;
 use super::outcome::Outcome;
 use super::record_id::RecordId;
-use super::recorder::{Recorder, find};
+use super::recorder::{Recorder, Recording, find};
 use super::settings::Settings;
 use super::store::RecordStore;
 use crate::lock::{self, Requester};
@@ -107,9 +107,10 @@ where
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
             // An attempt without a response may still be running. If it is, its lock is held.
-            if let ControlFlow::Break(response) = find(&*store, &settings, &identity).await {
-                return Ok(response.map(ResponseBody::buffered));
-            }
+            let is_new = match find(&*store, &settings, &identity).await {
+                ControlFlow::Continue(attempt) => attempt.is_none(),
+                ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
+            };
             let keys = Ok(identities.lock_keys());
             let work = Work::default();
             parts.extensions.insert(work.clone());
@@ -119,7 +120,9 @@ where
             let mut is_locked = false;
             let response = lock::handle(lock, Requester::Internal, keys, request, |scope| {
                 is_locked = true;
-                Recorder { inner, settings, store, identities, work, scope: scope.clone() }
+                let scope = scope.clone();
+                let recording = Recording { settings, store, identities, is_new, work, scope };
+                Recorder { inner, recording: Arc::new(recording) }
             })
             .await?;
             // Under the lock, `Recorder` counts the request.

@@ -70,6 +70,33 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
+    /// Stores that a request begins, unless the store has an entry with this id that has not expired. Returns that entry
+    /// then, and changes nothing.
+    ///
+    /// The default calls [`find`](Self::find), and then [`begin`](Self::begin) with [`Existing::Keep`]. Override it if
+    /// the database can do both in one atomic step, which saves a round trip for each new request.
+    ///
+    /// # Errors
+    ///
+    /// An error of the store. The layer then answers with 503, and does not handle the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the attempt may or may not be stored.
+    fn find_or_begin(
+        &self,
+        id: &RecordId,
+        attempt: Attempt,
+        token: Option<FencingToken>,
+    ) -> impl Future<Output = Result<Begun, Box<dyn Error + Send + Sync>>> + Send {
+        async move {
+            match self.find(id).await? {
+                Some(entry) => Ok(Begun::Found(entry)),
+                None => self.begin(id, attempt, Existing::Keep, token).await.map(Begun::from),
+            }
+        }
+    }
+
     /// Stores the response of a request. This replaces its attempt.
     ///
     /// # Errors
@@ -206,6 +233,28 @@ pub enum WriteResult {
     Superseded,
 }
 
+/// The result of [`RecordStore::find_or_begin`].
+#[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "the value is returned, and never kept")]
+#[non_exhaustive]
+pub enum Begun {
+    /// The store had no entry, or an expired one, and has stored the attempt.
+    Stored,
+    /// The store has this entry, and has changed nothing.
+    Found(Entry),
+    /// The store has changed nothing, because another request has written an entry during this call.
+    Superseded,
+}
+
+impl From<WriteResult> for Begun {
+    fn from(written: WriteResult) -> Self {
+        match written {
+            WriteResult::Stored => Self::Stored,
+            WriteResult::Superseded => Self::Superseded,
+        }
+    }
+}
+
 impl<T: RecordStore> RecordStore for Arc<T> {
     async fn find(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
         T::find(self, id).await
@@ -219,6 +268,15 @@ impl<T: RecordStore> RecordStore for Arc<T> {
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
         T::begin(self, id, attempt, existing, token).await
+    }
+
+    async fn find_or_begin(
+        &self,
+        id: &RecordId,
+        attempt: Attempt,
+        token: Option<FencingToken>,
+    ) -> Result<Begun, BoxError> {
+        T::find_or_begin(self, id, attempt, token).await
     }
 
     async fn save(

@@ -11,7 +11,7 @@ use super::pending::PendingRecord;
 use super::record::Record;
 use super::record_id::RecordId;
 use super::settings::Unfinished;
-use super::store::{Entry, Existing, RecordStore, WriteResult};
+use super::store::{Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::lock::LockScope;
 use crate::store_call::{STORE_WAIT, in_time, no_answer, within};
@@ -31,21 +31,32 @@ static REPEATED: Semaphore = Semaphore::const_new(1000);
 
 /// Stores the attempt in a task. If the store needs too long, the request is rejected, and the task removes the attempt
 /// as soon as it is stored. Otherwise a retry would count as that of an interrupted request.
+///
+/// `has_looked`: the request has looked its entry up under the lock. Otherwise it needs a fencing token, because after an
+/// error only the token tells its own attempt, which is removed, from that of an interrupted request.
 pub(super) async fn begin_in_time<T: RecordStore>(
     store: &Arc<T>,
     record: &PendingRecord,
+    has_looked: bool,
     scope: &LockScope,
-) -> Result<WriteResult, BoxError> {
+) -> Result<Begun, BoxError> {
     let (answer, mut answered) = oneshot::channel();
     let begins = (Arc::clone(store), record.clone(), scope.keep_until_dropped());
     scope.detached().spawn(async move {
         let (store, record, _locked) = begins;
         // An attempt that was not found before belongs to a request that holds the lock as well.
         let existing = if record.earlier.is_some() { Existing::Replace } else { Existing::Keep };
-        let begun = T::begin(&store, &record.id, record.attempt(), existing, record.token);
+        let (id, attempt, token) = (&record.id, record.attempt(), record.token);
+        let begun = async {
+            match has_looked {
+                true => T::begin(&store, id, attempt, existing, token).await.map(Begun::from),
+                false => T::find_or_begin(&store, id, attempt, token).await,
+            }
+        };
         let begun = within(LATE_WAIT, begun).await;
         let late = match &begun {
-            Ok(written) => Ok(*written),
+            Ok(Begun::Stored) => Ok(WriteResult::Stored),
+            Ok(Begun::Found(_) | Begun::Superseded) => Ok(WriteResult::Superseded),
             Err(error) if is_refused(error) => Ok(WriteResult::Superseded),
             Err(error) => Err(error.to_string().into()),
         };

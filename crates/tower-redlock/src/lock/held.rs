@@ -35,6 +35,8 @@ pub(super) struct Held {
     handler_has_called: bool,
     /// The writes that the locks of the layer have to outlive.
     pub(super) writes: Vec<oneshot::Receiver<()>>,
+    /// The response does not wait for the release of the locks of the layer.
+    pub(super) releases_in_background: bool,
     /// The time of the first lock on the servers.
     since: Option<Instant>,
     /// The time at which the policy for unavailable servers replaced the first lock.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{FutureExt, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::request::Parts;
 use parking_lot::{Mutex, MutexGuard};
@@ -305,6 +305,12 @@ impl LockScope {
         writes
     }
 
+    /// Lets the response go out as soon as the locks of the layer are being released. It still waits for the release
+    /// of the handler's locks.
+    pub(crate) fn release_in_background(&self) {
+        self.shared.held.lock().releases_in_background = true;
+    }
+
     /// Returns the tasks that may outlive the request.
     pub(crate) fn detached(&self) -> &Detached {
         &self.shared.settings.state.detached
@@ -476,7 +482,14 @@ impl ScopeOwner {
                 join_all(guards.into_iter().map(Guard::release)).await;
             });
         }
-        held.into_guards()
+        let unawaited =
+            if held.releases_in_background { held.take_guards_of_layer() } else { Vec::new() };
+        let guards = held.into_guards();
+        for guard in unawaited {
+            // The first poll sends the release.
+            _ = guard.release().now_or_never();
+        }
+        guards
     }
 }
 

@@ -9,6 +9,7 @@ mod crashes;
 mod default_callers;
 mod documented_behavior;
 mod fingerprints;
+mod first_requests;
 mod interrupted_requests;
 mod key_sources;
 #[cfg(feature = "metrics")]

@@ -13,8 +13,8 @@ use sqlx::AnyPool;
 #[cfg(feature = "postgres")]
 use tower_redlock::idempotency::SqlRecords;
 use tower_redlock::idempotency::{
-    Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, MemoryRecords, Record,
-    RecordId, RecordStore, WriteResult,
+    Attempt, Begun, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, MemoryRecords,
+    Record, RecordId, RecordStore, WriteResult,
 };
 
 use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
@@ -48,6 +48,12 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
 
     assert!(store.find(&id).await.unwrap().is_none());
     assert_eq!(aborted(None).await, superseded);
+    let find_or_begin =
+        async |id, token| store.find_or_begin(id, attempt(now), token).await.unwrap();
+    assert!(matches!(find_or_begin(&id, token(5)).await, Begun::Stored));
+    let later = store.find_or_begin(&id, attempt(now + 1), token(6)).await.unwrap();
+    assert!(matches!(later, Begun::Found(Entry::Unfinished(found)) if found == attempt(now)));
+    assert_eq!(aborted(token(5)).await, written, "the attempt has kept its token");
     assert_eq!(begin(Existing::Keep, None).await.unwrap(), written);
     for later in [None, token(6)] {
         let kept = begin(Existing::Keep, later).await.unwrap();
@@ -85,12 +91,17 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         assert_eq!([begun(later).await, saved(record("8", 60), later).await], [superseded; 2]);
         assert_eq!(aborted(later).await, superseded, "a record stays until it expires");
     }
+    let Begun::Found(Entry::Finished(found)) = find_or_begin(&id, token(8)).await else { panic!() };
+    assert_eq!((found.body.unwrap(), found.headers), ("7".into(), record("", 60).headers));
     assert_eq!(body(&id).await.unwrap(), "7");
 
     assert_eq!(store.abort(&other, None).await.unwrap(), written);
     assert!(store.find(&other).await.unwrap().is_none());
     assert_eq!(store.save(&other, record("", 0), token(8)).await.unwrap(), written);
     assert!(store.find(&other).await.unwrap().is_none(), "the record has expired");
+    assert!(matches!(find_or_begin(&other, token(1)).await, Begun::Stored));
+    assert_eq!(store.abort(&other, token(1)).await.unwrap(), written);
+    assert_eq!(store.save(&other, record("", 0), token(8)).await.unwrap(), written);
     let mut bodiless = record("", 60);
     bodiless.body = None;
     let saved = store.save(&other, bodiless, None).await.unwrap();
