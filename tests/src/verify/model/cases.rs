@@ -8,7 +8,7 @@ use super::clients::Clients;
 use super::clocks::Clocks;
 use super::cluster::Cluster;
 use super::dates::Dates;
-use super::evictions::Evictions;
+use super::evictions::{Evictions, Version};
 use super::fence::{Fence, Memory};
 use super::lease::Lease;
 use super::lifetimes::Lifetimes;
@@ -372,16 +372,31 @@ fn names() -> Vec<Case> {
 }
 
 fn evictions() -> Vec<Case> {
-    let evicting = |evictions, fails_over, mutant| {
-        let protocol = Evictions { evictions, fails_over, mutant };
-        case(Subject::Quarantine, Effort::Quick, mutant, protocol)
+    use Effort::{Normal, Quick};
+    use Version::{New, Old};
+    let evicting = |effort, versions, evictions, fails_over, mutant| {
+        let protocol = Evictions { versions, evictions, fails_over, mutant };
+        case(Subject::Quarantine, effort, mutant, protocol)
     };
+    let broken = |versions, mutant| evicting(Quick, versions, 3, false, Some(mutant));
     vec![
-        evicting(4, false, None),
-        evicting(3, true, None),
-        evicting(1, false, Some(Mutant::EvictionsFirst)),
-        evicting(2, false, Some(Mutant::FurtherEvictionIgnored)),
-        evicting(1, true, Some(Mutant::EvictionEndsLeaving)),
+        evicting(Quick, &[New, New], 3, false, None),
+        evicting(Quick, &[New, Old], 3, false, None),
+        evicting(Quick, &[Old, Old], 3, false, None),
+        evicting(Quick, &[New, New], 2, true, None),
+        evicting(Quick, &[New, Old], 2, true, None),
+        evicting(Normal, &[New, New, Old], 2, false, None),
+        evicting(Quick, &[New, New], 1, true, Some(Mutant::EvictionEndsLeaving)),
+        broken(&[New, New], Mutant::EvictionsFirst),
+        broken(&[Old, Old], Mutant::FurtherEvictionIgnored),
+        broken(&[New, New], Mutant::VoteWithoutEntry),
+        broken(&[New, New], Mutant::ExtensionTrustsKey),
+        broken(&[New, New], Mutant::ReclaimWithoutEntry),
+        broken(&[New, Old], Mutant::NoticeOutlastsOldProcess),
+        broken(&[New, Old], Mutant::NoticeUnread),
+        broken(&[New, New], Mutant::EntriesWithoutQuarantine),
+        broken(&[New, New], Mutant::ReclaimIgnoresEntry),
+        broken(&[New, New], Mutant::ReleaseTrustsKey),
     ]
 }
 

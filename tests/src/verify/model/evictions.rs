@@ -1,17 +1,22 @@
 //! A model of a single server that evicts keys.
 //!
-//! A server does not say which keys it has evicted, only how many. So the record of the server keeps that count, and any
-//! other count is a loss of data. A client reads the count after its vote, and the next call of the quarantine script
-//! begins a quarantine. Holders set their keys again meanwhile. These keys can be evicted as well, so each further eviction
-//! begins the quarantine again.
+//! A server does not say which keys it has evicted, only how many. So the record of the server keeps that count, and a
+//! client reads the count after its vote. The first call of the quarantine script that finds another count begins a
+//! quarantine, and leaves a *notice* in the record. From then on each lock also has an *entry* in the record, which has no
+//! time to live, and clients read the notice instead of the count. Holders set their keys again during the quarantine, with
+//! entries. So when it ends, every valid lock has an entry, and further evictions do not matter.
 //!
-//! This quarantine leaves the counters and the incarnation in place, so that it does not stop processes that accept
-//! evictions. The server therefore still runs the votes of open connections, and only the count makes them void.
+//! Processes of version 0.2.2 know no entries. Their script replaces a notice by a quarantine, and begins that quarantine
+//! again at each eviction.
+//!
+//! These quarantines leave the counters and the incarnation in place, so that they do not stop processes that accept
+//! evictions. The server therefore still runs the votes of open connections, and only the witness makes them void.
 //!
 //! After a failover, no key is set again until all processes have left the previous server. An eviction must not extend
 //! that time, or steady eviction would end all held locks. It must not shorten that time either.
 //!
-//! Renewals take no time here. [`reclaim`](super::reclaim) has those that arrive late.
+//! Each client has one token. It may extend its key without a lease, as `adopt` and a repair do, and its reclaims may arrive
+//! after its lease. The answers to reclaims take no time here. [`reclaim`](super::reclaim) has those that arrive late.
 
 use std::fmt;
 
@@ -19,12 +24,14 @@ use super::mutant::Mutant;
 use super::search::Protocol;
 
 /// The time to live of a key, and for how long processes may use the previous server, in ticks.
-const TTL: u8 = 3;
-const LEAVING: u8 = 4;
+const TTL: u8 = 2;
+const LEAVING: u8 = 3;
 
 /// The protocol, and the limits of the search.
 #[derive(Clone, Debug)]
 pub struct Evictions {
+    /// The versions of up to three clients.
+    pub versions: &'static [Version],
     /// The most evictions.
     pub evictions: u8,
     /// Whether another server may take over, once.
@@ -33,40 +40,64 @@ pub struct Evictions {
     pub mutant: Option<Mutant>,
 }
 
+/// The version of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Version {
+    /// It keeps entries.
+    New,
+    /// Version 0.2.2.
+    Old,
+}
+
+/// The client that has a key or an entry, and its life.
+type Lock = Option<(usize, u8)>;
+
 /// Everything that affects the next steps. Times are the ticks that are left.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The client whose token is under the key, and the life of the key.
-    key: Option<(usize, u8)>,
+    key: Lock,
+    entry: Lock,
     /// The count of evictions in the statistics of the server.
     evicted: u8,
     /// The count of evictions in the record.
     recorded: u8,
-    /// The number of quarantines that have ended with new counters.
+    /// The id of the notice.
+    notice: Option<u8>,
+    /// Changes when the counters are deleted.
     incarnation: u8,
-    /// The quarantine has deleted the counters, as after a failover.
-    lacks_counters: bool,
     /// `None`: the server is open.
     quarantine: Option<u8>,
     /// The time for which the server sets no key again.
     blocked: u8,
     has_failed_over: bool,
-    /// The time for which the previous server grants locks, and the life of its key.
+    /// The time for which the previous server grants locks, and the life of its lock.
     previous: (u8, u8),
-    clients: [Client; 2],
+    clients: [Client; 3],
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Client {
-    /// The incarnation and the count of evictions in the last report of an open server.
-    report: Option<(u8, u8)>,
-    /// The validity of a vote whose count of evictions is not read yet.
+    /// The incarnation in the last report of an open server, and what the witness has to find.
+    report: Option<(u8, Expected)>,
+    /// The validity of a vote whose witness is not read yet.
     vote: Option<u8>,
-    /// With [`Mutant::EvictionsFirst`]: it has read the count for its next vote.
+    /// With [`Mutant::EvictionsFirst`]: it has read the witness for its next vote.
     has_compared: bool,
     lease: u8,
     /// It has set the missing key of this lease again.
     has_reclaimed: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Expected {
+    Count(u8),
+    Notice(u8),
+}
+
+impl Client {
+    fn keeps_entries(self) -> bool {
+        matches!(self.report, Some((_, Expected::Notice(_))))
+    }
 }
 
 /// A step of the model. The numbers are those of clients.
@@ -78,20 +109,36 @@ pub enum Step {
     EvictLock,
     /// The server evicts a key of another program.
     EvictOther,
-    /// A server without the key takes over, and its quarantine begins.
+    /// The server evicts its record, and a process begins a quarantine.
+    EvictRecord,
+    /// A server without the lock takes over, and its quarantine begins.
     FailOver,
     /// A client reads the state of the server.
     Read(usize),
-    /// A process ends the quarantine.
-    Open,
-    /// The server sets the key for a client, and raises its counter.
-    Vote(usize),
-    /// A client compares the count of evictions with that of its report.
+    /// A client ends the quarantine.
+    Open(usize),
+    /// The server runs an acquisition.
+    Acquire(usize),
+    /// The same, behind a read of the state in the same batch. The batch was written by the earlier report.
+    ReadAndAcquire(usize),
+    /// The server runs an extension.
+    Extend(usize),
+    /// A client compares the witness with its report.
     Compare(usize),
-    /// A holder extends its key, or sets it again.
-    Renew(usize),
+    /// The quarantine script sets the key of a client again.
+    Reclaim(usize),
+    /// A client releases the lock, or the key of a failed attempt.
+    Release(usize),
     /// A client acquires the lock on the previous server.
     LockPrevious(usize),
+}
+
+fn is_of(lock: Lock, client: usize) -> bool {
+    lock.is_some_and(|(holder, _)| holder == client)
+}
+
+fn is_of_another(lock: Lock, client: usize) -> bool {
+    lock.is_some() && !is_of(lock, client)
 }
 
 impl Evictions {
@@ -99,18 +146,72 @@ impl Evictions {
         self.mutant == Some(mutant)
     }
 
-    /// The first step of each call of the quarantine script.
-    fn notice_evictions(&self, state: &mut State) {
-        if state.evicted == state.recorded {
-            return;
-        }
+    fn length(&self) -> u8 {
+        TTL + if self.fails_over { LEAVING } else { 0 }
+    }
+
+    /// The first step of each call of the quarantine script. Returns the notice, if the client knows notices.
+    fn call_script(&self, state: &mut State, client: usize) -> Option<u8> {
+        let has_evicted = state.evicted != state.recorded;
         state.recorded = state.evicted;
-        if state.quarantine.is_none() || !self.has(Mutant::FurtherEvictionIgnored) {
-            state.quarantine = Some(TTL + if self.fails_over { LEAVING } else { 0 });
+        let is_new = self.versions[client] == Version::New;
+        let begins = match state.notice {
+            Some(_) => !is_new && !self.has(Mutant::NoticeOutlastsOldProcess),
+            None => has_evicted,
+        };
+        if begins {
+            state.notice = is_new.then_some(state.evicted);
+            let is_skipped = self.has(Mutant::EntriesWithoutQuarantine)
+                || self.has(Mutant::FurtherEvictionIgnored) && state.quarantine.is_some();
+            if !is_skipped {
+                state.quarantine = Some(self.length());
+            }
+            if self.has(Mutant::EvictionEndsLeaving) {
+                state.blocked = 0;
+            }
         }
-        if self.has(Mutant::EvictionEndsLeaving) {
-            state.blocked = 0;
+        state.notice.filter(|_| is_new)
+    }
+
+    fn read(&self, state: &mut State, client: usize) {
+        let notice = self.call_script(state, client);
+        let expected = notice.map_or(Expected::Count(state.evicted), Expected::Notice);
+        let report = state.quarantine.is_none().then_some((state.incarnation, expected));
+        state.clients[client].report = report;
+    }
+
+    fn acquire(state: &mut State, client: usize, keeps_entries: bool) {
+        if keeps_entries && state.entry.is_some() {
+            state.key = state.key.or(state.entry);
+        } else if state.key.is_none() {
+            Self::grant(state, client, keeps_entries);
         }
+    }
+
+    fn grant(state: &mut State, client: usize, keeps_entries: bool) {
+        state.key = Some((client, TTL));
+        if keeps_entries {
+            state.entry = state.key;
+        }
+        let client = &mut state.clients[client];
+        match client.has_compared {
+            true => (client.lease, client.has_compared) = (TTL, false),
+            false => client.vote = Some(TTL),
+        }
+    }
+
+    fn is_confirmed(&self, state: &State, client: usize) -> bool {
+        let Some((incarnation, expected)) = state.clients[client].report else { return false };
+        incarnation == state.incarnation
+            && match expected {
+                Expected::Count(count) => count == state.evicted,
+                Expected::Notice(id) => state.notice == Some(id) || self.has(Mutant::NoticeUnread),
+            }
+    }
+
+    fn lose_record(&self, state: &mut State) {
+        (state.entry, state.notice, state.recorded) = (None, None, state.evicted);
+        (state.quarantine, state.incarnation) = (Some(self.length()), state.incarnation + 1);
     }
 }
 
@@ -127,33 +228,30 @@ impl Protocol for Evictions {
         if state.evicted < self.evictions {
             steps.push(Step::EvictOther);
             steps.extend(state.key.map(|_| Step::EvictLock));
+            steps.extend(state.notice.filter(|_| !self.fails_over).map(|_| Step::EvictRecord));
         }
         if self.fails_over && !state.has_failed_over {
             steps.push(Step::FailOver);
         }
-        if state.quarantine == Some(0) {
-            steps.push(Step::Open);
-        }
-        let compares_first = self.has(Mutant::EvictionsFirst);
-        for (index, client) in state.clients.iter().enumerate() {
-            if client.lease > 0 {
-                steps.push(Step::Renew(index));
-                continue;
-            }
+        for (index, client) in state.clients.iter().enumerate().take(self.versions.len()) {
             if client.vote.is_some() {
                 steps.push(Step::Compare(index));
                 continue;
             }
-            steps.push(Step::Read(index));
-            if matches!(state.previous, (1.., 0)) {
+            steps.extend([Step::Read(index), Step::Reclaim(index), Step::Release(index)]);
+            if state.quarantine == Some(0) {
+                steps.push(Step::Open(index));
+            }
+            if client.lease == 0 && matches!(state.previous, (1.., 0)) {
                 steps.push(Step::LockPrevious(index));
             }
-            let has_counters = !state.lacks_counters
-                && client.report.is_some_and(|(incarnation, _)| incarnation == state.incarnation);
-            if compares_first && !client.has_compared {
+            if self.has(Mutant::EvictionsFirst) && !client.has_compared {
                 steps.push(Step::Compare(index));
-            } else if has_counters && state.key.is_none() {
-                steps.push(Step::Vote(index));
+            } else if client.report.is_some() {
+                steps.push(Step::Extend(index));
+                if client.lease == 0 {
+                    steps.extend([Step::Acquire(index), Step::ReadAndAcquire(index)]);
+                }
             }
         }
     }
@@ -163,64 +261,96 @@ impl Protocol for Evictions {
         let less = |ticks: u8| ticks.saturating_sub(1);
         match *step {
             Step::Tick => {
-                state.key = state.key.map(|(holder, left)| (holder, less(left)));
-                state.key = state.key.filter(|(_, left)| *left > 0);
+                for lock in [&mut state.key, &mut state.entry] {
+                    *lock = lock.map(|(holder, left)| (holder, less(left)));
+                    *lock = lock.filter(|(_, left)| *left > 0);
+                }
                 state.quarantine = state.quarantine.map(less);
                 state.blocked = less(state.blocked);
                 state.previous = (less(state.previous.0), less(state.previous.1));
                 for client in &mut state.clients {
-                    (client.vote, client.lease) = (client.vote.map(less), less(client.lease));
+                    client.vote = client.vote.map(less).filter(|left| *left > 0);
+                    client.lease = less(client.lease);
                     client.has_reclaimed &= client.lease > 0;
                 }
             }
             Step::EvictLock => (state.key, state.evicted) = (None, state.evicted + 1),
             Step::EvictOther => state.evicted += 1,
+            Step::EvictRecord => {
+                state.evicted += 1;
+                self.lose_record(&mut state);
+            }
             Step::FailOver => {
-                if state.quarantine.is_none() && state.evicted == state.recorded {
-                    state.previous = (LEAVING, state.key.map_or(0, |(_, left)| left));
+                let is_intact = state.evicted == state.recorded || state.notice.is_some();
+                if state.quarantine.is_none() && is_intact {
+                    let lives = [state.key, state.entry].map(|lock| lock.map_or(0, |lock| lock.1));
+                    state.previous = (LEAVING, lives[0].max(lives[1]));
                 }
-                (state.key, state.recorded, state.has_failed_over) = (None, state.evicted, true);
-                (state.quarantine, state.blocked) = (Some(TTL + LEAVING), LEAVING);
-                state.lacks_counters = true;
+                self.lose_record(&mut state);
+                (state.key, state.blocked, state.has_failed_over) = (None, LEAVING, true);
             }
-            Step::Read(index) => {
-                self.notice_evictions(&mut state);
-                let report = (state.incarnation, state.evicted);
-                state.clients[index].report = state.quarantine.is_none().then_some(report);
+            Step::Read(index) => self.read(&mut state, index),
+            Step::Open(index) => {
+                self.call_script(&mut state, index);
+                state.quarantine = state.quarantine.filter(|left| *left > 0);
             }
-            Step::Open => {
-                self.notice_evictions(&mut state);
-                if state.quarantine == Some(0) {
-                    state.incarnation += u8::from(state.lacks_counters);
-                    (state.quarantine, state.lacks_counters) = (None, false);
-                }
+            Step::Acquire(index) => {
+                let keeps_entries = state.clients[index].keeps_entries();
+                Self::acquire(&mut state, index, keeps_entries);
             }
-            Step::Vote(index) => {
-                state.key = Some((index, TTL));
+            Step::ReadAndAcquire(index) => {
+                let kept_entries = state.clients[index].keeps_entries();
+                self.read(&mut state, index);
+                Self::acquire(&mut state, index, kept_entries);
                 let client = &mut state.clients[index];
-                match client.has_compared {
-                    true => (client.lease, client.has_compared) = (TTL, false),
-                    false => client.vote = Some(TTL),
+                if client.keeps_entries() != kept_entries && !self.has(Mutant::VoteWithoutEntry) {
+                    client.vote = None;
+                }
+            }
+            Step::Extend(index) => {
+                let keeps_entries = state.clients[index].keeps_entries();
+                let trusts_key = self.has(Mutant::ExtensionTrustsKey) && state.key.is_some();
+                let locks = [state.key, state.entry.filter(|_| keeps_entries && !trusts_key)];
+                if locks.iter().any(|lock| is_of(*lock, index))
+                    && !locks.iter().any(|lock| is_of_another(*lock, index))
+                {
+                    Self::grant(&mut state, index, keeps_entries);
                 }
             }
             Step::Compare(index) => {
+                let is_confirmed = self.is_confirmed(&state, index);
                 let client = &mut state.clients[index];
-                let is_same = client.report.is_some_and(|(_, count)| count == state.evicted);
                 match client.vote.take() {
-                    Some(left) if is_same => client.lease = left,
+                    Some(left) if is_confirmed => client.lease = client.lease.max(left),
                     Some(_) => {}
-                    None => client.has_compared = is_same,
+                    None => client.has_compared = is_confirmed,
                 }
             }
-            Step::Renew(index) => {
-                self.notice_evictions(&mut state);
-                let is_missing = state.key.is_none() && state.quarantine.is_some();
-                let is_own = state.key.is_some_and(|(holder, _)| holder == index);
-                if state.blocked == 0 && (is_own || is_missing) {
+            Step::Reclaim(index) => {
+                let keeps_entries = self.call_script(&mut state, index).is_some();
+                let reads_entry = keeps_entries && !self.has(Mutant::ReclaimIgnoresEntry);
+                let is_taken = is_of_another(state.key, index)
+                    || reads_entry && is_of_another(state.entry, index);
+                if state.blocked == 0 && !is_taken {
+                    let client = &mut state.clients[index];
+                    if client.lease > 0 {
+                        client.lease = TTL;
+                        client.has_reclaimed |= state.key.is_none();
+                    }
                     state.key = Some((index, TTL));
-                    state.clients[index].lease = TTL;
-                    state.clients[index].has_reclaimed |= is_missing;
+                    if keeps_entries && !self.has(Mutant::ReclaimWithoutEntry) {
+                        state.entry = state.key;
+                    }
                 }
+            }
+            Step::Release(index) => {
+                let client = &mut state.clients[index];
+                (client.lease, client.has_reclaimed) = (0, false);
+                let has_key = is_of(state.key, index);
+                let has_entry =
+                    is_of(state.entry, index) || has_key && self.has(Mutant::ReleaseTrustsKey);
+                state.key = state.key.filter(|_| !has_key);
+                state.entry = state.entry.filter(|_| !(has_entry && client.keeps_entries()));
             }
             Step::LockPrevious(index) => {
                 (state.previous.1, state.clients[index].lease) = (TTL, TTL);
@@ -230,29 +360,40 @@ impl Protocol for Evictions {
     }
 
     fn fault(&self, state: &State) -> Option<&'static str> {
-        state.clients.iter().all(|client| client.lease > 0).then_some("two clients hold the lock")
+        let holders = state.clients.iter().filter(|client| client.lease > 0);
+        (holders.count() > 1).then_some("two clients hold the lock")
     }
 
-    /// A holder has kept its lock through all evictions and their quarantine.
+    /// A holder has kept its lock through all evictions and their quarantine. Only its entry is left, if it can have one.
     fn is_witness(&self, state: &State) -> bool {
         state.recorded == self.evictions
             && state.quarantine.is_none()
             && state.has_failed_over == self.fails_over
             && state.clients.iter().any(|client| client.has_reclaimed)
+            && (state.key.is_none() || !self.versions.contains(&Version::New))
     }
 
     fn describe(&self, _before: &State, step: &Step) -> String {
-        let name = |client: usize| ["A", "B"][client];
+        let name = |client: usize| {
+            let version = if self.versions[client] == Version::Old { " (0.2.2)" } else { "" };
+            format!("{}{version}", ["A", "B", "C"][client])
+        };
         match *step {
             Step::Tick => "a tick passes".into(),
             Step::EvictLock => "the server evicts the key of the lock".into(),
             Step::EvictOther => "the server evicts another key".into(),
-            Step::FailOver => "a server without the key takes over".into(),
+            Step::EvictRecord => "the server evicts its record".into(),
+            Step::FailOver => "a server without the lock takes over".into(),
             Step::Read(client) => format!("{} reads the state of the server", name(client)),
-            Step::Open => "a process tries to open the server".into(),
-            Step::Vote(client) => format!("the server sets the key for {}", name(client)),
-            Step::Compare(client) => format!("{} compares the count of evictions", name(client)),
-            Step::Renew(client) => format!("{} renews its lease", name(client)),
+            Step::Open(client) => format!("{} tries to open the server", name(client)),
+            Step::Acquire(client) => format!("{} tries to set the key", name(client)),
+            Step::ReadAndAcquire(client) => {
+                format!("{} reads the state and tries to set the key, in one batch", name(client))
+            }
+            Step::Extend(client) => format!("{} tries to extend the key", name(client)),
+            Step::Compare(client) => format!("{} reads the witness", name(client)),
+            Step::Reclaim(client) => format!("{} reclaims the key", name(client)),
+            Step::Release(client) => format!("{} releases the key", name(client)),
             Step::LockPrevious(client) => {
                 format!("{} HOLDS the lock on the previous server", name(client))
             }
@@ -263,6 +404,7 @@ impl Protocol for Evictions {
 impl fmt::Display for Evictions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let failover = if self.fails_over { ", a failover" } else { "" };
-        write!(f, "of 1, ttl {TTL}, evictions {}{failover}", self.evictions)
+        let versions = format!("{:?}", self.versions).to_lowercase();
+        write!(f, "of 1, {versions}, evictions {}{failover}", self.evictions)
     }
 }

@@ -151,7 +151,7 @@ pub enum Mutant {
     /// A client compares the count of evictions before its vote, and not after it.
     #[value(name = "M59")]
     EvictionsFirst,
-    /// An eviction during a quarantine does not begin the quarantine again.
+    /// An eviction during a quarantine without entries does not begin the quarantine again.
     #[value(name = "M60")]
     FurtherEvictionIgnored,
     /// An eviction soon after a failover allows reclaims while other processes may use the previous server.
@@ -178,6 +178,30 @@ pub enum Mutant {
     /// The quarantine of a promoted replica behind a host name lasts only for `max_ttl`.
     #[value(name = "M68")]
     PromotedLikeRestarted,
+    /// A vote that was written without an entry counts under a later report that has the notice.
+    #[value(name = "M80")]
+    VoteWithoutEntry,
+    /// An extension does not read the entry if the key has its token.
+    #[value(name = "M81")]
+    ExtensionTrustsKey,
+    /// A reclaim writes no entry.
+    #[value(name = "M82")]
+    ReclaimWithoutEntry,
+    /// A process of version 0.2.2 leaves the notice in the record.
+    #[value(name = "M83")]
+    NoticeOutlastsOldProcess,
+    /// The witness does not read the notice.
+    #[value(name = "M84")]
+    NoticeUnread,
+    /// The first eviction begins no quarantine, because locks have entries from then on.
+    #[value(name = "M85")]
+    EntriesWithoutQuarantine,
+    /// A reclaim replaces the entry of another holder.
+    #[value(name = "M86")]
+    ReclaimIgnoresEntry,
+    /// A release removes the entry of another holder if the key has its token.
+    #[value(name = "M87")]
+    ReleaseTrustsKey,
 }
 
 impl fmt::Display for Mutant {
