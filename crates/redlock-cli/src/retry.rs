@@ -1,10 +1,9 @@
-//! Retries the first requests of a process. They can fail because its connections are not open yet, or because other
-//! machines ask for the same key at the same moment.
+//! Retries the first requests of a process. They can fail because its connections are not open yet.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use redlock_core::{ErrorKind, LockError, ServerAnswer};
+use redlock_core::{ErrorKind, LockError};
 use tokio::time::{Instant, sleep};
 
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -34,25 +33,8 @@ pub(crate) fn apart() -> Duration {
     Duration::from_millis(fastrand::u64(PAUSE_MILLIS))
 }
 
-/// Whether a result is final. It is not final if servers may still be connecting, or if simultaneous requests have
-/// split the votes.
+/// Whether a result is final. It is not final if servers may still be connecting.
 pub(crate) fn is_decided<T>(result: &Result<T, LockError>) -> bool {
-    match result {
-        Err(error) if error.is_contended() => has_holder(error),
-        Err(error) => !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired),
-        Ok(_) => true,
-    }
-}
-
-/// Whether one holder has the key on a majority of the servers.
-///
-/// Simultaneous requests can each get a minority of the servers. All of these requests are then denied, and nobody
-/// holds the lock.
-pub(crate) fn has_holder(error: &LockError) -> bool {
-    let holders = error.servers().iter().filter_map(|server| match &server.answer {
-        ServerAnswer::Held { label, .. } => Some(label),
-        _ => None,
-    });
-    let servers_of = |holder| holders.clone().filter(|other| *other == holder).count();
-    holders.clone().any(|holder| servers_of(holder) > error.servers().len() / 2)
+    let kind = result.as_ref().err().map(LockError::kind);
+    !matches!(kind, Some(ErrorKind::Unavailable | ErrorKind::Expired))
 }

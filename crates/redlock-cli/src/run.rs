@@ -1,7 +1,6 @@
 //! `redlock run`: runs a command while holding the lock on a key.
 
-mod delay;
-mod earlier_run;
+mod failure_note;
 mod lock;
 mod orphans;
 mod process;
@@ -17,8 +16,7 @@ use redlock_core::{Guard, Lease, LeaseState, Redlock, parse_duration};
 use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use self::earlier_run::{forget_failure, note_failure};
-use self::lock::Acquisition;
+use self::failure_note::{forget_failure, note_failure};
 pub(crate) use self::lock::RESTART;
 use self::process::Process;
 use self::program::find;
@@ -94,7 +92,7 @@ impl Run {
         let mut signals = Signals::listen()?;
         let stops = (suspensions()?, background_reads()?);
         let guard = tokio::select! {
-            guard = Acquisition::new(self, redlock).lock() => guard?,
+            guard = self.lock(redlock) => guard?,
             signal = signals.next() => return Err(Failure::of_signal(signal.as_raw())),
         };
         let locked_at = Instant::now();

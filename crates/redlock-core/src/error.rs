@@ -156,6 +156,23 @@ impl LockError {
         &self.0.servers
     }
 
+    /// Whether one holder has the key on a majority of the servers, or in this process.
+    ///
+    /// Simultaneous requests can each get a minority of the servers. All of these requests are then denied, and nobody
+    /// holds the lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_holder(&self) -> bool {
+        let servers = self.servers();
+        let holders = servers.iter().filter_map(|server| match &server.answer {
+            ServerAnswer::Held { label, .. } => Some(label),
+            _ => None,
+        });
+        let servers_of = |holder| holders.clone().filter(|other| *other == holder).count();
+        servers.is_empty() && self.holder().is_some()
+            || holders.clone().any(|holder| servers_of(holder) > servers.len() / 2)
+    }
+
     fn new(kind: ErrorKind, reason: impl Into<String>) -> Self {
         Self(Arc::new(Inner {
             kind,
@@ -226,6 +243,13 @@ impl LockError {
             inner.retry_after = Some(Duration::ZERO);
             inner.servers = servers;
         })
+    }
+
+    /// A scheduled job can't tell whether another machine has run it.
+    pub(crate) fn skipped(cause: impl fmt::Display) -> Self {
+        let reason =
+            format!("{cause}, so the job was skipped; check whether another machine has run it");
+        Self::new(ErrorKind::Unavailable, reason)
     }
 
     pub(crate) fn no_randomness(error: getrandom::Error) -> Self {

@@ -1,179 +1,61 @@
-//! Acquires the lock for `redlock run`. There are two separate waits: for the lock servers (`--server-wait`), and for
-//! another holder of the key (`--wait`).
+//! Acquires the lock for `redlock run`, and turns the errors of the library into exit codes.
 
 use std::io::{Write, stderr};
-use std::mem::replace;
 use std::time::Duration;
 
-use redlock_core::{ErrorKind, Guard, LockError, LockRequest, Redlock, ServerAnswer, ServerReport};
-use tokio::time::{Instant, sleep};
+use redlock_core::{Guard, LockError, LockRequest, Redlock};
 
 use super::Run;
-use super::delay::{Delay, Obstacle};
-use super::earlier_run::{Sighting, Sightings, failed_on};
-use crate::failure::{Failure, LOCKED, UNAVAILABLE};
+use super::failure_note::failed_on;
+use crate::failure::{Failure, LOCKED};
 use crate::report::printable;
-use crate::retry::{apart, has_holder, is_decided, retry_until};
 
 /// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may follow.
 pub(crate) const RESTART: Duration = Duration::from_secs(30);
 
-/// The pause between attempts during an outage, which can end at any time.
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
-
-/// The result of attempts. The outer error ends all waiting: the job has run on another machine, or may have.
-type Attempted = Result<Result<Guard, LockError>, Failure>;
-
-/// The acquisition of the key by one `redlock run`.
-#[derive(Debug)]
-pub(super) struct Acquisition<'r> {
-    run: &'r Run,
-    redlock: &'r Redlock,
-    delay: Delay,
-    sightings: Sightings,
-    /// The machine on which the job has failed within `--min-hold`.
-    failed_on: Option<String>,
-}
-
-impl<'r> Acquisition<'r> {
-    pub(super) fn new(run: &'r Run, redlock: &'r Redlock) -> Self {
-        Self {
-            run,
-            redlock,
-            delay: Delay::begin(),
-            sightings: Sightings::default(),
-            failed_on: None,
-        }
-    }
-
+impl Run {
     /// Locks the key, and waits for the servers and for other holders as long as the options allow.
-    pub(super) async fn lock(mut self) -> Result<Guard, Failure> {
-        let guard = self.wait_for_both().await?.map_err(|error| self.not_locked(error))?;
-        if self.run.is_scheduled()
-            && let Err(too_late) = self.delay.check(self.run.min_hold)
-        {
-            self.run.release_now(guard, self.redlock).await;
-            return Err(too_late);
-        }
-        Ok(guard)
-    }
-
-    async fn wait_for_both(&mut self) -> Attempted {
-        let mut left = self.run.server_wait(self.redlock);
-        loop {
-            let error = match self.wait_for_holders().await? {
-                Err(error) if is_outage(&error) && !left.is_zero() => error,
-                result => return Ok(result),
-            };
-            self.run.report_outage(&error, left);
-            match self.wait_for_servers(&mut left).await? {
-                // Other machines have waited for the servers too, and may have split the votes. Try again.
-                Err(error) if error.is_contended() => {}
-                result => return Ok(result),
-            }
-        }
-    }
-
-    /// Tries again until a majority of the servers votes, or until no time is `left`.
-    async fn wait_for_servers(&mut self, left: &mut Duration) -> Attempted {
-        let end = Instant::now() + *left;
-        loop {
-            sleep(OUTAGE_PAUSE.min(*left) + apart()).await;
-            let result = self.attempt(Duration::ZERO).await?;
-            *left = end.saturating_duration_since(Instant::now());
-            if left.is_zero() || !result.as_ref().is_err_and(is_outage) {
-                return Ok(result);
-            }
-        }
-    }
-
-    /// Tries to lock the key until the servers have decided, and then waits for its holder.
-    async fn wait_for_holders(&mut self) -> Attempted {
-        // If machines with the same label have each locked the key on one server, they look like one holder. They
-        // release these keys immediately, so only a second denial counts.
-        let mut was_denied = false;
-        let is_final = |attempted: &Attempted| {
-            let Ok(result) = attempted else { return true };
-            let is_denied = result.as_ref().is_err_and(LockError::is_contended);
-            is_decided(result) && (!is_denied || replace(&mut was_denied, true))
-        };
-        let result = retry_until(async || self.attempt(Duration::ZERO).await, is_final).await?;
-        let wait = self.run.wait.filter(|wait| !wait.is_zero() && !self.run.is_scheduled());
-        match (result, wait) {
-            (Err(error), Some(wait)) if error.is_contended() => self.attempt(wait).await,
-            (result, _) => Ok(result),
-        }
-    }
-
-    async fn attempt(&mut self, wait: Duration) -> Attempted {
-        self.delay.count();
-        let result = self.run.request(self.redlock).wait(wait).await;
-        if let Err(error) = &result
-            && self.run.is_scheduled()
-        {
-            let waits_for_permit = error.is_contended() && self.run.permits.is_some();
-            let is_delayed = !waits_for_permit && !prevents_all_locks(error);
-            self.delay.obstacle = is_delayed.then(|| Obstacle::of(error));
-            self.look_for_earlier_run(error).await?;
-        }
-        Ok(result)
-    }
-
-    /// Looks for an earlier run that the `error` of an attempt does not show. Fails if the key is found locked during a
-    /// quarantine.
-    async fn look_for_earlier_run(&mut self, error: &LockError) -> Result<(), Failure> {
-        let sighting = match error.is_quarantined() {
-            true => self.sightings.look(&self.run.keys(), error, self.redlock).await,
+    pub(super) async fn lock(&self, redlock: &Redlock) -> Result<Guard, Failure> {
+        let request = self.request(redlock);
+        let mut locked =
+            request.reporting_outages(if self.quiet { |_, _| {} } else { report_outage });
+        let failed_on = async || match self.is_scheduled() {
+            true => failed_on(&self.key, redlock).await,
             false => None,
         };
-        // Read the failure note after each denial, because the note may expire before the last denial.
-        if self.failed_on.is_none() && (error.is_contended() || sighting.is_some()) {
-            self.failed_on = failed_on(&self.run.key, self.redlock).await;
-        }
-        let Some(Sighting { holder, is_on_majority }) = sighting else { return Ok(()) };
-        let key = printable(&self.run.key);
-        if is_on_majority {
-            return Err(self.conflict(locked_for_job(&key, &holder)));
-        }
-        let message = format!(
-            "the command was skipped, because most lock servers may have lost their data and the remaining servers \
-             show {key} locked by {holder}; check whether that machine has run the command"
-        );
-        Err(Failure::new(UNAVAILABLE, message))
-    }
-
-    fn not_locked(&self, error: LockError) -> Failure {
-        if !error.is_contended() {
-            return error.into();
-        }
-        let key = printable(&self.run.key);
+        // The note of a failure is also read first, because it may expire between the last denial and the next read.
+        let (locked, failed_before) = tokio::select! {
+            biased;
+            locked = &mut locked => (locked, None),
+            failed_before = failed_on() => (locked.await, failed_before),
+        };
+        let error = match locked {
+            Err(error) if error.is_contended() => error,
+            locked => return Ok(locked?),
+        };
+        let key = printable(&self.key);
         if !is_conflict(&error) {
-            return Failure::new(LOCKED, format!("{key}: {error}"));
+            return Err(Failure::new(LOCKED, format!("{key}: {error}")));
         }
-        self.conflict(match error.holder() {
-            Some(holder) if self.run.is_scheduled() => locked_for_job(&key, holder),
+        // A retry of a failed job must not count as a success, so -E does not apply.
+        if let Some(holder) = failed_on().await.or(failed_before) {
+            let message = format!(
+                "the command has failed on {holder}, and {key} stays locked for the rest of --min-hold; start the \
+                 command again after that time"
+            );
+            return Err(Failure::new(LOCKED, message));
+        }
+        let message = match error.holder() {
+            _ if self.quiet => String::new(),
+            Some(holder) if self.is_scheduled() => {
+                format!("{key} is locked by {holder}, which runs the command or has run it")
+            }
             Some(holder) => format!("{key} is locked by {holder}"),
             None => format!("{key}: {error}"),
-        })
-    }
-
-    /// The result when this machine leaves the command to another machine. If the job has failed there, the exit code
-    /// is 75 regardless of `-E`.
-    fn conflict(&self, message: String) -> Failure {
-        let Some(holder) = &self.failed_on else {
-            let message = if self.run.quiet { String::new() } else { message };
-            return Failure::new(self.run.conflict_exit_code, message);
         };
-        let key = printable(&self.run.key);
-        let message = format!(
-            "the command has failed on {holder}, and {key} stays locked for the rest of --min-hold; start the \
-             command again after that time"
-        );
-        Failure::new(LOCKED, message)
+        Err(Failure::new(self.conflict_exit_code, message))
     }
-}
 
-impl Run {
     /// How long to wait while too few servers vote. A wait for holders never shortens it.
     fn server_wait(&self, redlock: &Redlock) -> Duration {
         let enough = RESTART + redlock.config().max_ttl();
@@ -185,6 +67,8 @@ impl Run {
             .lock(&self.key)
             .ttl(self.ttl.unwrap_or_else(|| redlock.config().ttl()))
             .min_hold(self.min_hold)
+            .wait(self.wait.unwrap_or_default())
+            .server_wait(self.server_wait(redlock))
             .renew(true);
         let request = match self.max_hold {
             Some(max_hold) => request.max_hold(max_hold),
@@ -193,14 +77,6 @@ impl Run {
         match self.permits {
             Some(permits) => request.permits(permits),
             None => request,
-        }
-    }
-
-    /// The key, or the key of each permit.
-    fn keys(&self) -> Vec<String> {
-        match self.permits {
-            Some(permits) => (0..permits).map(|slot| format!("{}#{slot}", self.key)).collect(),
-            None => vec![self.key.clone()],
         }
     }
 
@@ -218,47 +94,28 @@ impl Run {
         // `close` waits for the release if a server is slow.
         let _released = redlock.unlock(key, &guard.into_token()).await;
     }
-
-    fn report_outage(&self, error: &LockError, left: Duration) {
-        if !self.quiet {
-            let _printed = writeln!(
-                stderr(),
-                "redlock: waiting for the lock servers, {left:.0?} at most: {error}"
-            );
-        }
-    }
 }
 
-fn locked_for_job(key: &str, holder: &str) -> String {
-    format!("{key} is locked by {holder}, which runs the command or has run it")
-}
-
-/// Whether too few servers vote, and another attempt may find more.
-fn is_outage(error: &LockError) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired) && !error.is_occupied()
-}
-
-/// Whether so many servers are in quarantine that no machine gets a majority.
-fn prevents_all_locks(error: &LockError) -> bool {
-    let servers = error.servers();
-    let is_quarantined =
-        |server: &&ServerReport| matches!(server.answer, ServerAnswer::Quarantined { .. });
-    error.is_quarantined() && 2 * servers.iter().filter(is_quarantined).count() >= servers.len()
+fn report_outage(error: &LockError, left: Duration) {
+    let _printed =
+        writeln!(stderr(), "redlock: waiting for the lock servers, {left:.0?} at most: {error}");
 }
 
 /// Whether another process holds the key, or all permits are taken. A value that never expires does not count as a
 /// lock, and neither do votes that are split between machines.
 fn is_conflict(error: &LockError) -> bool {
-    error.retry_after().is_some() && (error.servers().is_empty() || has_holder(error))
+    error.retry_after().is_some() && (error.servers().is_empty() || error.has_holder())
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
     use redlock_core::testing::Cluster;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::run::earlier_run::note_failure;
+    use crate::failure::UNAVAILABLE;
+    use crate::run::failure_note::note_failure;
     use crate::{Cli, Command};
 
     const JOB: [&str; 4] = ["--min-hold", "30s", "-E", "0"];
@@ -269,7 +126,7 @@ mod tests {
             [&["redlock", "run", "--quiet"], options, &["report", "--", "true"]].concat();
         let Command::Run(run) = Cli::parse_from(arguments).command else { panic!("{options:?}") };
         let redlock = cluster.redlock();
-        let locked = Acquisition::new(&run, &redlock).lock().await;
+        let locked = run.lock(&redlock).await;
         locked.map(drop).map_err(|failure| failure.code)
     }
 

@@ -18,9 +18,9 @@ pub use self::term::Term;
 use crate::error::{ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::key::{IntoKey, InvalidKey, Key};
-use crate::lease::Lease;
+use crate::lease::{Lease, LostReason};
 use crate::redlock::Redlock;
-use crate::request::LockRequest;
+use crate::request::{LockRequest, or_closed};
 
 /// An election among all processes that use the same key. [`run`](Self::run) makes this process a candidate,
 /// and [`watch`](Self::watch) reports the leader.
@@ -132,7 +132,7 @@ impl Election {
     /// # Errors
     ///
     /// [`Invalid`](ErrorKind::Invalid) if the key or an option is not valid, and [`Closed`](ErrorKind::Closed)
-    /// once [`Redlock::close`] was called.
+    /// once [`Redlock::close`] or [`Redlock::finish_jobs`] was called.
     ///
     /// # Panics
     ///
@@ -145,8 +145,9 @@ impl Election {
     where
         F: Future<Output = T>,
     {
+        let finishing = &self.redlock.context.finishing_jobs;
         loop {
-            match self.request().await {
+            match or_closed(finishing, self.request().into_future()).await? {
                 Ok(guard) => {
                     if let Some(output) = self.lead(guard, &mut work).await {
                         return Ok(output);
@@ -158,7 +159,7 @@ impl Election {
                 // Rare, because the request itself waits while the key is held or the servers are away.
                 Err(_) => {}
             }
-            self.yield_to_others().await;
+            or_closed(finishing, self.yield_to_others()).await?;
         }
     }
 
@@ -194,6 +195,11 @@ impl Election {
         let output = tokio::select! {
             biased;
             () = term.ended() => None,
+            () = self.redlock.context.finishing_jobs.wait() => {
+                guard.keep_on_close();
+                guard.lease().0.lose(LostReason::Closed);
+                None
+            }
             output = work(term.clone()) => Some(output),
         };
         if output.is_none() && self.redlock.context.renewer.kept_keys.includes_all() {

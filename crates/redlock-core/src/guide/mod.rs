@@ -69,7 +69,8 @@ pub mod timing {}
 ///
 /// ## In the API
 ///
-/// [`LockRequest::min_hold`](crate::LockRequest::min_hold), [`LockRequest::run`](crate::LockRequest::run),
+/// [`LockRequest::min_hold`](crate::LockRequest::min_hold), [`LockRequest::server_wait`](crate::LockRequest::server_wait),
+/// [`LockRequest::run`](crate::LockRequest::run), [`Redlock::finish_jobs`](crate::Redlock::finish_jobs),
 /// [`Released::Deferred`](crate::Released::Deferred).
 pub mod scheduled_jobs {}
 

@@ -3,5 +3,6 @@
 
 mod extremes;
 mod in_memory;
+mod jobs;
 mod provision;
 mod testing;

@@ -68,11 +68,13 @@ const RELEASE_WAIT: Duration = Duration::from_secs(5);
 /// 3. A request that the client is still sending must be complete within [5 seconds](Serve::max_request_wait). One
 ///    second later, its handler gets an error from the body. A response that is still being sent without a lock then
 ///    has one more second.
-/// 4. [`Redlock::shutdown`] tells background work, such as a job or a leader, that its locks are lost. If that work may
-///    still be running, its keys are left to expire instead of being released, and a warning counts these keys.
+/// 4. Leaders are told to stop, and running [scheduled jobs](redlock_core::guide::scheduled_jobs) finish, because no other
+///    instance would repeat them. [`Redlock::finish_jobs`] waits for all work under a lock with `min_hold`.
+/// 5. [`Redlock::shutdown`] tells other background work that its locks are lost. If that work may still be running, its
+///    keys are not released, and a warning counts these keys.
 ///
-/// A second signal or the end of the [`grace`](Serve::grace) period stops the remaining handlers, and leaves their keys
-/// to expire. Otherwise `serve` waits until the system kills the process: by default Docker does so after 10 seconds,
+/// A second signal or the end of the [`grace`](Serve::grace) period stops the remaining handlers and jobs, and leaves their
+/// keys to expire. Otherwise `serve` waits until the system kills the process: by default Docker does so after 10 seconds,
 /// Kubernetes after 30, and systemd after 90.
 ///
 /// To stop on your own signal, use [`with_graceful_shutdown`](Serve::with_graceful_shutdown). Several servers may share
@@ -143,7 +145,7 @@ impl<L, M, S> Serve<L, M, S> {
         Self { max_request_wait: wait, ..self }
     }
 
-    /// Sets the grace period: how long the server waits for handlers after it was asked to stop. Handlers that are
+    /// Sets the grace period: how long the server waits for handlers and jobs after it was asked to stop. Those that are
     /// still running then lose their locks, and their keys are left to expire. Closing the [`Redlock`] takes up to 5
     /// more seconds. Default: unlimited.
     pub fn grace(self, grace: Duration) -> Self {
@@ -228,17 +230,20 @@ where
             let is_last = member.wait_for_others().await;
             // Handlers whose clients have disconnected.
             Detached::all_finished().await;
+            if is_last {
+                redlock.finish_jobs().await;
+            }
             is_last
         };
         let closes = tokio::select! {
             biased;
             is_last = finished => is_last,
             () = signals.next() => {
-                tracing::warn!("the process is asked to stop again; stopping the running handlers");
+                tracing::warn!("the process is asked to stop again; stopping the running handlers and jobs");
                 member.all_stop()
             }
             () = sleep(grace) => {
-                tracing::warn!(?grace, "the grace period is over; no longer waiting for running handlers");
+                tracing::warn!(?grace, "the grace period is over; no longer waiting for running handlers and jobs");
                 false
             }
         };

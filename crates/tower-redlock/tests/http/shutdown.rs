@@ -263,3 +263,41 @@ async fn a_server_that_stops_alone_ends_while_another_one_has_a_locked_handler()
     drop(stop_api);
     api.ended().await;
 }
+
+const MIN_HOLD: Duration = Duration::from_secs(30);
+
+#[tokio::test]
+async fn a_server_that_stops_ends_leaders_at_once_and_lets_a_scheduled_job_finish() {
+    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let (server, stop) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
+    let (in_job, gate_of_job) = (redlock.clone(), gate.clone());
+    let job = tokio::spawn(redlock.lock("job").min_hold(MIN_HOLD).run(async move |_| {
+        gate_of_job.pass().await;
+        in_job.with_lock("step", async |_| "done").await
+    }));
+    let candidates =
+        [(); 2].map(|()| tokio::spawn(redlock.election("leader").run(|_| pending::<()>())));
+    eventually(HANG, "both locks", async || redlock.held().len() == 2).await;
+
+    drop(stop);
+    for candidate in candidates {
+        assert!(timeout(HANG, candidate).await.unwrap().unwrap().unwrap_err().is_closed());
+    }
+    assert!(redlock.inspect("leader").await.is_ok_and(|key| key.held), "its work may still run");
+    assert!(!server.running.is_finished());
+    gate.open();
+    assert_eq!(job.await.unwrap().unwrap().unwrap(), "done");
+    server.ended().await;
+}
+
+#[tokio::test]
+async fn the_grace_of_a_server_stops_a_scheduled_job_that_hangs() {
+    let redlock = Redlock::in_memory();
+    let (server, stop) =
+        Server::with_own_signal(Router::new(), &redlock, Duration::from_millis(10)).await;
+    let job = tokio::spawn(redlock.lock("job").min_hold(MIN_HOLD).run(|_| pending::<()>()));
+    eventually(HANG, "the lock", async || redlock.held().len() == 1).await;
+    drop(stop);
+    server.ended().await;
+    assert!(job.await.unwrap().unwrap_err().was_held());
+}

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use redlock_core::LockError;
 use tokio::time::Instant;
 
-use crate::failure::{Failure, UNAVAILABLE};
+use crate::error::LockError;
 
 /// Appears in a server's answer while its host name is still being resolved.
 const RESOLVER: &str = "the resolver of this machine";
@@ -59,7 +58,7 @@ impl Delay {
     /// may take the other half. A slow resolver may take one tenth more, because it usually delays all machines, and
     /// then no machine would run the job. The limit is no higher, because each second of allowed delay is one second
     /// less for clock differences.
-    pub(super) fn check(&self, min_hold: Duration) -> Result<(), Failure> {
+    pub(super) fn check(&self, min_hold: Duration) -> Result<(), LockError> {
         let whole = self.by_servers + self.by_resolver;
         let reason = if self.by_servers > min_hold / 2 {
             format!("the lock servers were out of reach for {whole:.1?}, which is more than half")
@@ -71,26 +70,22 @@ impl Delay {
         } else {
             return Ok(());
         };
-        let message = format!(
-            "{reason} of --min-hold, so the command was skipped; check whether another machine has run it"
-        );
-        Err(Failure::new(UNAVAILABLE, message))
+        Err(LockError::skipped(format_args!("{reason} of min_hold")))
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "__verify"))]
 mod tests {
     use std::io;
     use std::sync::Mutex;
     use std::sync::mpsc::channel;
 
-    use redlock_core::internals::resolve_by;
-    use redlock_core::testing::Cluster;
-    use redlock_core::{Config, Redlock, Safety};
-    use redlock_tests::{HANG, eventually};
-    use tokio::time::sleep;
+    use tokio::time::{sleep, timeout};
 
     use super::*;
+    use crate::internals::resolve_by;
+    use crate::testing::Cluster;
+    use crate::{Config, Redlock, Safety};
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_resolver_may_take_more_of_min_hold_than_an_outage() {
@@ -130,8 +125,12 @@ mod tests {
         let obstacle =
             async |redlock: &Redlock| Obstacle::of(&redlock.try_lock("k").await.unwrap_err());
         let redlock = Redlock::new(config);
-        eventually(HANG, "the resolver", async || obstacle(&redlock).await == Obstacle::Resolver)
-            .await;
+        let is_named = async {
+            while obstacle(&redlock).await != Obstacle::Resolver {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), is_named).await.expect("the resolver is the obstacle");
         drop(ends_on_drop);
 
         let cluster = Cluster::new(1);

@@ -1,0 +1,168 @@
+//! The acquisition of a job, in a service and in `redlock run`. It has two separate waits: for the lock servers
+//! (`server_wait`), and for another holder of the key (`wait`).
+
+mod delay;
+mod sightings;
+
+use std::mem::replace;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use self::delay::{Delay, Obstacle};
+use self::sightings::Sightings;
+use super::acquisition::or_closed;
+use super::{LockRequest, ReportOutage};
+use crate::error::{ErrorKind, LockError};
+use crate::guard::Guard;
+use crate::key::Key;
+use crate::lock::attempt::AcquireParams;
+use crate::report::{ServerAnswer, ServerReport};
+
+/// How long attempts are repeated while connections open, or while machines that started together split the votes.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The pause between attempts during an outage, which can end at any time.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The result of attempts. The outer error ends all waiting: the job has run on another machine, or may have.
+type Attempted = Result<Result<Guard, LockError>, LockError>;
+
+/// One request with `server_wait`.
+pub(super) struct Job<'r> {
+    request: &'r LockRequest,
+    key: &'r Key,
+    params: AcquireParams,
+    delay: Delay,
+    sightings: Sightings,
+}
+
+impl<'r> Job<'r> {
+    pub(super) fn new(request: &'r LockRequest, key: &'r Key, params: AcquireParams) -> Self {
+        Self { request, key, params, delay: Delay::begin(), sightings: Sightings::default() }
+    }
+
+    /// Locks the key and begins `min_hold`, unless the job is left to other machines.
+    pub(super) async fn lock(
+        mut self,
+        server_wait: Duration,
+        report: ReportOutage,
+    ) -> Result<Guard, LockError> {
+        let LockRequest { context, options, .. } = self.request;
+        if !self.is_scheduled() {
+            return self.wait_for_both(server_wait, report).await?;
+        }
+        let finishing = &context.finishing_jobs;
+        let check_open = || finishing.get().map_or(Ok(()), |()| Err(LockError::closed()));
+        check_open()?;
+        let guard = or_closed(finishing, self.wait_for_both(server_wait, report)).await???;
+        self.delay.check(options.min_hold)?;
+        // Before the check, so that `finish_jobs` either finds this job or stops it.
+        guard.lease().0.begin_min_hold(options.min_hold);
+        let is_open = check_open().and_then(|()| context.check_not_closed());
+        is_open.inspect_err(|_| guard.lease().0.begin_min_hold(Duration::ZERO))?;
+        Ok(guard)
+    }
+
+    /// Whether one machine runs the job, and the other machines skip it.
+    fn is_scheduled(&self) -> bool {
+        !self.request.options.min_hold.is_zero()
+    }
+
+    async fn wait_for_both(&mut self, mut left: Duration, report: ReportOutage) -> Attempted {
+        loop {
+            let error = match self.wait_for_holders().await? {
+                Err(error) if is_outage(&error) && !left.is_zero() => error,
+                result => return Ok(result),
+            };
+            report(&error, left);
+            match self.wait_for_servers(&mut left).await? {
+                // Other machines have waited for the servers too, and may have split the votes. Try again.
+                Err(error) if error.is_contended() => {}
+                result => return Ok(result),
+            }
+        }
+    }
+
+    /// Tries again until a majority of the servers votes, or until no time is `left`.
+    async fn wait_for_servers(&mut self, left: &mut Duration) -> Attempted {
+        loop {
+            let began = Instant::now();
+            self.pause(OUTAGE_PAUSE.min(*left)).await?;
+            let result = self.attempt(Duration::ZERO).await?;
+            *left = left.saturating_sub(began.elapsed());
+            if left.is_zero() || !result.as_ref().is_err_and(is_outage) {
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Tries to lock the key until the servers have decided, and then waits for its holder.
+    async fn wait_for_holders(&mut self) -> Attempted {
+        let (began, mut was_denied) = (Instant::now(), false);
+        let error = loop {
+            let error = match self.attempt(Duration::ZERO).await? {
+                Ok(guard) => return Ok(Ok(guard)),
+                Err(error) => error,
+            };
+            let is_final = match error.kind() {
+                // If machines with the same label have each locked the key on one server, they look like one holder.
+                // They release these keys immediately, so only a second denial counts.
+                ErrorKind::Contended => error.has_holder() && replace(&mut was_denied, true),
+                ErrorKind::Unavailable | ErrorKind::Expired => false,
+                _ => true,
+            };
+            if is_final || began.elapsed() >= PATIENCE {
+                break error;
+            }
+            self.pause(Duration::ZERO).await?;
+        };
+        match self.request.options.wait.filter(|wait| !wait.is_zero() && !self.is_scheduled()) {
+            Some(wait) if error.is_contended() => self.attempt(wait).await,
+            _ => Ok(Err(error)),
+        }
+    }
+
+    /// Waits for `pause` and a random time, so that machines that started together do not retry together.
+    async fn pause(&self, pause: Duration) -> Result<(), LockError> {
+        let apart = Duration::from_millis(fastrand::u64(20..=100));
+        or_closed(&self.request.context.closing, sleep(pause + apart)).await
+    }
+
+    async fn attempt(&mut self, wait: Duration) -> Attempted {
+        let request = self.request;
+        self.delay.count();
+        let result = request.acquire(self.key, self.params.clone(), Some(wait)).await;
+        if let Err(error) = &result
+            && self.is_scheduled()
+        {
+            let slots = request.slots(self.key);
+            let waits_for_slot = error.is_contended() && slots.is_some();
+            let is_delayed = !waits_for_slot && !prevents_all_locks(error);
+            self.delay.obstacle = is_delayed.then(|| Obstacle::of(error));
+            if error.is_quarantined() {
+                let keys = match slots {
+                    Some(slots) => slots.keys().into_iter().map(|(_, key)| key).collect(),
+                    None => vec![self.key.clone()],
+                };
+                if let Some(sighting) = self.sightings.look(&keys, error, &request.context).await {
+                    return Err(sighting.into());
+                }
+            }
+        }
+        Ok(result)
+    }
+}
+
+/// Whether too few servers vote, and another attempt may find more.
+fn is_outage(error: &LockError) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired) && !error.is_occupied()
+}
+
+/// Whether so many servers are in quarantine that no machine gets a majority.
+fn prevents_all_locks(error: &LockError) -> bool {
+    let servers = error.servers();
+    let is_quarantined =
+        |server: &&ServerReport| matches!(server.answer, ServerAnswer::Quarantined { .. });
+    error.is_quarantined() && 2 * servers.iter().filter(is_quarantined).count() >= servers.len()
+}

@@ -1,0 +1,105 @@
+//! Scheduled jobs in a service. The tests of `redlock run` have further cases of the same code.
+#![cfg(feature = "test-util")]
+
+use std::time::Duration;
+
+use redlock_core::testing::Cluster;
+use redlock_core::{ErrorKind, LockRequest, Redlock};
+use tokio::time::{Instant, sleep};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The request of the guide.
+fn job(redlock: &Redlock) -> LockRequest {
+    redlock.lock("report").min_hold(30 * SECOND).server_wait(60 * SECOND)
+}
+
+async fn run(redlock: &Redlock) -> Result<(), ErrorKind> {
+    job(redlock).run(async |_| ()).await.map_err(|error| error.kind())
+}
+
+/// Servers that have granted a lock, and two instances.
+async fn service(servers: usize) -> (Cluster, [Redlock; 2]) {
+    let cluster = Cluster::new(servers);
+    let instances = [cluster.redlock(), cluster.redlock()];
+    for instance in &instances {
+        instance.lock("first").wait(60 * SECOND).await.unwrap().release().await;
+    }
+    (cluster, instances)
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_instance_runs_a_job_that_is_due_during_a_quarantine() {
+    for servers in [1, 3] {
+        let (cluster, [one, other]) = service(servers).await;
+        cluster.servers().for_each(|server| server.restart());
+        sleep(15 * SECOND).await;
+        let night: [_; 3] = tokio::join!(run(&one), run(&other), run(&other)).into();
+        let count = |result| night.iter().filter(|run| **run == result).count();
+        assert_eq!((count(Ok(())), count(Err(ErrorKind::Contended))), (1, 2), "{night:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_not_repeated_after_a_restart_that_kept_its_key() {
+    let (cluster, [one, other]) = service(1).await;
+    assert_eq!(run(&one).await, Ok(()));
+    cluster.server(0).restart();
+    sleep(5 * SECOND).await;
+    assert_eq!(run(&other).await, Err(ErrorKind::Contended));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_reaches_the_servers_too_late_is_skipped_and_leaves_the_key_free() {
+    let (cluster, [late, other]) = service(3).await;
+    cluster.servers().for_each(|server| server.pause());
+    let (skipped, ()) = tokio::join!(job(&late).into_future(), async {
+        sleep(20 * SECOND).await;
+        cluster.heal();
+    });
+    let error = skipped.unwrap_err();
+    assert!(error.is_unavailable() && error.retry_after().is_none(), "{error:?}");
+    assert_eq!(run(&other).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scheduled_job_never_waits_for_the_holder() {
+    let (_cluster, [one, other]) = service(3).await;
+    assert_eq!(run(&one).await, Ok(()));
+    assert!(job(&other).wait(Duration::MAX).await.unwrap_err().is_contended());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_that_stops_leaves_jobs_without_a_lock_to_the_others() {
+    let (cluster, [stops, other]) = service(1).await;
+    cluster.server(0).restart();
+    let began = Instant::now();
+    let waits = job(&stops).server_wait(Duration::MAX).into_future();
+    let (waited, ()) = tokio::join!(waits, async {
+        sleep(5 * SECOND).await;
+        stops.finish_jobs().await;
+    });
+    assert!(waited.unwrap_err().is_closed());
+    assert_eq!(began.elapsed(), 5 * SECOND);
+    sleep(40 * SECOND).await;
+    assert_eq!(run(&stops).await, Err(ErrorKind::Closed));
+    assert_eq!(run(&other).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
+    let redlock = Redlock::in_memory();
+    let _no_job = redlock.lock("other").renew(true).await.unwrap();
+    let running = tokio::spawn(job(&redlock).run(|_| sleep(6 * SECOND)));
+    sleep(2 * SECOND).await;
+    let began = Instant::now();
+    redlock.finish_jobs().await;
+    assert_eq!(began.elapsed(), 4 * SECOND);
+    running.await.unwrap().unwrap();
+}
+
+#[test]
+fn a_writer_refuses_server_wait() {
+    let error = job(&Redlock::in_memory()).write().check().unwrap_err();
+    assert!(error.to_string().contains("server_wait = 60s"), "{error}");
+}
