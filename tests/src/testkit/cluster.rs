@@ -5,6 +5,7 @@ mod network;
 mod options;
 mod view;
 
+use std::net::Ipv4Addr;
 use std::ops::Index;
 use std::path::Path;
 
@@ -20,7 +21,7 @@ use crate::RedisServer;
 ///
 /// Nodes have numbers. At the start, the nodes `0..shards` are the primaries, and the other nodes are their replicas
 /// in turn. `cluster[n]` is the server of a node. The start takes about two seconds, because a new primary accepts no
-/// write before that time.
+/// write before that time. As by default in Redis, no node has `cluster-announce-ip`.
 ///
 /// # Examples
 ///
@@ -95,10 +96,14 @@ impl RedisCluster {
         format!("{}://{}{}/", self.options.scheme(), self.options.credentials(), self.address(node))
     }
 
-    /// The host and port that a node announces.
+    /// The host and port at which the other nodes know a node.
     #[must_use]
     pub fn address(&self, node: usize) -> String {
-        format!("127.0.0.1:{}", self.nodes[node].port)
+        format!("{}:{}", self.ip(node), self.nodes[node].port)
+    }
+
+    fn ip(&self, node: usize) -> Ipv4Addr {
+        self.network.as_ref().map_or(Ipv4Addr::LOCALHOST, |network| network.ip(node))
     }
 
     /// The name of a node in `CLUSTER NODES`.

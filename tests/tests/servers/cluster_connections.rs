@@ -36,6 +36,15 @@ async fn refused_with(redlock: &Redlock, key: &str, part: &str) -> String {
     .await
 }
 
+/// The facts that `redlock doctor` prints.
+async fn facts(redlock: &Redlock) -> Vec<(&'static str, String)> {
+    eventually(HANG, "the facts", async || {
+        let mut reader = KeyReader::connect(redlock.config()).await.remove(0).remove(0).ok()?;
+        reader.facts(redlock.config()).await.ok()
+    })
+    .await
+}
+
 /// The number of connections whose last command was this one.
 async fn connections_after(server: &RedisServer, command: &str) -> usize {
     let clients: String = server.try_run("CLIENT LIST").await.unwrap();
@@ -117,8 +126,7 @@ async fn the_documented_user_locks_over_tls_on_the_announced_host_names() {
         locks_and_releases(&redlock).await;
         let expected = ("owner", format!("localhost:{}", cluster[owner].port()));
         eventually(HANG, "the host name of the owner", async || {
-            let mut reader = KeyReader::connect(redlock.config()).await.remove(0).remove(0).ok()?;
-            reader.facts(redlock.config()).await.ok()?.contains(&expected).then_some(())
+            facts(&redlock).await.contains(&expected)
         })
         .await;
     }
@@ -137,10 +145,33 @@ async fn a_node_that_announces_only_an_ip_address_may_have_the_certificate_of_a_
     // The certificate has `localhost` and 127.0.0.1.
     cluster[0].config_set("cluster-announce-ip", "127.0.0.2").await;
     let (port, ca) = (cluster[0].port(), cluster.ca_path().display());
-    let with_seed =
-        |host| redlock(plain_config([format!("rediss+cluster://{host}:{port}?ca={ca}")]));
-    locks_and_releases(&with_seed("localhost")).await;
-    refused_with(&with_seed("127.0.0.1"), "order", "certificate").await;
+    let url = format!("rediss+cluster://localhost:{port}?ca={ca}");
+    let redlock = redlock(plain_config([url]));
+    locks_and_releases(&redlock).await;
+    let facts = facts(&redlock).await;
+    assert!(facts.contains(&("owner", format!("127.0.0.2:{port}"))), "{facts:?}");
+}
+
+#[tokio::test]
+async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_name_the_setting() {
+    const SETTING: &str = "cluster-require-full-coverage";
+    let cluster = RedisCluster::options().full_coverage().start().await;
+    let other = (cluster.owner(DEFAULT).await + 1) % 3;
+    let redlock = redlock(guarded_config([cluster.url()]));
+    provision(&redlock).await;
+    let facts = facts(&redlock).await;
+    assert!(facts.iter().any(|(_, fact)| fact.contains(SETTING)), "{facts:?}");
+    cluster.kill(other);
+    cluster.set_node_timeout(Duration::from_secs(2)).await;
+    eventually(HANG, "the locks to stop", async || {
+        let error = redlock.try_lock("during").await.err().map(|error| error.to_string());
+        if error.as_ref().is_some_and(|error| error.contains(SETTING)) { Ok(()) } else { Err(format!("{error:?}")) }
+    })
+    .await;
+    cluster.restart(other).await;
+    cluster.settle().await;
+    cluster.set_node_timeout(HANG).await;
+    locks_and_releases(&redlock).await;
 }
 
 #[tokio::test]
@@ -168,7 +199,9 @@ async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
     let config = plain_config([cluster.url()]).pool_size(4).build().unwrap();
     let [holder, waiter] = [(); 2].map(|()| Redlock::new(config.clone()));
     let guard = holder.lock("order").renew(true).wait(HANG).await.unwrap();
-    let reader = KeyReader::connect(&config).await;
+    let mut reader = KeyReader::connect(&config).await.remove(0).remove(0).unwrap();
+    // Until its first command, it looks like a connection of the check.
+    reader.token(b"{locks}:order").await.unwrap();
     let checks = async || {
         let mut checks = Vec::new();
         for node in cluster.iter() {

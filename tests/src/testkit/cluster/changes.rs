@@ -27,6 +27,14 @@ impl RedisCluster {
         self[node].restart().await;
     }
 
+    /// Restarts a node at another IP address, as a pod does. The other nodes learn that address, while the line of the
+    /// node about itself keeps the first one. It needs relays, and no TLS.
+    pub async fn restart_at_new_address(&self, node: usize) {
+        self.kill(node);
+        self.network().move_node(node).await;
+        self.restart(node).await;
+    }
+
     /// Changes the time after which a silent node counts as failed, on all running nodes until their next start.
     pub async fn set_node_timeout(&self, timeout: Duration) {
         for node in self.running() {

@@ -1,16 +1,18 @@
 //! Relays on the ports that the nodes announce, which can hold the traffic between some nodes back.
 //!
 //! Each node opens its connections from a loopback address of its own. So a relay knows both ends of a connection.
+//! The relay passes the connection on from the IP address of the caller, which is how the other nodes learn that address.
 
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 /// The name and the password of the clients that are on the side of the nodes that are cut off.
 pub(super) const CUT_OFF_USER: &str = "redlock-cut-off";
@@ -27,12 +29,16 @@ pub(super) fn source_address(node: usize) -> Ipv4Addr {
 pub(super) struct Network {
     faults: watch::Sender<Faults>,
     relays: Mutex<JoinSet<()>>,
+    /// Each relay with the port on which it listens.
+    ports: Mutex<Vec<(Callee, u16, AbortHandle)>>,
 }
 
 #[derive(Debug, Default)]
 struct Faults {
     cut_off: Vec<usize>,
     holds_replication: bool,
+    /// How often each node has got a new IP address.
+    moves: HashMap<usize, u16>,
 }
 
 /// The end of a connection that has accepted it.
@@ -69,12 +75,30 @@ impl Network {
     }
 
     pub(super) fn heal(&self) {
-        self.faults.send_replace(Faults::default());
+        self.partition(&[]);
+        self.faults.send_modify(|faults| faults.holds_replication = false);
+    }
+
+    pub(super) fn ip(&self, node: usize) -> Ipv4Addr {
+        self.faults.borrow().ip(node)
+    }
+
+    /// Closes the relays of a node, and opens them on the same ports of a new IP address.
+    pub(super) async fn move_node(&self, node: usize) {
+        self.faults.send_modify(|faults| *faults.moves.entry(node).or_default() += 1);
+        let old: Vec<_> =
+            self.ports.lock().extract_if(.., |(callee, ..)| callee.node == node).collect();
+        for (callee, port, relay) in old {
+            relay.abort();
+            let listener = TcpListener::bind((self.ip(node), port)).await;
+            self.relay(listener.expect("the port is free at a new address"), callee);
+        }
     }
 
     fn relay(&self, listener: TcpListener, callee: Callee) {
         let faults = self.faults.subscribe();
-        self.relays.lock().spawn(async move {
+        let port = listener.local_addr().expect("a listener has an address").port();
+        let relay = self.relays.lock().spawn(async move {
             let mut connections = JoinSet::new();
             loop {
                 // `accept` fails only for a caller that has already closed its connection.
@@ -83,10 +107,18 @@ impl Network {
                 connections.spawn(carry(stream, callee, faults.clone()));
             }
         });
+        self.ports.lock().push((callee, port, relay));
     }
 }
 
 impl Faults {
+    fn ip(&self, node: usize) -> Ipv4Addr {
+        self.moves.get(&node).map_or(Ipv4Addr::LOCALHOST, |moves| {
+            let [high, low] = moves.to_be_bytes();
+            Ipv4Addr::new(127, high, low, source_address(node).octets()[3])
+        })
+    }
+
     fn hold(&self, caller: Caller, callee: Callee) -> bool {
         let is_cut_off = |node| self.cut_off.contains(&node);
         match caller {
@@ -101,10 +133,8 @@ impl Faults {
 
 impl Caller {
     async fn of(stream: &TcpStream) -> io::Result<Self> {
-        if let IpAddr::V4(address) = stream.peer_addr()?.ip()
-            && let Some(node) = address.octets()[3].checked_sub(FIRST_SOURCE)
-        {
-            return Ok(Self::Node(node.into()));
+        if let Some(node) = calling_node(stream)? {
+            return Ok(Self::Node(node));
         }
         let mut first = [0; 256];
         let length = stream.peek(&mut first).await?;
@@ -113,13 +143,22 @@ impl Caller {
     }
 }
 
+fn calling_node(stream: &TcpStream) -> io::Result<Option<usize>> {
+    let IpAddr::V4(address) = stream.peer_addr()?.ip() else { return Ok(None) };
+    Ok(address.octets()[3].checked_sub(FIRST_SOURCE).map(usize::from))
+}
+
 /// Forwards one connection until it ends.
 async fn carry(
     mut near: TcpStream,
     callee: Callee,
     faults: watch::Receiver<Faults>,
 ) -> io::Result<()> {
-    let mut far = TcpStream::connect((Ipv4Addr::LOCALHOST, callee.port)).await?;
+    let far = TcpSocket::new_v4()?;
+    if let Some(node) = calling_node(&near)? {
+        far.bind((faults.borrow().ip(node), 0).into())?;
+    }
+    let mut far = far.connect((Ipv4Addr::LOCALHOST, callee.port).into()).await?;
     near.set_nodelay(true)?;
     far.set_nodelay(true)?;
     let caller = Caller::of(&near).await?;

@@ -20,11 +20,12 @@ const SLOTS: usize = 16_384;
 pub struct ClusterOptions {
     shards: usize,
     replicas: usize,
-    node_timeout: Duration,
+    pub(super) node_timeout: Duration,
     /// The user, which is empty for the default user, and the password.
     login: Option<(String, String)>,
     tls: bool,
     relays: bool,
+    full_coverage: bool,
     server: ServerOptions,
 }
 
@@ -37,6 +38,7 @@ impl Default for ClusterOptions {
             login: None,
             tls: false,
             relays: false,
+            full_coverage: false,
             server: ServerOptions::default(),
         }
     }
@@ -88,6 +90,12 @@ impl ClusterOptions {
         self
     }
 
+    /// Lets a failed shard stop all other shards, as by default in Redis.
+    pub fn full_coverage(mut self) -> Self {
+        self.full_coverage = true;
+        self
+    }
+
     /// Changes the options of all nodes: `.server(|server| server.maxmemory(1 << 24, "volatile-lru"))`.
     pub fn server(mut self, change: impl FnOnce(ServerOptions) -> ServerOptions) -> Self {
         self.server = change(self.server);
@@ -115,10 +123,8 @@ impl ClusterOptions {
     fn common_options(&self) -> ServerOptions {
         let lines = [
             ("cluster-enabled", "yes"),
-            ("cluster-announce-ip", "127.0.0.1"),
             ("cluster-node-timeout", &self.node_timeout.as_millis().to_string()),
-            // A failed shard does not stop the others.
-            ("cluster-require-full-coverage", "no"),
+            ("cluster-require-full-coverage", if self.full_coverage { "yes" } else { "no" }),
             // A replica stays in its shard, and may be elected however old its data is.
             ("cluster-allow-replica-migration", "no"),
             ("cluster-replica-validity-factor", "0"),

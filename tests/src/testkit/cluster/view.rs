@@ -92,10 +92,13 @@ impl RedisCluster {
         .await
     }
 
-    /// Waits until all running nodes agree on roles and slots and accept commands, and each replica of a running
-    /// primary has its data. This can't happen during a partition.
+    /// Waits until all running nodes agree on roles and slots and accept commands, none takes another for failed, and
+    /// each replica of a running primary has its data. This can't happen during a partition.
+    ///
+    /// A primary that has come back keeps the flag `fail` for twice the node timeout.
     pub async fn settle(&self) {
-        let (deadline, mut next_gossip) = (Instant::now() + HANG, Instant::now() + GOSSIP_INTERVAL);
+        let deadline = Instant::now() + HANG + 2 * self.options.node_timeout;
+        let mut next_gossip = Instant::now() + GOSSIP_INTERVAL;
         loop {
             let problem = match self.common_view().await {
                 Ok(view) => match self.is_ready(&view).await {
@@ -121,8 +124,8 @@ impl RedisCluster {
         for node in self.running() {
             for other in self.running().filter(|other| *other < node) {
                 let (port, bus_port) = (self.nodes[other].port, self.nodes[other].bus_port);
-                self.run(node, &["MEET", "127.0.0.1", &port.to_string(), &bus_port.to_string()])
-                    .await;
+                let ip = self.ip(other).to_string();
+                self.run(node, &["MEET", &ip, &port.to_string(), &bus_port.to_string()]).await;
             }
         }
     }
@@ -147,6 +150,12 @@ impl RedisCluster {
         for node in self.running() {
             if !self.ask::<String>(node, &["INFO"]).await?.contains("cluster_state:ok") {
                 return Err(format!("node {node} accepts no commands"));
+            }
+            let lines: String = self.ask(node, &["NODES"]).await?;
+            let is_running = |line: &&str| self.running().any(|one| line.starts_with(self.id(one)));
+            let has_failed = |line: &&str| line.split(' ').nth(2).is_some_and(|flags| flags.contains(",fail"));
+            if let Some(line) = lines.lines().filter(is_running).find(has_failed) {
+                return Err(format!("node {node} takes a running node for failed: {line}"));
             }
             let own = view.iter().find(|entry| entry.id == self.id(node));
             let primary = own.and_then(|own| self.number(&own.primary));

@@ -11,7 +11,7 @@ use super::contest::{Contest, PREFIX, TTL};
 
 /// Three shards with one replica each, the owner of the slot, and its replica.
 async fn with_replicas() -> (RedisCluster, usize, usize) {
-    let cluster = RedisCluster::options().replicas(1).relays().start().await;
+    let cluster = RedisCluster::options().replicas(1).relays().full_coverage().start().await;
     let owner = cluster.owner(PREFIX).await;
     let replica = cluster.replica_of(owner).await;
     (cluster, owner, replica)

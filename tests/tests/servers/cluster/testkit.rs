@@ -1,5 +1,7 @@
 //! The faults of the test kit have the effects on which the other tests rely.
 
+use std::time::Duration;
+
 use redlock_tests::{HANG, RedisCluster, eventually};
 
 const KEY: &str = "{app}:key";
@@ -42,4 +44,19 @@ async fn a_takeover_during_a_partition_gives_a_slot_two_owners() {
     cluster.heal();
     cluster.settle().await;
     assert_eq!(cluster.replica_of(replica).await, first);
+}
+
+#[tokio::test]
+async fn a_cluster_has_not_settled_while_a_running_node_has_the_flag_fail() {
+    let cluster = RedisCluster::start().await;
+    let has_flag = async || {
+        let nodes: String = cluster[0].try_run("CLUSTER NODES").await.unwrap();
+        nodes.contains("master,fail ")
+    };
+    cluster.kill(2);
+    cluster.set_node_timeout(Duration::from_secs(3)).await;
+    eventually(HANG, "the flag", &has_flag).await;
+    cluster.restart(2).await;
+    cluster.settle().await;
+    assert!(!has_flag().await);
 }
