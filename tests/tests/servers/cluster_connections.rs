@@ -165,7 +165,11 @@ async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_na
     cluster.set_node_timeout(Duration::from_secs(2)).await;
     eventually(HANG, "the locks to stop", async || {
         let error = redlock.try_lock("during").await.err().map(|error| error.to_string());
-        if error.as_ref().is_some_and(|error| error.contains(SETTING)) { Ok(()) } else { Err(format!("{error:?}")) }
+        if error.as_ref().is_some_and(|error| error.contains(SETTING)) {
+            Ok(())
+        } else {
+            Err(format!("{error:?}"))
+        }
     })
     .await;
     cluster.restart(other).await;

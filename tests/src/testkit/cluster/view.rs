@@ -153,7 +153,8 @@ impl RedisCluster {
             }
             let lines: String = self.ask(node, &["NODES"]).await?;
             let is_running = |line: &&str| self.running().any(|one| line.starts_with(self.id(one)));
-            let has_failed = |line: &&str| line.split(' ').nth(2).is_some_and(|flags| flags.contains(",fail"));
+            let has_failed =
+                |line: &&str| line.split(' ').nth(2).is_some_and(|flags| flags.contains(",fail"));
             if let Some(line) = lines.lines().filter(is_running).find(has_failed) {
                 return Err(format!("node {node} takes a running node for failed: {line}"));
             }

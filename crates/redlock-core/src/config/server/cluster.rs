@@ -13,7 +13,7 @@ pub(in crate::config) const DEFAULT_PREFIX: &str = "{locks}:";
 const SLOTS: u16 = 16_384;
 
 /// The address of a node of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct NodeAddress {
     pub(crate) host: String,
     pub(crate) port: u16,

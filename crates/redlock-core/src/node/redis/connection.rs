@@ -159,6 +159,9 @@ impl Connection {
                 && timeout(PROXY_CHECK, Box::pin(Self::is_proxy(&server))).await == Ok(true);
             return Err(if is_proxy { Cause(PROXY.into()) } else { cause });
         }
+        if let Some(owner) = connection.primary.as_mut().and_then(|check| check.owner.take()) {
+            owner.check(&server, &mut connection).await?;
+        }
         connection.name_check = name_check;
         let renewal = login.and_then(|login| login.renewal);
         connection.renewal = renewal.map(|renewal| LoginRenewal::new(&server, renewal));

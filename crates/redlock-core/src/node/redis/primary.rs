@@ -27,7 +27,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::cluster;
+use super::cluster::{self, OwnerNode};
 use super::connection::Connection;
 use super::decode::describe;
 use super::lookup::{SLOW_RESOLVER, is_looking_up};
@@ -97,6 +97,8 @@ pub(super) struct PrimaryCheck {
     confirmed: Arc<Confirmed>,
     /// Ends when a majority names another primary.
     watching: Fuse<Watching>,
+    /// Set in a cluster.
+    pub(super) owner: Option<Box<OwnerNode>>,
 }
 
 /// The servers that name a primary.
@@ -144,7 +146,11 @@ impl PrimaryCheck {
         watching: impl Future<Output = Cause> + Send + 'static,
     ) -> Self {
         let watching: Watching = Box::pin(watching);
-        Self { source, primary, confirmed, watching: watching.fuse() }
+        Self { source, primary, confirmed, watching: watching.fuse(), owner: None }
+    }
+
+    pub(super) fn with_owner(self, owner: OwnerNode) -> Self {
+        Self { owner: Some(Box::new(owner)), ..self }
     }
 
     /// The epoch of the failover that made the server the primary.

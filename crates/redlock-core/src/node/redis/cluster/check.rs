@@ -14,11 +14,12 @@ use futures_util::future::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use super::ONE_SHARD;
 use super::question::ask;
-use super::tally::{Answers, Confirmation, Owner, Tally, Target};
+use super::routes::{Answers, Target};
+use super::tally::{Confirmation, Owner, Tally};
 use super::view::Member;
 use crate::clock::{Clock, Moment, SystemClock};
 use crate::config::CheckedServer;
@@ -27,7 +28,8 @@ use crate::node::redis::connection::Connection;
 use crate::node::redis::primary::INTERVAL;
 use crate::tasks::run_on_thread;
 
-/// The age up to which answers are good enough for a new connection. It limits how often a node is asked.
+/// The age up to which answers are good enough for a new connection. It is also the shortest time from one question
+/// to the next at the same address.
 const RECENT: Duration = Duration::from_millis(100);
 
 /// How long the thread goes on without a connection that needs it. It covers the pause between two attempts to connect.
@@ -120,21 +122,39 @@ impl SharedCheck {
 
     /// Asks each node independently of the others, so that a node that is down delays no confirmation.
     async fn run(&self, cluster: &CheckedServer, running: Arc<()>) {
-        let mut survey = Survey { check: self, cluster, answers: Answers::new(), owner: None };
+        let mut survey = Survey {
+            check: self,
+            cluster,
+            answers: Answers::new(),
+            owner: None,
+            is_searching: true,
+        };
         let mut targets = survey.publish();
         let mut idle: HashMap<Target, Connection> = HashMap::new();
         let (mut asked, mut questions) = (HashSet::new(), FuturesUnordered::new());
+        // Apart from the answers, because a target that is dropped and wanted again has none.
+        let mut paused_until: HashMap<Target, Instant> = HashMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut needed_at = self.clock.now();
         loop {
-            idle.retain(|target, _| targets.contains(target));
+            // The next connection to a seed may lead to a node that knows more.
+            idle.retain(|one, _| {
+                targets.contains(one) && (one.id.is_some() || !survey.is_searching)
+            });
+            let now = Instant::now();
+            paused_until.retain(|_, until| *until > now);
             let due = *self.due.lock();
             for target in &targets {
                 let is_due = survey.answers.get(target).is_none_or(|last| last.asked_at < due);
                 if is_due && asked.insert(target.clone()) {
                     let (target, connection) = (target.clone(), idle.remove(target));
+                    let pause = paused_until.get(&target).copied();
+                    paused_until.insert(target.clone(), pause.unwrap_or(now) + RECENT);
                     questions.push(async move {
+                        if let Some(until) = pause {
+                            sleep_until(until).await;
+                        }
                         (ask(cluster, &target, connection, &self.clock).await, target)
                     });
                 }
@@ -174,6 +194,8 @@ struct Survey<'a> {
     answers: Answers,
     /// The last owner that a majority has named.
     owner: Option<Owner>,
+    /// No owner has a majority, or the owner has no address. The seeds are asked meanwhile.
+    is_searching: bool,
 }
 
 impl Survey<'_> {
@@ -184,14 +206,18 @@ impl Survey<'_> {
         let confirmation = tally.confirmation(self.cluster.slot.number);
         let mut targets = tally.voters();
         match &confirmation {
-            Ok(confirmed) => *self.check.members.lock() = tally.members(&confirmed.owner).to_vec(),
+            Ok(confirmed) => *self.check.members.lock() = tally.members(&confirmed.owner),
             // Any node may know the present primaries.
             Err(_) => {
-                let seed = |address| Target { address, id: None };
-                targets.extend(self.cluster.endpoint.seeds().iter().cloned().map(seed));
                 let members = self.check.members.lock();
-                targets.extend(members.iter().flat_map(|member| tally.targets_of(member)));
+                targets.extend(members.iter().flat_map(|member| tally.routes.targets_of(member)));
             }
+        }
+        self.is_searching = !confirmation.as_ref().is_ok_and(|one| one.address.is_ok());
+        if self.is_searching {
+            let aliases = self.answers.values().flat_map(|answer| &answer.aliases);
+            let seeds = self.cluster.endpoint.seeds().iter().chain(aliases);
+            targets.extend(seeds.map(|seed| Target { address: seed.clone(), id: None }));
         }
         self.answers.retain(|target, _| targets.contains(target));
         let asked_at = targets.iter().map(|target| Some(self.answers.get(target)?.asked_at));

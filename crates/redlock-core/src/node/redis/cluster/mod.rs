@@ -14,11 +14,13 @@
 //! `ASK` and the target with `MOVED`, so nobody gets a lock.
 //!
 //! [`check`] puts a [`question`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
+//! [`routes`] finds the address of each node.
 //! [`mode`] handles a cluster node that was configured with the URL of a single server.
 
 mod check;
 pub(super) mod mode;
 mod question;
+mod routes;
 mod tally;
 mod view;
 
@@ -30,7 +32,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use self::check::{SharedCheck, Status};
+use self::routes::Target;
 use self::tally::{Confirmation, Owner};
+use super::connection::Connection;
 use super::primary::{Confirmed, Primary, PrimaryCheck, Source};
 use crate::config::{CheckedServer, NodeAddress};
 use crate::node::lane::link::Cause;
@@ -41,6 +45,9 @@ const DEADLINE: Duration = Duration::from_secs(4);
 /// The warning about a cluster whose only primary is its own majority.
 const ONE_SHARD: &str = "The cluster has one shard, so nothing protects against a primary that is cut off while its \
                          replica takes over, and two processes can then hold the same lock. Use three shards or more.";
+
+/// The user of locks may not read that setting, so the text covers both values.
+const FULL_COVERAGE: &str = "a dead one stops all locks unless cluster-require-full-coverage is no";
 
 /// Returns the owner of the slot, and the check for a connection to it.
 pub(super) async fn locate(cluster: &CheckedServer) -> Result<PrimaryCheck, Cause> {
@@ -60,6 +67,8 @@ pub(super) async fn locate(cluster: &CheckedServer) -> Result<PrimaryCheck, Caus
         let slot = cluster.slot.number;
         Cause(format!("the owner of slot {slot} in the cluster can't be reached ({why})").into())
     })?;
+    let address = NodeAddress { host: host.clone(), port };
+    let node = OwnerNode(Target { address, id: Some(owner.id.clone()) });
     let primary = Primary { host, port, failover: owner.epoch };
     let confirmed = Confirmed::new(Arc::clone(&check.clock), at);
     let (renewed, server) = (Arc::clone(&confirmed), cluster.address().to_owned());
@@ -68,7 +77,26 @@ pub(super) async fn locate(cluster: &CheckedServer) -> Result<PrimaryCheck, Caus
         // A replica can be added at any time.
         check.warn_once(&server, confirmation);
     });
-    Ok(PrimaryCheck::new(Source::Cluster, primary, confirmed, watching))
+    Ok(PrimaryCheck::new(Source::Cluster, primary, confirmed, watching).with_owner(node))
+}
+
+/// The node to which a new connection has to lead.
+#[derive(Clone, Debug)]
+pub(super) struct OwnerNode(Target);
+
+impl OwnerNode {
+    /// Refuses a connection to another node. The address may lead to several nodes, and a previous owner that is cut off
+    /// would grant locks under the confirmations of its successor.
+    pub(super) async fn check(
+        &self,
+        node: &CheckedServer,
+        connection: &mut Connection,
+    ) -> Result<(), Cause> {
+        let explain = |cause| {
+            Cause(format!("{cause} (the owner of the slot was found at {})", self.0.address).into())
+        };
+        question::view_of(node, &self.0, connection).await.map(drop).map_err(explain)
+    }
 }
 
 /// Passes confirmations on to one connection until a majority names another owner, and returns that as the reason to end
@@ -96,10 +124,33 @@ pub(super) fn facts(server: &CheckedServer) -> Vec<(&'static str, String)> {
     let confirmation = server.is_cluster().then(|| SharedCheck::of(server).confirmation());
     let Some(confirmation) = confirmation.flatten() else { return Vec::new() };
     let warning = confirmation.is_unprotected().then(|| ("one shard", ONE_SHARD.to_owned()));
-    let Confirmation { owner, address, shards, .. } = confirmation;
+    let Confirmation { owner, address, shards, bare_shards, .. } = confirmation;
     let mut facts = vec![("shards", shards.to_string()), ("slot", server.slot.number.to_string())];
     facts.extend(address.ok().map(|address| ("owner", address.to_string())));
     facts.push(("config epoch", owner.epoch.to_string()));
+    if shards > 1 && bare_shards > 0 {
+        facts.push(("shards without a replica", format!("{bare_shards} ({FULL_COVERAGE})")));
+    }
     facts.extend(warning);
     facts
+}
+
+/// Counts these replies to `CLUSTER NODES`, each with whether it came from a seed. Returns the id of the confirmed owner.
+#[cfg(feature = "__verify")]
+pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) -> Option<String> {
+    let answers = (1..=u16::MAX).zip(replies).map(|(port, (is_seed, text))| {
+        let view = view::View::parse(text, slot, has_tls).ok_or_else(String::new);
+        let id = view.as_ref().ok().filter(|_| !is_seed).map(|view| view.myself.clone());
+        let target = Target { address: NodeAddress { host: "host".into(), port }, id };
+        (
+            target,
+            routes::Answer { asked_at: crate::clock::Moment::default(), view, aliases: Vec::new() },
+        )
+    });
+    let answers = answers.collect();
+    let tally = tally::Tally::of(&answers);
+    std::hint::black_box(tally.voters());
+    let owner = tally.confirmation(slot).ok()?.owner;
+    std::hint::black_box(tally.members(&owner));
+    Some(owner.id)
 }

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use tokio::time::timeout;
 
-use super::tally::{Answer, Target};
+use super::routes::{Answer, Target};
 use super::view::View;
 use crate::clock::{Clock, Moment};
 use crate::config::{CheckedServer, NodeAddress};
 use crate::node::lane::link::Cause;
 use crate::node::redis::connection::Connection;
 use crate::node::redis::decode::describe;
+use crate::node::redis::lookup::addresses;
 use crate::node::redis::resp::Frame;
 
 /// The deadline for a connection to a node. The resolver and a credentials provider have their own.
@@ -19,6 +21,9 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// The deadline for the answer of a node.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
 
+/// The most addresses of one seed that are asked.
+const MOST_ALIASES: usize = 16;
+
 /// Returns the answer, and the connection for the next question unless it has failed.
 pub(super) async fn ask(
     cluster: &CheckedServer,
@@ -26,49 +31,63 @@ pub(super) async fn ask(
     connection: Option<Connection>,
     clock: &impl Clock,
 ) -> (Answer, Option<Connection>) {
-    let begun_at = clock.now();
-    match view_of(cluster, target, connection, clock).await {
-        Ok((asked_at, view, connection)) => (Answer { asked_at, view: Ok(view) }, Some(connection)),
-        Err(cause) => (Answer { asked_at: begun_at, view: Err(cause.to_string()) }, None),
+    let node = cluster.located_at(target.address.host.clone(), target.address.port);
+    let (begun_at, is_new_seed) = (clock.now(), target.id.is_none() && connection.is_none());
+    let aliases = async { if is_new_seed { aliases_of(&node).await } else { Vec::new() } };
+    let asking = async {
+        let mut connection = match connection {
+            Some(connection) => connection,
+            // Boxed, because the future is large.
+            None => Box::pin(Connection::open(&node, CONNECT_DEADLINE)).await?,
+        };
+        let asked_at = clock.now();
+        let viewing = view_of(&node, target, &mut connection);
+        let late = |_| Cause(format!("no answer within {ANSWER_DEADLINE:?}").into());
+        let view = timeout(ANSWER_DEADLINE, viewing).await.map_err(late)??;
+        Ok::<(Moment, View, Connection), Cause>((asked_at, view, connection))
+    };
+    match join(asking, aliases).await {
+        (Ok((asked_at, view, connection)), aliases) => {
+            (Answer { asked_at, view: Ok(view), aliases }, Some(connection))
+        }
+        (Err(cause), aliases) => {
+            (Answer { asked_at: begun_at, view: Err(cause.to_string()), aliases }, None)
+        }
     }
 }
 
-async fn view_of(
-    cluster: &CheckedServer,
+/// The addresses of a host name that has several. A connection to the name takes the first one that accepts it, even if
+/// the node there hangs or has not joined the cluster.
+async fn aliases_of(seed: &CheckedServer) -> Vec<NodeAddress> {
+    let all = addresses(seed).await.ok().filter(|all| all.len() > 1).unwrap_or_default();
+    let all = all.into_iter().take(MOST_ALIASES);
+    all.map(|one| NodeAddress { host: one.ip().to_string(), port: one.port() }).collect()
+}
+
+/// Fails if the connection leads to another node than that of the target.
+pub(super) async fn view_of(
+    node: &CheckedServer,
     Target { address, id }: &Target,
-    connection: Option<Connection>,
-    clock: &impl Clock,
-) -> Result<(Moment, View, Connection), Cause> {
-    let mut connection = match connection {
-        Some(connection) => connection,
-        None => {
-            let node = cluster.located_at(address.host.clone(), address.port);
-            // Boxed, because the future is large.
-            Box::pin(Connection::open(&node, CONNECT_DEADLINE)).await?
-        }
-    };
-    let asked_at = clock.now();
+    connection: &mut Connection,
+) -> Result<View, Cause> {
     connection.requests().command(2).arg("CLUSTER").arg("NODES");
-    let late = |_| Cause(format!("no answer within {ANSWER_DEADLINE:?}").into());
-    let reply = timeout(ANSWER_DEADLINE, connection.reply()).await.map_err(late)??;
-    let view = decode_view(reply, cluster, address).map_err(|text| Cause(text.into()))?;
-    // A node of another cluster may have got the address.
+    let reply = connection.reply().await?;
+    let view = decode_view(reply, node, address).map_err(|text| Cause(text.into()))?;
+    // Another node may have got the address, even one of another cluster.
     if id.as_ref().is_some_and(|id| *id != view.myself) {
         return Err(Cause("another node answers at this address".into()));
     }
-    Ok((asked_at, view, connection))
+    Ok(view)
 }
 
 fn decode_view(
     reply: Frame<'_>,
-    cluster: &CheckedServer,
+    node: &CheckedServer,
     address: &NodeAddress,
 ) -> Result<View, String> {
-    let has_tls = cluster.tls.is_some();
+    let has_tls = node.tls.is_some();
     let view = match reply {
-        Frame::Bulk(text) => {
-            View::parse(&String::from_utf8_lossy(text), cluster.slot.number, address, has_tls)
-        }
+        Frame::Bulk(text) => View::parse(&String::from_utf8_lossy(text), node.slot.number, has_tls),
         Frame::Error(error) if error.starts_with(b"NOPERM") => {
             return Err("NOPERM the user may not run CLUSTER NODES; grant it +cluster|nodes".into());
         }

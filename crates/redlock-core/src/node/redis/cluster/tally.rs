@@ -1,33 +1,16 @@
 //! Counts the last answers of the nodes: the owner that a majority of the primaries names, and the nodes to ask next.
 //! It has no I/O, and reads no clock.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 
+use super::routes::{Answers, Routes, Target};
 use super::view::{Member, View};
 use crate::clock::Moment;
 use crate::config::NodeAddress;
 
 /// The most answers that the reason for a missing majority lists.
 const MOST_REASONS: usize = 4;
-
-/// A node to ask.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Target {
-    pub(super) address: NodeAddress,
-    /// The node that announced the address. `None` for a seed, which may lead to any node.
-    pub(super) id: Option<String>,
-}
-
-/// The last answer of a node.
-#[derive(Debug)]
-pub(super) struct Answer {
-    /// The node had this view at that moment or later.
-    pub(super) asked_at: Moment,
-    pub(super) view: Result<View, String>,
-}
-
-pub(super) type Answers = HashMap<Target, Answer>;
 
 /// The owner of the slot. The same node with another epoch is another owner, because it may have lost the slot in
 /// between.
@@ -46,14 +29,14 @@ pub(super) struct Confirmation {
     /// The address at which the owner itself has answered, or the reason why it has not.
     pub(super) address: Result<NodeAddress, String>,
     pub(super) shards: usize,
-    /// The number of replicas of the owner.
-    replicas: usize,
+    /// The number of shards that have no replica.
+    pub(super) bare_shards: usize,
 }
 
 impl Confirmation {
     /// Whether the owner is its own majority, and a replica can take over without its knowledge.
     pub(super) fn is_unprotected(&self) -> bool {
-        self.shards == 1 && self.replicas > 0
+        self.shards == 1 && self.bare_shards == 0
     }
 }
 
@@ -70,11 +53,12 @@ struct Candidate<'a> {
 pub(super) struct Tally<'a> {
     answers: &'a Answers,
     candidates: Vec<Candidate<'a>>,
+    pub(super) routes: Routes<'a>,
 }
 
 impl<'a> Tally<'a> {
     pub(super) fn of(answers: &'a Answers) -> Self {
-        let mut candidates: HashMap<(&str, u64), Candidate<'_>> = HashMap::new();
+        let mut candidates: BTreeMap<(&str, u64), Candidate<'_>> = BTreeMap::new();
         for answer in answers.values() {
             let Ok(view @ View { owner: Some(owner), .. }) = &answer.view else { continue };
             let new = || Candidate { owner, view, votes: HashMap::new() };
@@ -89,7 +73,11 @@ impl<'a> Tally<'a> {
                 *vote = answer.asked_at.max(*vote);
             }
         }
-        Self { answers, candidates: candidates.into_values().collect() }
+        Self {
+            answers,
+            candidates: candidates.into_values().collect(),
+            routes: Routes::of(answers),
+        }
     }
 
     /// Returns the owner, or the reason why there is none. If each side of a partition has a majority by its own list
@@ -106,9 +94,9 @@ impl<'a> Tally<'a> {
         Ok(Confirmation {
             owner: Owner { id: owner.id.clone(), epoch: owner.epoch },
             at,
-            address: self.address_of(owner),
+            address: self.routes.address_of(owner),
             shards: view.primaries().count(),
-            replicas: view.replicas().count(),
+            bare_shards: view.bare_shards(),
         })
     }
 
@@ -119,65 +107,15 @@ impl<'a> Tally<'a> {
             let has_one_shard = view.primaries().count() == 1;
             view.primaries().chain(view.replicas().filter(move |_| has_one_shard))
         });
-        members.flat_map(|member| self.targets_of(member)).chain(self.voting_seeds()).collect()
-    }
-
-    /// The seeds that lead to a primary that has not answered at an address that it announces. Without these seeds, a
-    /// majority could come and go with each answer.
-    fn voting_seeds(&self) -> impl Iterator<Item = Target> {
-        let answered = self.answers.iter().filter(|(_, answer)| answer.view.is_ok());
-        let reached: HashSet<&str> =
-            answered.filter_map(|(target, _)| target.id.as_deref()).collect();
-        let is_needed = move |view: &View| view.is_of_primary && !reached.contains(&*view.myself);
-        let seeds =
-            self.answers.iter().filter(move |(_, one)| one.view.as_ref().is_ok_and(&is_needed));
-        seeds.map(|(target, _)| target.clone())
+        members.flat_map(|member| self.routes.targets_of(member)).collect()
     }
 
     /// All members of the cluster, as the nodes that name this owner know them.
-    pub(super) fn members(&self, owner: &Owner) -> &'a [Member] {
+    pub(super) fn members(&self, owner: &Owner) -> Vec<Member> {
         let is_it =
             |one: &&Candidate<'_>| one.owner.id == owner.id && one.owner.epoch == owner.epoch;
-        self.candidates.iter().find(is_it).map_or(&[], |one| &one.view.members)
-    }
-
-    /// The address at which a member has answered. Otherwise its addresses up to the first one that has not failed.
-    pub(super) fn targets_of(&self, member: &Member) -> Vec<Target> {
-        let mut targets = Vec::new();
-        for (target, answer) in self.answers_of(member) {
-            match answer.map(|answer| &answer.view) {
-                Some(Ok(_)) => return vec![target],
-                _ if targets.iter().all(|earlier| self.answers.contains_key(earlier)) => {
-                    targets.push(target);
-                }
-                _ => {}
-            }
-        }
-        targets
-    }
-
-    fn answers_of(&self, member: &Member) -> impl Iterator<Item = (Target, Option<&'a Answer>)> {
-        member.addresses.iter().map(|address| {
-            let target = Target { address: address.clone(), id: Some(member.id.clone()) };
-            let answer = self.answers.get(&target);
-            (target, answer)
-        })
-    }
-
-    fn address_of(&self, owner: &Member) -> Result<NodeAddress, String> {
-        let mut failures = Vec::new();
-        for (Target { address, .. }, answer) in self.answers_of(owner) {
-            match answer.map(|answer| &answer.view) {
-                Some(Ok(_)) => return Ok(address),
-                Some(Err(failure)) => failures.push(format!("{address}: {failure}")),
-                None => failures.push(format!("{address}: no answer so far")),
-            }
-        }
-        Err(if failures.is_empty() {
-            "it announces no address".into()
-        } else {
-            failures.join("; ")
-        })
+        let members = self.candidates.iter().filter(is_it).flat_map(|one| &one.view.members);
+        members.map(|member| self.routes.to_remember(member)).collect()
     }
 
     fn has_several_clusters(&self) -> bool {
@@ -250,6 +188,7 @@ impl fmt::Display for Member {
 mod tests {
     use std::time::Duration;
 
+    use super::super::routes::Answer;
     use super::*;
 
     /// Lists of primaries. The first one owns slot 0, and has the epoch after the colon. `!` marks a failed node.
@@ -280,13 +219,17 @@ mod tests {
         if !ids.contains(&myself) {
             text += &format!("{myself} {myself}:1@2 myself,slave {} 0 0 0 connected\n", ids[0]);
         }
-        View::parse(&text, 0, &target(myself).address, false).unwrap()
+        View::parse(&text, 0, false).unwrap()
+    }
+
+    fn answer(second: u64, view: Result<View, String>) -> Answer {
+        Answer { asked_at: at(second), view, aliases: Vec::new() }
     }
 
     /// The first node was asked at second 1, the next one at second 2, and so on.
     fn answers(views: &[(&str, &str)]) -> Answers {
         let answer = |(second, (id, primaries)): (u64, &(&str, &str))| {
-            (target(id), Answer { asked_at: at(second), view: Ok(view(id, primaries)) })
+            (target(id), answer(second, Ok(view(id, primaries))))
         };
         (1..).zip(views).map(answer).collect()
     }
@@ -331,7 +274,7 @@ mod tests {
     fn a_node_that_answers_at_two_addresses_has_one_vote() {
         let mut answers = answers(&[("a", BEFORE)]);
         let seed = Target { id: None, ..target("seed") };
-        answers.insert(seed, Answer { asked_at: at(2), view: Ok(view("a", BEFORE)) });
+        answers.insert(seed, answer(2, Ok(view("a", BEFORE))));
         assert!(Tally::of(&answers).confirmation(0).is_err());
     }
 
@@ -364,7 +307,7 @@ mod tests {
     #[test]
     fn a_seed_is_asked_until_its_primary_answers_at_an_announced_address() {
         let seed = Target { id: None, ..target("seed") };
-        let answer = || Answer { asked_at: at(1), view: Ok(view("a", "a:1")) };
+        let answer = || answer(1, Ok(view("a", "a:1")));
         let mut answers = Answers::from([(seed, answer())]);
         assert_eq!(hosts(Tally::of(&answers).voters()), "a seed");
         answers.insert(target("a"), answer());
@@ -375,11 +318,11 @@ mod tests {
     fn the_second_address_of_a_node_is_used_if_the_first_one_fails() {
         let mut answers = answers(&[("b", BEFORE), ("c", BEFORE)]);
         let address = |answers: &Answers| Tally::of(answers).confirmation(0).unwrap().address;
-        answers.insert(target("a"), Answer { asked_at: at(1), view: Err("no route".into()) });
+        answers.insert(target("a"), answer(1, Err("no route".into())));
         assert_eq!(hosts(Tally::of(&answers).voters()), "a a.test b c");
         assert!(address(&answers).unwrap_err().starts_with("a:1: no route"));
         let by_name = Target { id: Some("a".into()), ..target("a.test") };
-        answers.insert(by_name, Answer { asked_at: at(1), view: Ok(view("a", BEFORE)) });
+        answers.insert(by_name, answer(1, Ok(view("a", BEFORE))));
         assert_eq!(hosts(Tally::of(&answers).voters()), "a.test b c");
         assert_eq!(address(&answers).unwrap().host, "a.test");
     }

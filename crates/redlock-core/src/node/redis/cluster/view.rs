@@ -2,6 +2,8 @@
 //!
 //! `CLUSTER SHARDS` and `CLUSTER SLOTS` lack the config epoch.
 
+use std::collections::HashSet;
+
 use crate::config::NodeAddress;
 
 /// The cluster as one node sees it.
@@ -20,7 +22,7 @@ pub(super) struct View {
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) id: String,
-    /// The addresses that it announces, in the order in which to try them.
+    /// The addresses that it announces, in the order in which to try them. The only node of a cluster may have none.
     pub(super) addresses: Vec<NodeAddress>,
     /// It is a primary that serves a slot. Only these vote in the elections of the cluster.
     pub(super) is_primary: bool,
@@ -32,8 +34,8 @@ pub(super) struct Member {
 }
 
 impl View {
-    /// Reads the reply of the node at `asked`. `None` if the reply is no list of nodes.
-    pub(super) fn parse(text: &str, slot: u16, asked: &NodeAddress, has_tls: bool) -> Option<Self> {
+    /// Reads the reply of a node. `None` if the reply is no list of nodes.
+    pub(super) fn parse(text: &str, slot: u16, has_tls: bool) -> Option<Self> {
         let (mut members, mut myself, mut owner) = (Vec::new(), None, None);
         for line in text.lines().filter(|line| !line.is_empty()) {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -45,7 +47,7 @@ impl View {
             // Entries in brackets describe migrations, during which the source is still the owner.
             let slots = slots.iter().filter(|slots| !slots.starts_with('['));
             let slots: Vec<(u16, u16)> = slots.map(|slots| range(slots)).collect::<Option<_>>()?;
-            let mut member = Member {
+            let member = Member {
                 id: (*id).to_owned(),
                 addresses: announced(address, has_tls)?,
                 is_primary: has_flag("master") && !slots.is_empty(),
@@ -54,10 +56,6 @@ impl View {
                 epoch: epoch.parse().ok()?,
             };
             if has_flag("myself") {
-                // A node learns its own address from the other nodes, so the only node has none.
-                if member.addresses.is_empty() {
-                    member.addresses.push(asked.clone());
-                }
                 myself = Some((member.id.clone(), member.is_primary));
             }
             if member.is_primary && slots.iter().any(|(from, to)| (from..=to).contains(&&slot)) {
@@ -69,8 +67,19 @@ impl View {
         Some(Self { members, myself, is_of_primary, owner })
     }
 
+    pub(super) fn member(&self, id: &str) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
     pub(super) fn primaries(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.is_primary)
+    }
+
+    /// The number of shards that have no replica.
+    pub(super) fn bare_shards(&self) -> usize {
+        let replicated: HashSet<_> =
+            self.members.iter().filter_map(|one| one.replica_of.as_ref()).collect();
+        self.primaries().filter(|primary| !replicated.contains(&primary.id)).count()
     }
 
     /// The replicas of the owner.
@@ -110,7 +119,7 @@ mod tests {
         e :0@0 master,noaddr - 0 0 0 disconnected\n";
 
     fn parse(text: &str, slot: u16) -> Option<View> {
-        View::parse(text, slot, &NodeAddress { host: "seed".into(), port: 1 }, false)
+        View::parse(text, slot, false)
     }
 
     fn ids<'v>(members: impl Iterator<Item = &'v Member>) -> Vec<&'v str> {
@@ -136,6 +145,7 @@ mod tests {
         let view = parse(NODES, 0).unwrap();
         assert_eq!((ids(view.primaries()), ids(view.replicas())), (vec!["a", "b", "c"], vec!["d"]));
         assert_eq!((&*view.myself, view.is_of_primary), ("a", true));
+        assert_eq!(view.bare_shards(), 2);
     }
 
     #[test]
@@ -149,17 +159,12 @@ mod tests {
             ("10.0.0.1:7@8,node-1", false, "10.0.0.1:7 node-1:7"),
             ("node-1:7@8", true, "node-1:7"),
             (":0@0,node-1", false, ""),
+            (":7@8", false, ""),
         ] {
             let addresses = announced(text, has_tls).unwrap();
             let addresses: Vec<String> = addresses.iter().map(NodeAddress::to_string).collect();
             assert_eq!(addresses.join(" "), expected, "{text}");
         }
-    }
-
-    #[test]
-    fn a_node_without_an_address_of_its_own_has_the_one_that_was_asked() {
-        let view = parse("a :7000@17000 myself,master - 0 0 0 connected 0-16383\n", 5).unwrap();
-        assert_eq!(view.owner.unwrap().addresses[0].to_string(), "seed:1");
     }
 
     #[test]

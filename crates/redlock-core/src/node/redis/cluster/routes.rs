@@ -1,0 +1,226 @@
+//! The addresses at which to ask a node, and the address for connections to it. It has no I/O.
+//!
+//! A node is known by its id. Its address is uncertain: after a restart at another IP address, its line about itself keeps the
+//! previous one, and behind a forwarded port no line has the address that this process needs. So the addresses are tried
+//! in turn, and the one at which the node answers is kept for as long as it answers there.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use super::view::{Member, View};
+use crate::clock::Moment;
+use crate::config::NodeAddress;
+
+/// A node to ask.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Target {
+    pub(super) address: NodeAddress,
+    /// The node that has to answer. `None` for a seed, which may lead to any node.
+    pub(super) id: Option<String>,
+}
+
+/// The last answer of a node.
+#[derive(Debug)]
+pub(super) struct Answer {
+    /// The node had this view at that moment or later.
+    pub(super) asked_at: Moment,
+    pub(super) view: Result<View, String>,
+    /// The addresses of a seed whose host name has several. Each may lead to another node.
+    pub(super) aliases: Vec<NodeAddress>,
+}
+
+/// Sorted, so that equal answers lead to equal decisions.
+pub(super) type Answers = BTreeMap<Target, Answer>;
+
+/// What the last answers show about the addresses of the nodes.
+pub(super) struct Routes<'a> {
+    answers: &'a Answers,
+    /// The address at which each node has answered, by its id. A seed does not count, because its next connection may lead
+    /// to another node.
+    reached: HashMap<&'a str, &'a Target>,
+}
+
+impl<'a> Routes<'a> {
+    pub(super) fn of(answers: &'a Answers) -> Self {
+        let reached =
+            views(answers).filter_map(|(target, _)| Some((target.id.as_deref()?, target)));
+        Self { answers, reached: reached.collect() }
+    }
+
+    /// The address at which a member has answered. Otherwise its addresses up to the first one that has not failed, and
+    /// the seeds that lead to it.
+    pub(super) fn targets_of(&self, member: &Member) -> Vec<Target> {
+        if let Some(&reached) = self.reached.get(&*member.id) {
+            return vec![reached.clone()];
+        }
+        let mut targets = self.to_try(member);
+        let untried = targets.iter().position(|target| !self.answers.contains_key(target));
+        targets.truncate(untried.map_or(usize::MAX, |untried| untried + 1));
+        targets.extend(self.seeds_of(member).cloned());
+        targets
+    }
+
+    /// The address for connections to a member, or the reason why it has none. A seed is the last resort.
+    pub(super) fn address_of(&self, member: &Member) -> Result<NodeAddress, String> {
+        if let Some(reached) = self.reached.get(&*member.id) {
+            return Ok(reached.address.clone());
+        }
+        let targets = self.to_try(member);
+        // A host name may lead to other nodes as well.
+        let is_name = |seed: &&Target| seed.address.host.parse::<IpAddr>().is_err();
+        if targets.iter().all(|target| self.answers.contains_key(target))
+            && let Some(seed) = self.seeds_of(member).min_by_key(is_name)
+        {
+            return Ok(seed.address.clone());
+        }
+        let failures = targets.iter().map(|target| {
+            let failure = self.answers.get(target).and_then(|answer| answer.view.as_ref().err());
+            format!("{}: {}", target.address, failure.map_or("no answer so far", |why| why))
+        });
+        let failures = failures.reduce(|all, next| format!("{all}; {next}"));
+        Err(failures.unwrap_or_else(|| "it announces no address".into()))
+    }
+
+    /// The member with the address at which it has answered as its first one.
+    pub(super) fn to_remember(&self, member: &Member) -> Member {
+        let mut member = member.clone();
+        if let Some(reached) = self.reached.get(&*member.id) {
+            member.addresses.insert(0, reached.address.clone());
+        }
+        member
+    }
+
+    /// The addresses that a member may have, the most likely one first: those that other nodes name, its own ones, and its
+    /// port on the host of a seed.
+    fn to_try(&self, member: &Member) -> Vec<Target> {
+        let lines = |is_own: bool| {
+            let views =
+                views(self.answers).filter(move |(_, view)| (view.myself == member.id) == is_own);
+            views.filter_map(|(_, view)| view.member(&member.id))
+        };
+        let lines = lines(false).chain([member]).chain(lines(true));
+        let announced: Vec<&NodeAddress> = lines.flat_map(|line| &line.addresses).collect();
+        let port = announced.first().map(|address| address.port);
+        let on_seeds = self.seeds_with_another_host().filter_map(|seed| {
+            let port = port.filter(|port| *port != seed.port)?;
+            Some(NodeAddress { host: seed.host.clone(), port })
+        });
+        let mut targets: Vec<Target> = Vec::new();
+        for address in announced.into_iter().cloned().chain(on_seeds) {
+            if targets.iter().all(|earlier| earlier.address != address) {
+                targets.push(Target { address, id: Some(member.id.clone()) });
+            }
+        }
+        targets
+    }
+
+    /// The seeds whose node announces the port of the seed, but has answered only on the host of the seed. Without this
+    /// sign of published ports, another port of that host may belong to a stranger, who must not get the login.
+    fn seeds_with_another_host(&self) -> impl Iterator<Item = &'a NodeAddress> {
+        self.seeds().filter_map(|(Target { address: seed, .. }, view)| {
+            let own = &view.member(&view.myself)?.addresses;
+            let has_other_host = !own.contains(seed) && own.iter().any(|one| one.port == seed.port);
+            let reached = self.reached.get(&*view.myself);
+            (has_other_host && reached.is_none_or(|one| one.address == *seed)).then_some(seed)
+        })
+    }
+
+    fn seeds_of(&self, member: &Member) -> impl Iterator<Item = &'a Target> {
+        self.seeds().filter(|(_, view)| view.myself == member.id).map(|(seed, _)| seed)
+    }
+
+    fn seeds(&self) -> impl Iterator<Item = (&'a Target, &'a View)> + use<'a> {
+        views(self.answers).filter(|(target, _)| target.id.is_none())
+    }
+}
+
+fn views(answers: &Answers) -> impl Iterator<Item = (&Target, &View)> {
+    answers.iter().filter_map(|(target, answer)| Some((target, answer.view.as_ref().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The addresses of the nodes `a` and `b`, as some node knows them.
+    const BEFORE: [&str; 2] = ["old:1", "b:2"];
+    const MOVED: [&str; 2] = ["new:1", "b:2"];
+
+    fn target(address: &str, id: Option<&str>) -> Target {
+        let (host, port) = address.split_once(':').unwrap();
+        let address = NodeAddress { host: host.into(), port: port.parse().unwrap() };
+        Target { address, id: id.map(Into::into) }
+    }
+
+    fn view(myself: &str, addresses: [&str; 2]) -> View {
+        let line = |(id, address): (&str, &str)| {
+            let me = if id == myself { "myself," } else { "" };
+            format!("{id} {address}@9 {me}master - 0 0 1 connected 0\n")
+        };
+        let text: String = ["a", "b"].into_iter().zip(addresses).map(line).collect();
+        View::parse(&text, 0, false).unwrap()
+    }
+
+    fn answer(view: Result<View, String>) -> Answer {
+        Answer { asked_at: Moment::default(), view, aliases: Vec::new() }
+    }
+
+    fn fail(answers: &mut Answers, address: &str) {
+        answers.insert(target(address, Some("a")), answer(Err("no route".into())));
+    }
+
+    /// The addresses at which `a` is asked, and after the arrow the one for connections.
+    fn plan(answers: &Answers) -> String {
+        let (routes, a) = (Routes::of(answers), &view("a", BEFORE).members[0]);
+        let asked = routes.targets_of(a).into_iter().map(|one| one.address.to_string());
+        let used = routes.address_of(a).map_or_else(|why| why, |address| address.to_string());
+        format!("{} -> {used}", asked.collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn the_address_that_others_name_is_tried_first_and_kept_whatever_any_node_says_later() {
+        let mut answers = Answers::from([(target("b:2", Some("b")), answer(Ok(view("b", MOVED))))]);
+        assert!(plan(&answers).starts_with("new:1 -> new:1: no answer so far"));
+        answers.insert(target("new:1", Some("a")), answer(Ok(view("a", BEFORE))));
+        answers.insert(target("b:2", Some("b")), answer(Ok(view("b", BEFORE))));
+        assert_eq!(plan(&answers), "new:1 -> new:1");
+        let remembered = Routes::of(&answers).to_remember(&view("a", BEFORE).members[0]);
+        assert_eq!(remembered.addresses[0].to_string(), "new:1");
+    }
+
+    #[test]
+    fn the_next_address_is_tried_after_the_earlier_ones_have_failed() {
+        let mut answers = Answers::from([(target("b:2", Some("b")), answer(Ok(view("b", MOVED))))]);
+        fail(&mut answers, "new:1");
+        assert_eq!(plan(&answers), "new:1 old:1 -> new:1: no route; old:1: no answer so far");
+    }
+
+    #[test]
+    fn a_seed_is_used_only_while_all_announced_addresses_fail_and_a_name_last() {
+        let seed = |address| (target(address, None), answer(Ok(view("a", BEFORE))));
+        let mut answers = Answers::from([seed("0-name:7"), seed("10.0.0.1:7")]);
+        assert_eq!(plan(&answers), "old:1 0-name:7 10.0.0.1:7 -> old:1: no answer so far");
+        fail(&mut answers, "old:1");
+        assert_eq!(plan(&answers), "old:1 0-name:7 10.0.0.1:7 -> 10.0.0.1:7");
+        answers.insert(target("old:1", Some("a")), answer(Ok(view("a", BEFORE))));
+        assert_eq!(plan(&answers), "old:1 -> old:1");
+    }
+
+    #[test]
+    fn the_host_of_a_seed_is_tried_only_if_that_seed_has_the_announced_port_on_another_host() {
+        for (seed, reached_at, is_tried) in [
+            ("host:2", None, true),
+            ("host:2", Some("host:2"), true),
+            ("host:2", Some("b:2"), false),
+            ("host:7", None, false),
+            ("b:2", None, false),
+        ] {
+            let of_b = || answer(Ok(view("b", BEFORE)));
+            let mut answers = Answers::from([(target(seed, None), of_b())]);
+            answers.extend(reached_at.map(|address| (target(address, Some("b")), of_b())));
+            fail(&mut answers, "old:1");
+            let expected = if is_tried { "old:1 host:1 ->" } else { "old:1 ->" };
+            assert!(plan(&answers).starts_with(expected), "{seed}: {}", plan(&answers));
+        }
+    }
+}
