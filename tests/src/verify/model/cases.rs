@@ -506,13 +506,20 @@ fn datings() -> Vec<Case> {
 }
 
 fn clusters() -> Vec<Case> {
-    let cluster = |mutant| case(Subject::Cluster, Effort::Quick, mutant, Cluster { mutant });
+    let of = |renews| {
+        move |mutant| case(Subject::Cluster, Effort::Quick, mutant, Cluster { mutant, renews })
+    };
+    let (cluster, renewing) = (of(false), of(true));
     vec![
         cluster(None),
         cluster(Some(Mutant::OwnerUnconfirmed)),
         cluster(Some(Mutant::ConfigEpochIgnored)),
         cluster(Some(Mutant::NewOwnerDated)),
         cluster(Some(Mutant::Asking)),
+        cluster(Some(Mutant::SmallerEpochIgnored)),
+        renewing(None),
+        renewing(Some(Mutant::ShortLeaseReclaimed)),
+        renewing(Some(Mutant::ReclaimedByItsKey)),
     ]
 }
 

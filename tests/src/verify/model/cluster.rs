@@ -9,6 +9,12 @@
 //!    has its old record, and nothing else shows that it lacks locks (M63).
 //! 3. A node that has never granted a lock waits for a whole quarantine too, because another node had the slot (M64).
 //!
+//! The epoch also grows when the owner imports another slot, and it can be reset. Two rules keep the cost of that low:
+//!
+//! 4. A holder renews its lock during a quarantine: after `LEAVING` ticks, or at once if its lease lasts for that time
+//!    anyway (M74). That the node still has the key is no reason to renew at once (M75).
+//! 5. A connection whose epoch is smaller than that of the record begins no quarantine, except with its handshake (M76).
+//!
 //! While the slot migrates, the source answers a new key with `ASK`. A process must not follow that answer (M65).
 //!
 //! The majority of the primaries is one value here. So the model has no partition in which each side
@@ -20,19 +26,24 @@ use super::mutant::Mutant;
 use super::search::Protocol;
 
 /// The time to live of a lock, in ticks.
-const TTL: u8 = 2;
+const TTL: u8 = 3;
 
 /// The ticks for which a process uses a connection after the primaries confirmed the owner.
 const LEAVING: u8 = 2;
 
-/// The most changes of the owner.
+/// The most changes of the owner or of its epoch.
 const CHANGES: u8 = 2;
+
+/// The process that renews its lock.
+const RENEWER: usize = 0;
 
 /// The protocol, and the limits of the search.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
+    /// One process renews its lock, and the owner may import other slots. Otherwise epochs may be reset.
+    pub renews: bool,
 }
 
 /// Everything that affects the next steps.
@@ -40,8 +51,9 @@ pub struct Cluster {
 pub struct State {
     /// The node that a majority of the primaries names as the owner of the slot.
     owner: usize,
-    /// The config epoch of the owner.
+    /// The config epoch of the owner. It begins at 1, and is 0 after a reset.
     epoch: u8,
+    changes: u8,
     /// Whether the slot migrates from the owner to the other node.
     is_migrating: bool,
     nodes: [Node; 2],
@@ -56,6 +68,8 @@ struct Node {
     is_marked: bool,
     /// The rest of the life of the key.
     key: u8,
+    /// The key has the token of [`RENEWER`].
+    is_renewable: bool,
     /// `None` also for the record of another node, which the replication id gives away.
     record: Option<Record>,
 }
@@ -80,6 +94,8 @@ struct Connection {
     epoch: u8,
     /// The ticks until it ends without another confirmation.
     left: u8,
+    /// It has read the state of the node.
+    has_shaken_hands: bool,
 }
 
 /// A step of the model.
@@ -89,6 +105,10 @@ pub enum Step {
     Tick,
     /// The other node takes the slot over, with the data that it has.
     TakeOver,
+    /// The same, as the last change, and with an epoch that is smaller than all earlier ones.
+    TakeOverAfterReset,
+    /// The owner imports another slot, which raises its epoch.
+    Import,
     /// The previous owner learns of the new one.
     StepDown,
     /// The previous owner copies the data of the new one.
@@ -105,6 +125,8 @@ pub enum Step {
     Read(usize),
     /// This process acquires the lock.
     Lock(usize),
+    /// The holder extends its key, or sets it again in a quarantine.
+    Renew,
 }
 
 impl Cluster {
@@ -114,7 +136,24 @@ impl Cluster {
 
     /// Whether the record describes the data of the owner with this epoch.
     fn fits(&self, record: Record, epoch: u8) -> bool {
-        record.epoch == epoch || self.is(Mutant::ConfigEpochIgnored)
+        record.epoch == epoch
+            || self.is(Mutant::ConfigEpochIgnored)
+            || self.is(Mutant::SmallerEpochIgnored) && epoch < record.epoch
+    }
+
+    /// Whether the node of this connection renews the lease of [`RENEWER`].
+    fn renews_lease(&self, state: &State, connection: Connection) -> bool {
+        let (node, lease) = (state.nodes[connection.node], state.processes[RENEWER].lease);
+        let record = node.record.filter(|record| self.fits(*record, connection.epoch));
+        let Some(record) = record.filter(|_| lease > 0) else { return false };
+        if record.left == 0 {
+            return node.is_renewable;
+        }
+        let is_free = node.key == 0 && !(state.is_migrating && connection.node == state.owner);
+        let may_hurry = lease >= LEAVING
+            || self.is(Mutant::ShortLeaseReclaimed)
+            || self.is(Mutant::ReclaimedByItsKey) && node.is_renewable;
+        (is_free || node.is_renewable) && (record.left <= TTL || may_hurry)
     }
 
     /// The node on which a request over this connection sets the key, if the request is granted.
@@ -135,12 +174,16 @@ impl Protocol for Cluster {
     type Step = Step;
 
     fn begin(&self) -> State {
-        let record = Some(Record { epoch: 0, left: 0 });
+        let record = Some(Record { epoch: 1, left: 0 });
         State {
             owner: 0,
-            epoch: 0,
+            epoch: 1,
+            changes: 0,
             is_migrating: false,
-            nodes: [Node { serves: true, is_marked: true, key: 0, record }, Node::default()],
+            nodes: [
+                Node { serves: true, is_marked: true, record, ..Node::default() },
+                Node::default(),
+            ],
             processes: [Process::default(); 2],
         }
     }
@@ -152,8 +195,13 @@ impl Protocol for Cluster {
             steps.extend([Step::EndMigration, Step::GiveUpMigration]);
         } else {
             steps.push(if other.serves { Step::StepDown } else { Step::Copy });
-            if state.epoch < CHANGES {
+            if state.changes < CHANGES {
                 steps.push(Step::TakeOver);
+                if self.renews {
+                    steps.push(Step::Import);
+                } else if state.changes + 1 == CHANGES {
+                    steps.push(Step::TakeOverAfterReset);
+                }
                 steps.extend((!other.serves).then_some(Step::BeginMigration));
             }
         }
@@ -163,7 +211,12 @@ impl Protocol for Cluster {
                 && state.nodes[connection.node].serves
             {
                 steps.push(Step::Read(index));
-                steps.extend(self.granting_node(state, connection).map(|_| Step::Lock(index)));
+                if connection.has_shaken_hands {
+                    steps.extend(self.granting_node(state, connection).map(|_| Step::Lock(index)));
+                    if self.renews && index == RENEWER && self.renews_lease(state, connection) {
+                        steps.push(Step::Renew);
+                    }
+                }
             }
         }
     }
@@ -175,6 +228,7 @@ impl Protocol for Cluster {
             Step::Tick => {
                 for node in &mut next.nodes {
                     node.key = node.key.saturating_sub(1);
+                    node.is_renewable &= node.key > 0;
                     if let Some(record) = &mut node.record {
                         record.left = record.left.saturating_sub(1);
                     }
@@ -186,31 +240,44 @@ impl Protocol for Cluster {
                     process.connection = process.connection.map(older).filter(|one| one.left > 0);
                 }
             }
-            Step::TakeOver => {
-                (next.owner, next.epoch) = (other, state.epoch + 1);
+            Step::TakeOver | Step::TakeOverAfterReset => {
+                let epoch = if *step == Step::TakeOver { state.epoch + 1 } else { 0 };
+                (next.owner, next.epoch, next.changes) = (other, epoch, state.changes + 1);
                 next.nodes[other].serves = true;
             }
+            Step::Import => (next.epoch, next.changes) = (state.epoch + 1, state.changes + 1),
             Step::StepDown => next.nodes[other].serves = false,
             Step::Copy => {
-                (next.nodes[other].key, next.nodes[other].record) = (state.nodes[owner].key, None);
+                let Node { key, is_renewable, .. } = state.nodes[owner];
+                next.nodes[other] = Node { key, is_renewable, record: None, ..state.nodes[other] };
             }
             Step::BeginMigration => next.is_migrating = true,
             Step::GiveUpMigration => next.is_migrating = false,
             Step::EndMigration => {
                 (next.owner, next.epoch, next.is_migrating) = (other, state.epoch + 1, false);
+                next.changes += 1;
                 let [source, target] = [owner, other].map(|node| state.nodes[node]);
                 let key = source.key.max(target.key);
-                next.nodes[other] = Node { serves: true, key, record: None, ..target };
-                next.nodes[owner] = Node { serves: false, key: 0, record: None, ..source };
+                let is_renewable = if source.key > 0 { source } else { target }.is_renewable;
+                next.nodes[other] =
+                    Node { serves: true, key, is_renewable, record: None, ..target };
+                next.nodes[owner] = Node { is_marked: source.is_marked, ..Node::default() };
             }
             Step::Ask(process) => {
-                let connection = Connection { node: owner, epoch: state.epoch, left: LEAVING };
+                let (node, epoch) = (owner, state.epoch);
+                let is_kept = |one: Connection| one.epoch == epoch && one.has_shaken_hands;
+                let has_shaken_hands = state.processes[process].connection.is_some_and(is_kept);
+                let connection = Connection { node, epoch, left: LEAVING, has_shaken_hands };
                 next.processes[process].connection = Some(connection);
             }
             Step::Read(process) => {
-                let Connection { node, epoch, .. } = state.connection(process);
+                let connection @ Connection { node, epoch, .. } = state.connection(process);
                 let node = &mut next.nodes[node];
-                if !node.record.is_some_and(|record| self.fits(record, epoch)) {
+                let is_outdated = connection.has_shaken_hands
+                    && node.record.is_some_and(|record| epoch < record.epoch);
+                next.processes[process].connection =
+                    (!is_outdated).then_some(Connection { has_shaken_hands: true, ..connection });
+                if !is_outdated && !node.record.is_some_and(|record| self.fits(record, epoch)) {
                     let is_dated = self.is(Mutant::NewOwnerDated) && !node.is_marked;
                     let left = if is_dated { 0 } else { TTL + LEAVING };
                     node.record = Some(Record { epoch, left });
@@ -219,8 +286,14 @@ impl Protocol for Cluster {
             }
             Step::Lock(process) => {
                 let node = self.granting_node(state, state.connection(process));
-                next.nodes[node.expect("the step is possible")].key = TTL;
+                let node = &mut next.nodes[node.expect("the step is possible")];
+                (node.key, node.is_renewable) = (TTL, self.renews && process == RENEWER);
                 next.processes[process].lease = TTL;
+            }
+            Step::Renew => {
+                let node = &mut next.nodes[state.connection(RENEWER).node];
+                (node.key, node.is_renewable) = (TTL, true);
+                next.processes[RENEWER].lease = TTL;
             }
         }
         next
@@ -231,10 +304,15 @@ impl Protocol for Cluster {
         all_hold.then_some("two processes hold the lock")
     }
 
-    /// The first owner has got the slot back and granted a lock, while the second one still accepts writes.
+    /// The first owner has got the slot back and granted a lock, while the second one still accepts writes. With
+    /// renewals: the holder has renewed its lock after two imports, although the second quarantine has only just begun.
     fn is_witness(&self, state: &State) -> bool {
         let [first, second] = state.nodes;
-        first.record == Some(Record { epoch: CHANGES, left: 0 }) && first.key > 0 && second.serves
+        let has_record = |left| first.record == Some(Record { epoch: 1 + CHANGES, left });
+        match self.renews {
+            true => has_record(TTL + LEAVING - 1) && first.key == TTL && !second.is_marked,
+            false => has_record(0) && first.key > 0 && second.serves,
+        }
     }
 
     fn describe(&self, before: &State, step: &Step) -> String {
@@ -243,6 +321,17 @@ impl Protocol for Cluster {
         match *step {
             Step::Tick => "a tick passes".into(),
             Step::TakeOver => format!("node {other} takes the slot over"),
+            Step::TakeOverAfterReset => {
+                format!("node {other} takes the slot over, with a smaller epoch")
+            }
+            Step::Import => format!("node {owner} imports another slot"),
+            Step::Renew => {
+                format!(
+                    "{} renews its lock on node {}",
+                    name(RENEWER),
+                    before.connection(RENEWER).node
+                )
+            }
             Step::StepDown => format!("node {other} learns that it has lost the slot"),
             Step::Copy => format!("node {other} copies the data of node {owner}"),
             Step::BeginMigration => format!("the slot begins to migrate to node {other}"),
@@ -269,6 +358,7 @@ impl State {
 
 impl fmt::Display for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "of 2 nodes, ttl {TTL}, leaving {LEAVING}, changes of the owner {CHANGES}")
+        let events = if self.renews { "renewals and imports" } else { "a reset of the epochs" };
+        write!(f, "of 2 nodes, ttl {TTL}, leaving {LEAVING}, changes {CHANGES}, {events}")
     }
 }

@@ -178,6 +178,15 @@ pub enum Mutant {
     /// The quarantine of a promoted replica behind a host name lasts only for `max_ttl`.
     #[value(name = "M68")]
     PromotedLikeRestarted,
+    /// A holder renews its lock at once after a failover, although its lease ends before others have left the previous owner.
+    #[value(name = "M74")]
+    ShortLeaseReclaimed,
+    /// A holder renews its lock at once after a failover, because the new owner has its key.
+    #[value(name = "M75")]
+    ReclaimedByItsKey,
+    /// A smaller config epoch begins no quarantine, even in the handshake of a new connection.
+    #[value(name = "M76")]
+    SmallerEpochIgnored,
     /// A vote that was written without an entry counts under a later report that has the notice.
     #[value(name = "M80")]
     VoteWithoutEntry,
