@@ -10,7 +10,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, cmd};
 use redlock_core::internals::differential::{Op, OpenReason, Request, Stage, Wire};
 use redlock_core::internals::scenario::{Caller, Double, Script, script};
-use redlock_core::{Config, Key};
+use redlock_core::{Config, Key, Moment};
 use redlock_tests::RedisServer;
 use serde_json::json;
 
@@ -61,6 +61,10 @@ async fn the_scenarios_detect_mistakes_in_the_script() {
         ("votes() and asked", "is_open() and asked"),
         ("record.why == 'new' and not evicted_at()", "record.why == 'new'"),
         ("  record_evictions()\n", "\n"),
+        ("if connection_is_outdated() then", "if false then"),
+        (" and request.is_handshake ~= 'true'", ""),
+        ("own < recorded", "own ~= recorded"),
+        ("may_write and request.is_handshake", "request.is_handshake"),
     ] {
         assert_eq!(script().matches(right).count(), 1, "{right}");
         let failures = failures(&server, &script().replace(right, wrong)).await;
@@ -242,7 +246,7 @@ impl World {
         };
         let mut caller = self.callers[name].clone();
         caller.micros = self.now * 1_000;
-        caller.failover = caller.failover.map(|_| self.failover);
+        caller.failover = caller.failover.map(|behind| self.failover - behind);
         let (request, clock) = (request(command), self.clock());
         self.set_info(
             "uptime_in_seconds",
@@ -337,7 +341,8 @@ fn caller(settings: &mut Words<'_>) -> Caller {
         durable: settings.has("durable"),
         only_looks: settings.has("only-looks"),
         accepts_evictions: settings.has("accepts-evictions"),
-        failover: has_sentinels.then_some(0),
+        failover: has_sentinels.then(|| settings.number("behind")),
+        is_handshake: !settings.has("connected"),
         micros: 0,
     };
     settings.end();
@@ -370,7 +375,10 @@ fn request(command: &[&str]) -> Request {
         },
         "date" => Op::Date { number: words.quarantine() },
         "distrust" => Op::Distrust { since: words.time("since").unwrap() },
-        "reclaim" => Op::Reclaim { ttl: words.time("ttl").unwrap() },
+        "reclaim" => Op::Reclaim {
+            ttl: words.time("ttl").unwrap(),
+            lease_end: Moment::from_origin(words.time("lease").unwrap_or_default()),
+        },
         "quarantine" => Op::Quarantine,
         "refuse_previous" => Op::RefusePrevious,
         "accept_next" => {

@@ -44,6 +44,7 @@ pub struct Caller {
     pub only_looks: bool,
     pub accepts_evictions: bool,
     pub failover: Option<u64>,
+    pub is_handshake: bool,
     /// Its clock, in microseconds since 1970.
     pub micros: u64,
 }
@@ -177,7 +178,8 @@ impl Script {
         last: &str,
     ) -> Result<String, String> {
         let parameters = caller.parameters()?;
-        let pairs = arguments(&parameters, caller.failover, self.names.resolve(*op), Some(token));
+        let op = self.names.resolve(*op);
+        let pairs = arguments(&parameters, caller.failover, caller.is_handshake, op, Some(token));
         let mut call = self.wire.0.requests().command(7 + 2 * pairs.len());
         call.arg("EVAL").arg(&self.source).number(3);
         call.arg("record").arg("counters").arg(key.as_bytes());
@@ -218,7 +220,8 @@ impl Double {
         micros: u64,
     ) -> Result<String, String> {
         let (parameters, op) = (&caller.parameters()?, self.names.resolve(request.op));
-        let caller = record::Caller { parameters, failover: caller.failover, op };
+        let Caller { failover, is_handshake, .. } = *caller;
+        let caller = record::Caller { parameters, failover, is_handshake, op };
         let state = match op {
             Op::Reclaim { .. } => match self.dataset.reclaim(caller, request, micros) {
                 ServerAnswer::Granted => return Ok(GRANTED.to_owned()),

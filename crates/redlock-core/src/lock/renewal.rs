@@ -49,7 +49,7 @@ impl HeldLock {
         }
         let ttl = ttl.max(validity.shortest_ttl(now));
         let extension = validity.extending(now, ttl, self.config.drift().of(ttl));
-        let round = self.claim.extend(ttl);
+        let round = self.claim.extend(ttl, now + validity.remaining(now));
         drop(validity);
         Ok(self.answers(extension, round))
     }
@@ -63,8 +63,9 @@ impl HeldLock {
         let drift = self.config.drift();
         let now = self.config.clock.now();
         let extension = validity.renewing_on_standby(now, |ttl| drift.of(ttl))?;
+        let (lease_end, safety) = (now + validity.remaining(now), self.config.settings.safety);
         // Posted under the lock of the validity: nothing is posted after the release.
-        let round = self.claim.renew_on_standby(extension.ttl(), self.config.settings.safety);
+        let round = self.claim.renew_on_standby(extension.ttl(), lease_end, safety);
         drop(validity);
         let (lock, answers) = (Arc::clone(self), self.answers(extension, round));
         Some(async move {

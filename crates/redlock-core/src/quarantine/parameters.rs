@@ -11,6 +11,7 @@ use crate::config::{
     CheckPolicy, CheckedServer, Config, DEFAULT_MAX_READERS, Lifetimes, Safety, ServerCheck,
 };
 use crate::key::Key;
+use crate::protocol::op::Op;
 use crate::protocol::votes::ServerAnswer;
 
 /// The parameters of the guarded mode, the same for all servers.
@@ -122,6 +123,18 @@ impl GuardParameters {
     /// The time in milliseconds for which a lock of this process may live on.
     pub(crate) fn asked(&self) -> u64 {
         if self.may_change_state() { self.asked.load(Ordering::Relaxed) } else { 0 }
+    }
+
+    /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim. Only for a
+    /// connection whose server has already been named as the primary.
+    ///
+    /// A reclaim waits until all processes have left the previous primary, where the key could expire and be granted again.
+    /// A lease that lasts for that time anyway does not have to wait (`model --mutant M74`).
+    pub(crate) fn leaving_for(&self, op: Op) -> u64 {
+        let outlasts_leaving = matches!(op, Op::Reclaim { lease_end, .. }
+            if millis(lease_end.since(self.clock.now())) >= self.leaving);
+        let by_name = self.promotion.leaving(self.quarantine, op);
+        if outlasts_leaving { by_name } else { by_name.max(self.leaving) }
     }
 
     /// Remembers whether the server refuses this process.

@@ -65,7 +65,7 @@ impl Promotion {
 
     /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim.
     pub(crate) fn leaving(&self, usual_length: u64, op: Op) -> u64 {
-        let Op::Reclaim { ttl } = op else { return 0 };
+        let Op::Reclaim { ttl, .. } = op else { return 0 };
         let length = self.length(usual_length);
         let is_recent = |moved_at: Instant| moved_at.elapsed() < Duration::from_millis(length);
         match self.0.lock().moved_at.is_some_and(is_recent) {
@@ -92,7 +92,8 @@ mod tests {
 
     /// The arguments `length` and `leaving` with the default times.
     fn times(promotion: &Promotion) -> (u64, u64) {
-        let reclaim = Op::Reclaim { ttl: Duration::from_secs(10) };
+        let reclaim =
+            Op::Reclaim { ttl: Duration::from_secs(10), lease_end: crate::clock::Moment::NEVER };
         (promotion.length(30_000), promotion.leaving(30_000, reclaim))
     }
 

@@ -1,6 +1,7 @@
 //! The guarded mode: servers that may have forgotten locks do not vote, and every lock has a fencing token.
 
 mod clock_skew;
+mod config_epochs;
 mod configurations;
 mod different_max_ttl;
 mod evictions;
@@ -14,6 +15,7 @@ mod quarantine;
 mod required_rights;
 mod rolling_restarts;
 mod server_checks;
+mod traffic;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -19,20 +19,33 @@ use crate::quarantine::report::{Quarantine, Reason};
 use crate::quarantine::state::{Incarnation, Report, State, new_id};
 use crate::token::Token;
 
-/// Writes the request for the state of a server. `op` may change the state before it is returned. `lock` is the key and
-/// the token of an [`Op::Reclaim`]. `failover` is the epoch of the failover after which Sentinels name the server.
+/// A call of the script after the handshake of its connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LaterCall<'a> {
+    pub(crate) by: ScriptBy,
+    /// The key and the token of an [`Op::Reclaim`].
+    pub(crate) lock: Option<(&'a Key, &'a Token)>,
+}
+
+/// Writes the request for the state of a server. `op` may change the state before it is returned. `failover` is the
+/// epoch of the failover after which Sentinels name the server.
+///
+/// Without `later`, the request belongs to a handshake. It has the whole script then, because it must run before the
+/// [marks](super::scripts::Mark) are probed, and so can't be sent again. The server keeps the script for later calls.
 pub(crate) fn encode_state(
     requests: &mut Requests,
     parameters: &GuardParameters,
     failover: Option<u64>,
     op: Op,
-    lock: Option<(&Key, &Token)>,
+    later: Option<LaterCall<'_>>,
 ) {
-    let arguments = arguments(parameters, failover, op, lock.map(|(_, token)| token));
+    let LaterCall { by, lock } = later.unwrap_or(LaterCall { by: ScriptBy::Source, lock: None });
+    let token = lock.map(|(_, token)| token);
+    let arguments = arguments(parameters, failover, later.is_none(), op, token);
     let mut keys = vec![&parameters.record, &parameters.counters];
     keys.extend(lock.map(|(key, _)| key));
     let counts = (keys.len(), 2 * arguments.len());
-    let mut call = invoke(requests, &QUARANTINE, ScriptBy::Source, counts);
+    let mut call = invoke(requests, &QUARANTINE, by, counts);
     for key in keys {
         call.arg(key.as_bytes());
     }
@@ -45,6 +58,7 @@ pub(crate) fn encode_state(
 pub(crate) fn arguments(
     parameters: &GuardParameters,
     failover: Option<u64>,
+    is_handshake: bool,
     op: Op,
     token: Option<&Token>,
 ) -> Vec<(&'static str, String)> {
@@ -63,7 +77,7 @@ pub(crate) fn arguments(
         }
         Op::Date { number } => ("date", vec![("quarantine", text(number))]),
         Op::Distrust { since } => ("distrust", vec![("since", millis(since).to_string())]),
-        Op::Reclaim { ttl } => {
+        Op::Reclaim { ttl, .. } => {
             let token = token.map_or("", Token::as_str).to_owned();
             ("reclaim", vec![("token", token), ("ttl", millis(ttl).to_string())])
         }
@@ -77,7 +91,6 @@ pub(crate) fn arguments(
     };
     let resharding = parameters.resharding.as_ref();
     let of_resharding = |config: fn(&Resharding) -> &str| resharding.map_or("", config).to_owned();
-    let leaving_by_name = parameters.promotion.leaving(parameters.quarantine, op);
     more.extend([
         ("command", command.to_owned()),
         // Of a new quarantine. Without it, nothing is changed.
@@ -85,7 +98,7 @@ pub(crate) fn arguments(
         // How many milliseconds a quarantine lasts, a lock of this process may live on, and processes may use a previous primary.
         ("length", parameters.promotion.length(parameters.quarantine).to_string()),
         ("asked", asked.to_string()),
-        ("leaving", parameters.leaving.max(leaving_by_name).to_string()),
+        ("leaving", parameters.leaving_for(op).to_string()),
         ("epoch", parameters.epoch.to_string()),
         ("config", parameters.config.to_string()),
         ("previous", of_resharding(|resharding| &resharding.previous)),
@@ -94,6 +107,7 @@ pub(crate) fn arguments(
         ("durable", parameters.durable.to_string()),
         ("evictions", parameters.watches_evictions.to_string()),
         ("failover", failover.map(|failover| failover.to_string()).unwrap_or_default()),
+        ("is_handshake", is_handshake.to_string()),
     ]);
     more
 }
