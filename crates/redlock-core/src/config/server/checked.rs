@@ -99,6 +99,11 @@ impl CheckedServer {
         Self { endpoint, sentinels: Arc::default(), seeds_of_cluster, ..self.clone() }
     }
 
+    /// The same server with the slot of this key.
+    pub(crate) fn for_key(&self, key: &str) -> Self {
+        Self { slot: Slot::default(), ..self.clone() }.with_slot_of(key)
+    }
+
     /// The same server in reports about Sentinels, which have no databases.
     pub(super) fn into_sentinel(self, server: &Server) -> Self {
         Self { address: server.identity(), ..self }

@@ -259,6 +259,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.round_trip
     }
 
+    /// Accepts replies with the longest string that Redis stores.
+    pub(crate) fn allow_long_replies(&mut self) {
+        self.scan.allow_long_replies();
+    }
+
     /// The buffer for requests. The next poll sends them.
     pub(crate) fn requests(&mut self) -> &mut Requests {
         if let Some(name_check) = &mut self.name_check {
@@ -362,7 +367,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let len = self.complete.take().unwrap_or_default();
         let begin = self.begin;
         self.begin += len;
-        self.scan = Scan::default();
+        self.scan.restart();
         let mut reply = self.input.get(begin..self.begin).unwrap_or_default();
         Frame::take(&mut reply)
     }

@@ -8,6 +8,9 @@ use std::fmt;
 /// The longest reply. The value of another program under a key may be long.
 pub(crate) const MAX_REPLY: usize = 16 << 20;
 
+/// The longest reply with stored data. Redis stores strings of up to 512 MiB.
+const MAX_LONG_REPLY: usize = 1 << 30;
+
 /// The longest line of a reply: a header, a status or an error.
 const MAX_LINE: usize = 64 << 10;
 
@@ -138,15 +141,27 @@ pub(crate) struct Scan {
     at: usize,
     /// Frames without an end so far.
     missing: usize,
+    /// The longest reply.
+    limit: usize,
 }
 
 impl Default for Scan {
     fn default() -> Self {
-        Self { at: 0, missing: 1 }
+        Self { at: 0, missing: 1, limit: MAX_REPLY }
     }
 }
 
 impl Scan {
+    /// Accepts replies with the longest string that Redis stores.
+    pub(crate) fn allow_long_replies(&mut self) {
+        self.limit = MAX_LONG_REPLY;
+    }
+
+    /// Begins the search for the end of the next reply.
+    pub(crate) fn restart(&mut self) {
+        (self.at, self.missing) = (0, 1);
+    }
+
     /// The length of the first reply in `bytes`; `None` if it is not complete. Further calls must pass the
     /// same bytes and those that arrived since.
     pub(crate) fn end(&mut self, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
@@ -158,11 +173,11 @@ impl Scan {
         }
         while self.missing > 0 {
             let Some(header) = Header::read(bytes.get(self.at..).unwrap_or_default())? else {
-                return if bytes.len() > MAX_REPLY { Err(Malformed::TooLong) } else { Ok(None) };
+                return if bytes.len() > self.limit { Err(Malformed::TooLong) } else { Ok(None) };
             };
             let end = self.at.saturating_add(header.len).saturating_add(header.body());
             let more = header.elements();
-            if end > MAX_REPLY || more.saturating_add(self.missing) > MAX_REPLY {
+            if end > self.limit || more.saturating_add(self.missing) > MAX_REPLY {
                 return Err(Malformed::TooLong);
             }
             if end > bytes.len() {
@@ -335,7 +350,7 @@ pub(crate) struct Elements<'b> {
 
 impl<'b> Elements<'b> {
     fn skip_all(self, bytes: &mut &'b [u8]) {
-        let mut scan = Scan { at: 0, missing: self.count };
+        let mut scan = Scan { at: 0, missing: self.count, limit: MAX_LONG_REPLY };
         let end = scan.end(self.bytes).ok().flatten().unwrap_or(self.bytes.len());
         *bytes = self.bytes.get(end..).unwrap_or_default();
     }

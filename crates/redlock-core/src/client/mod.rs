@@ -1,0 +1,3 @@
+//! The Redis client. It knows nothing of locks.
+
+pub(crate) mod shared;

@@ -1,0 +1,307 @@
+//! The task of a shared connection. It sends the calls, passes the replies on, and replaces the connection.
+//!
+//! A primary that is cut off keeps accepting writes. A connection notices that by itself if Sentinels, a cluster or a host
+//! name show the failover. Behind a proxy or a pool, only a new connection shows it, so those connections expire.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+
+use super::route::{Hint, Route};
+use super::{CallError, Reply};
+use crate::config::{CheckedServer, LONGEST_CONNECT_DEADLINE};
+use crate::node::lane::link::Cause;
+use crate::node::redis::connection::Connection;
+use crate::node::redis::resp::Frame;
+
+/// The most calls in the queue, and the most that one connection has not answered.
+pub(super) const MOST_CALLS: usize = 1024;
+
+/// For how long after the start of an attempt to connect calls wait for it. The attempt itself goes on.
+pub(super) const CONNECT_WAIT: Duration = LONGEST_CONNECT_DEADLINE;
+
+/// The same if there is an expired connection. Calls then use it, so that an outage of the resolver does not stop them.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
+
+/// The shortest time between the starts of two attempts to connect.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// How long before a connection expires its replacement begins.
+const LEAD: Duration = Duration::from_secs(1);
+
+/// The time from a failed replacement to the next one. A connection to the wrong server is kept for as long.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// A connection that has owed a reply for this long gets no more calls. Its server may have died without closing it.
+const MAX_SILENCE: Duration = Duration::from_secs(4);
+
+/// The time between two looks at the clock while a call is held, and otherwise.
+const TICKS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
+
+/// The time of the first call since the task last ran.
+pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
+
+type Answer = oneshot::Sender<Result<Reply, CallError>>;
+
+pub(super) struct Call {
+    pub(super) command: Arc<[Vec<u8>]>,
+    pub(super) answer: Answer,
+}
+
+pub(super) struct Driver {
+    queue: mpsc::Receiver<Call>,
+    /// The oldest call, while no connection can take it.
+    held: Option<Call>,
+    route: Route,
+    hint: Hint,
+    current: Option<Line>,
+    /// Earlier connections, for whose replies callers still wait.
+    retired: Vec<Line>,
+    attempt: Option<BoxFuture<'static, (Route, Result<Connection, Cause>)>>,
+    /// The start of the latest attempt.
+    attempted_at: Option<Instant>,
+}
+
+/// A connection, and the callers that wait for its replies.
+struct Line {
+    connection: Connection,
+    awaited: VecDeque<Answer>,
+    /// The time of the last reply, or of the first call after it.
+    heard_at: Instant,
+    opened_at: Instant,
+    /// From this time, calls wait for a new connection.
+    expires_at: Option<Instant>,
+    has_warned: bool,
+}
+
+impl Driver {
+    pub(super) fn new(server: CheckedServer, queue: mpsc::Receiver<Call>) -> Self {
+        Self {
+            queue,
+            held: None,
+            route: Route::new(server),
+            hint: Hint::None,
+            current: None,
+            retired: Vec::new(),
+            attempt: None,
+            attempted_at: None,
+        }
+    }
+
+    /// Runs until no call can arrive and none is waiting, or until the owner of the task aborts it.
+    pub(super) async fn run(mut self, waiting_since: WaitingSince) {
+        while !self.queue.is_closed() || self.has_calls() {
+            let tick = sleep(if self.held.is_some() { TICKS.0 } else { TICKS.1 });
+            tokio::select! {
+                biased;
+                () = poll_fn(|cx| self.poll_news(cx)) => {}
+                () = tick => {}
+            }
+            *waiting_since.lock() = None;
+            if self.current.as_ref().is_some_and(Line::is_silent) {
+                self.hint = Hint::Elsewhere;
+                self.retired.extend(self.current.take());
+            }
+            self.retired.retain(|line| line.awaited.iter().any(|answer| !answer.is_closed()));
+            self.connect_if_due();
+            for _ in 0..MOST_CALLS {
+                let Some(call) = self.next_call() else { break };
+                self.held = self.dispatch(call);
+                if self.held.is_some() {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn has_calls(&self) -> bool {
+        let mut lines = self.current.iter().chain(&self.retired);
+        !self.queue.is_empty() || self.held.is_some() || lines.any(|line| !line.awaited.is_empty())
+    }
+
+    /// Ready after a reply, a new call, the end of a connection or the end of an attempt.
+    fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut has_news = false;
+        self.retired.retain_mut(|line| line.receive(cx, |_| {}).is_ok());
+        // An idle connection of a pool would send `PING`, for which the user may lack the permission.
+        let is_polled = |line: &Line| !line.awaited.is_empty() || !self.route.server().has_pool();
+        if let Some(mut line) = self.current.take_if(|line| is_polled(line)) {
+            let mut hint = Hint::None;
+            let received = line.receive(cx, |reply| {
+                has_news = true;
+                if let Err(CallError::Server { code, message }) = reply {
+                    self.route.read_hint(code, message, &mut hint);
+                }
+            });
+            has_news |= received.is_err();
+            if received.is_ok() {
+                self.keep(line, hint);
+            }
+        }
+        if let Some(Poll::Ready((route, opened))) =
+            self.attempt.as_mut().map(|attempt| attempt.poll_unpin(cx))
+        {
+            (self.route, self.attempt, has_news) = (route, None, true);
+            self.finish_attempt(opened);
+        }
+        if self.held.is_none()
+            && let Poll::Ready(Some(call)) = self.queue.poll_recv(cx)
+        {
+            (self.held, has_news) = (Some(call), true);
+        }
+        if has_news { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Keeps the current connection for as long as the hint of its server allows.
+    fn keep(&mut self, mut line: Line, hint: Hint) {
+        match hint {
+            Hint::Redirect(_) => {
+                self.hint = hint;
+                return self.retired.push(line);
+            }
+            Hint::Elsewhere if line.opened_at.elapsed() >= RETRY_AFTER => {
+                (self.hint, line.expires_at) = (hint, Some(Instant::now()));
+            }
+            Hint::Elsewhere | Hint::None => {}
+        }
+        self.current = Some(line);
+    }
+
+    fn connect_if_due(&mut self) {
+        let is_needed = self.held.is_some();
+        let is_due = match &self.current {
+            // The connections of a pool expire so soon that only a call replaces them.
+            Some(line) => {
+                line.expires_within(LEAD) && (is_needed || !self.route.server().has_pool())
+            }
+            None => is_needed,
+        };
+        if is_due
+            && self.attempt.is_none()
+            && self.attempted_at.is_none_or(|at| at.elapsed() >= PAUSE)
+        {
+            let (mut route, hint) = (self.route.clone(), std::mem::take(&mut self.hint));
+            self.attempted_at = Some(Instant::now());
+            self.attempt = Some(Box::pin(async move {
+                let opened = route.open(hint).await;
+                (route, opened)
+            }));
+        }
+    }
+
+    fn finish_attempt(&mut self, opened: Result<Connection, Cause>) {
+        let now = Instant::now();
+        let begun_at = self.attempted_at.unwrap_or(now);
+        match (opened, &mut self.current) {
+            (Ok(mut connection), current) => {
+                connection.allow_long_replies();
+                // The age counts from the start of the attempt, because the name was looked up then.
+                let expires_at = self.route.max_age().map(|age| begun_at + age);
+                let awaited = VecDeque::new();
+                let line = Line {
+                    connection,
+                    awaited,
+                    heard_at: now,
+                    opened_at: now,
+                    expires_at,
+                    has_warned: false,
+                };
+                self.retired.extend(current.replace(line));
+            }
+            (Err(error), Some(old)) => {
+                // An attempt that ends late, as after the process was suspended, gives the old connection no more time.
+                old.expires_at = Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + LEAD);
+                if !std::mem::replace(&mut old.has_warned, true) {
+                    tracing::warn!(
+                        server = %self.route.server().address(), %error,
+                        "the client can't open a new connection and keeps its old one, so it may miss a failover"
+                    );
+                }
+            }
+            (Err(error), None) => {
+                for _ in 0..=self.queue.len() {
+                    let Some(call) = self.next_call() else { break };
+                    let _caller_may_be_gone =
+                        call.answer.send(Err(CallError::NotSent(error.to_string())));
+                }
+            }
+        }
+    }
+
+    fn next_call(&mut self) -> Option<Call> {
+        self.held.take().or_else(|| self.queue.try_recv().ok())
+    }
+
+    /// Sends or refuses a call. Returns it if it has to wait.
+    fn dispatch(&mut self, call: Call) -> Option<Call> {
+        let attempted_at = self.attempted_at.filter(|_| self.attempt.is_some());
+        let waited = attempted_at.map(|at| at.elapsed()).unwrap_or_default();
+        match &mut self.current {
+            _ if call.answer.is_closed() => {}
+            Some(line) if line.awaited.len() >= MOST_CALLS => return Some(call),
+            Some(line) if !line.expires_within(Duration::ZERO) || waited >= REPLACEMENT_WAIT => {
+                line.send(call)
+            }
+            None if waited >= CONNECT_WAIT => {
+                let late = CallError::NotSent(format!("no connection within {CONNECT_WAIT:?}"));
+                let _caller_may_be_gone = call.answer.send(Err(late));
+            }
+            _ => return Some(call),
+        }
+        None
+    }
+}
+
+impl Line {
+    fn expires_within(&self, time: Duration) -> bool {
+        self.expires_at.is_some_and(|at| at <= Instant::now() + time)
+    }
+
+    fn is_silent(&self) -> bool {
+        !self.awaited.is_empty() && self.heard_at.elapsed() >= MAX_SILENCE
+    }
+
+    fn send(&mut self, Call { command, answer }: Call) {
+        if self.awaited.is_empty() {
+            self.heard_at = Instant::now();
+        }
+        self.awaited.push_back(answer);
+        let mut arguments = self.connection.requests().command(command.len());
+        for argument in &*command {
+            arguments.arg(argument);
+        }
+    }
+
+    /// Passes on the replies that have arrived, and shows each to `inspect`. Fails if the connection has ended.
+    fn receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut inspect: impl FnMut(&Result<Reply, CallError>),
+    ) -> Result<(), Cause> {
+        while let Poll::Ready(received) = self.connection.poll_reply(cx) {
+            if let Err(cause) = received {
+                for answer in self.awaited.drain(..) {
+                    let _caller_may_be_gone = answer.send(Err(CallError::Lost(cause.to_string())));
+                }
+                return Err(cause);
+            }
+            let frame = self.connection.take_reply();
+            if !matches!(frame, Frame::Push(_))
+                && let Some(answer) = self.awaited.pop_front()
+            {
+                let reply = Reply::of(frame);
+                inspect(&reply);
+                self.heard_at = Instant::now();
+                let _caller_may_be_gone = answer.send(reply);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,245 @@
+//! A connection that concurrent callers share. The idempotency records of `tower-redlock` use it.
+//!
+//! Callers put their commands into a bounded queue. One task, the [`driver`], sends them and replaces the connection, and
+//! [`route`] decides where the next connection leads.
+
+mod driver;
+mod route;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use self::driver::{CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
+use crate::config::{CheckedServer, Config, ConfigError, Server};
+use crate::node::redis::resp::Frame;
+
+/// The deadline for a reply. It is long, because a caller has to learn the result of a late write.
+const REPLY_WAIT: Duration = Duration::from_secs(120);
+
+/// A task that has ignored a call for this long is replaced. Its runtime may exist and no longer run.
+const STALLED: Duration = Duration::from_secs(4);
+
+/// A connection to one server, which is opened at the first call. Dropping it ends its task.
+///
+/// Only for `tower-redlock`. Any release may change it.
+pub struct SharedConnection {
+    server: CheckedServer,
+    task: Mutex<Option<Task>>,
+}
+
+struct Task {
+    calls: mpsc::Sender<Call>,
+    waiting_since: WaitingSince,
+    /// Also has earlier tasks, until they have passed on their last replies.
+    owner: JoinSet<()>,
+}
+
+/// A reply that is no error.
+#[derive(Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reply {
+    /// An integer.
+    Integer(i64),
+    /// A string.
+    Bytes(Vec<u8>),
+    /// An array.
+    List(Vec<Self>),
+    /// Nil, or a type that no caller needs.
+    Other,
+}
+
+/// A call without a [`Reply`].
+#[derive(Clone, Debug)]
+#[expect(clippy::exhaustive_enums, reason = "a caller has to decide about each case")]
+pub enum CallError {
+    /// The command was not sent, for this reason.
+    NotSent(String),
+    /// The command may or may not have run.
+    Lost(String),
+    /// The server has answered with an error.
+    Server {
+        /// The error code of Redis, such as `OOM`.
+        code: String,
+        /// The whole error.
+        message: String,
+    },
+}
+
+impl SharedConnection {
+    /// Prepares a connection to a server.
+    ///
+    /// # Errors
+    ///
+    /// The settings of the server are invalid.
+    pub fn to(server: &Server) -> Result<Self, ConfigError> {
+        server.check().map(Self::new)
+    }
+
+    /// Prepares a connection to the server of a configuration.
+    ///
+    /// # Errors
+    ///
+    /// The configuration has no server or several. The error has this `fix`.
+    pub fn to_server_of(config: &Config, fix: &str) -> Result<Self, ConfigError> {
+        let servers: Vec<_> = config.all_groups().flat_map(|group| group.servers()).collect();
+        match servers[..] {
+            [server] => Ok(Self::new(server.clone())),
+            _ => Err(ConfigError::new("servers", format!("{} servers", servers.len()), fix)),
+        }
+    }
+
+    /// Prepares a connection with the settings of a pool.
+    #[cfg(feature = "bb8-redis")]
+    #[must_use]
+    pub fn through<M>(pool: bb8_redis::bb8::Pool<M>) -> Self
+    where
+        M: bb8_redis::bb8::ManageConnection<
+                Connection = bb8_redis::redis::aio::MultiplexedConnection,
+            >,
+        M::Error: fmt::Display,
+    {
+        Self::new(CheckedServer::of_pool(pool))
+    }
+
+    fn new(server: CheckedServer) -> Self {
+        Self { server, task: Mutex::default() }
+    }
+
+    /// Prepares another connection to the same server. In a cluster, it leads to the owner of this key's hash tag.
+    #[must_use]
+    pub fn for_key(&self, key: &str) -> Self {
+        Self::new(self.server.for_key(key))
+    }
+
+    /// Whether a pool opens the connection. A pool can't follow the redirects of a cluster.
+    #[must_use]
+    pub fn has_pool(&self) -> bool {
+        self.server.has_pool()
+    }
+
+    /// Runs a command at most once.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command may or may not run.
+    pub async fn call(&self, command: Vec<Vec<u8>>) -> Result<Reply, CallError> {
+        let command = Arc::from(command);
+        // A node that redirects has not run the command. The next connection may be one that was being opened before
+        // the slot moved, so a second redirect is followed too.
+        for _ in 0..2 {
+            match self.send(Arc::clone(&command)).await {
+                Err(CallError::Server { code, .. }) if code == "MOVED" && !self.has_pool() => {}
+                reply => return reply,
+            }
+        }
+        self.send(command).await
+    }
+
+    async fn send(&self, command: Arc<[Vec<u8>]>) -> Result<Reply, CallError> {
+        let (answer, answered) = oneshot::channel();
+        let queued = self.queue()?.send_timeout(Call { command, answer }, CONNECT_WAIT).await;
+        queued.map_err(|_| CallError::NotSent("too many commands are waiting".into()))?;
+        match timeout(REPLY_WAIT, answered).await {
+            Ok(Ok(reply)) => reply,
+            Ok(Err(_)) => Err(CallError::Lost("the task of the connection has ended".into())),
+            Err(_) => Err(CallError::Lost(format!("no answer within {REPLY_WAIT:?}"))),
+        }
+    }
+
+    /// Returns the queue of the task. Starts the task on the runtime of the caller, unless it is running.
+    fn queue(&self) -> Result<mpsc::Sender<Call>, CallError> {
+        let mut task = self.task.lock();
+        if let Some(Task { calls, waiting_since, .. }) = &*task
+            && !calls.is_closed()
+            && waiting_since.lock().get_or_insert_with(Instant::now).elapsed() < STALLED
+        {
+            return Ok(calls.clone());
+        }
+        let runtime =
+            Handle::try_current().map_err(|error| CallError::NotSent(error.to_string()))?;
+        let (calls, queue) = mpsc::channel(MOST_CALLS);
+        let waiting_since = WaitingSince::default();
+        let mut owner = task.take().map(|earlier| earlier.owner).unwrap_or_default();
+        while owner.try_join_next().is_some() {}
+        let driver = Driver::new(self.server.clone(), queue);
+        owner.spawn_on(driver.run(Arc::clone(&waiting_since)), &runtime);
+        *task = Some(Task { calls: calls.clone(), waiting_since, owner });
+        Ok(calls)
+    }
+}
+
+impl fmt::Debug for SharedConnection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SharedConnection").field(&self.server).finish()
+    }
+}
+
+impl Reply {
+    /// The deepest nesting of arrays. The limit protects the stack.
+    const DEPTH: u8 = 2;
+
+    fn of(frame: Frame<'_>) -> Result<Self, CallError> {
+        match frame {
+            Frame::Error(error) => Err(CallError::of(&String::from_utf8_lossy(error))),
+            frame => Ok(Self::nested(frame, Self::DEPTH)),
+        }
+    }
+
+    fn nested(frame: Frame<'_>, depth: u8) -> Self {
+        match frame {
+            Frame::Integer(number) => Self::Integer(number),
+            Frame::Simple(bytes) | Frame::Bulk(bytes) => Self::Bytes(bytes.into()),
+            Frame::Array(frames) if depth > 0 => {
+                Self::List(frames.map(|frame| Self::nested(frame, depth - 1)).collect())
+            }
+            _ => Self::Other,
+        }
+    }
+}
+
+impl CallError {
+    fn of(error: &str) -> Self {
+        // A server repeats the arguments of a command that it does not know, and they may be secret.
+        let message = error.split_once(", with args").map_or(error, |(message, _)| message);
+        let mut words = message.split(' ');
+        let code = match words.next().unwrap_or_default() {
+            // Redis 6.2 wraps the error of a command in an `ERR` of its script.
+            "ERR" => words.find_map(|word| word.strip_prefix('-')).unwrap_or("ERR"),
+            code => code,
+        };
+        Self::Server { code: code.into(), message: message.into() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_has_the_code_of_the_failed_command_and_no_arguments() {
+        for (error, expected) in [
+            ("OOM command not allowed", "OOM"),
+            (
+                "ERR Error running script (call to f_1): @user_script: 1: -OOM command not allowed",
+                "OOM",
+            ),
+            ("NOPERM the user -OOM has no permissions", "NOPERM"),
+            ("ERR unknown command 'EVAL', with args beginning with: -OOM s3cret", "ERR"),
+        ] {
+            let CallError::Server { code, message } = CallError::of(error) else { panic!() };
+            assert_eq!(code, expected);
+            assert!(!message.contains("s3cret"));
+        }
+    }
+}

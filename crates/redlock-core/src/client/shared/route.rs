@@ -1,0 +1,151 @@
+//! Where the next connection of a shared connection leads.
+//!
+//! Usually that is the primary, as the client finds it for any other connection. A cluster can't be asked for it if the URL
+//! is that of a single server, or if the user may not run `CLUSTER NODES`. The route then follows the `MOVED` of a seed.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::config::{CheckedServer, Endpoint, LONGEST_CONNECT_DEADLINE};
+use crate::node::lane::link::Cause;
+use crate::node::redis::connection::Connection;
+use crate::node::redis::resp::Frame;
+
+/// The deadline for one of several seeds, so that a silent one leaves time for the others.
+const SEED_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The life of a connection of a pool, whose host name is unknown and can't be watched.
+const POOL_AGE: Duration = Duration::from_secs(3);
+
+/// The life of a connection to an address, which may be that of a proxy. It is shorter than the default quarantine.
+const ADDRESS_AGE: Duration = Duration::from_secs(30);
+
+/// What the server of the last connection has said about the next one.
+#[derive(Default)]
+pub(super) enum Hint {
+    #[default]
+    None,
+    /// The server is no working primary.
+    Elsewhere,
+    /// The `host:port` of a `MOVED`.
+    Redirect(String),
+}
+
+#[derive(Clone)]
+pub(super) struct Route {
+    server: CheckedServer,
+    /// The servers to try in turn. Empty while Sentinels or a cluster name the primary.
+    seeds: Vec<CheckedServer>,
+    /// The target of the last redirect.
+    owner: Option<CheckedServer>,
+    has_connected: bool,
+}
+
+impl Route {
+    pub(super) fn new(server: CheckedServer) -> Self {
+        let seeds = match server.endpoint {
+            Endpoint::Tcp { .. } | Endpoint::Unix(_) => vec![server.clone()],
+            Endpoint::Sentinel { .. } | Endpoint::Cluster { .. } => Vec::new(),
+        };
+        Self { server, seeds, owner: None, has_connected: false }
+    }
+
+    pub(super) fn server(&self) -> &CheckedServer {
+        &self.server
+    }
+
+    /// For how long a connection may be used. `None` if it notices every failover.
+    pub(super) fn max_age(&self) -> Option<Duration> {
+        (!self.seeds.is_empty())
+            .then(|| if self.server.has_pool() { POOL_AGE } else { ADDRESS_AGE })
+    }
+
+    /// Changes the hint if this error of a server is one.
+    pub(super) fn read_hint(&self, code: &str, message: &str, hint: &mut Hint) {
+        match (code, message.rsplit_once(' ')) {
+            ("MOVED", Some((_, node))) if !self.server.has_pool() => {
+                *hint = Hint::Redirect(node.into())
+            }
+            ("MOVED" | "READONLY" | "CLUSTERDOWN" | "MASTERDOWN", _) => *hint = Hint::Elsewhere,
+            // No connection sends `ASKING`, because the target of a migration would report a key that has not arrived
+            // as missing.
+            _ => {}
+        }
+    }
+
+    pub(super) async fn open(&mut self, hint: Hint) -> Result<Connection, Cause> {
+        if self.seeds.is_empty() {
+            let opened = open(&self.server, LONGEST_CONNECT_DEADLINE).await;
+            self.has_connected |= opened.is_ok();
+            if self.has_connected || !self.fall_back_to_seeds().await {
+                return opened;
+            }
+        }
+        match hint {
+            Hint::Redirect(node) => {
+                self.owner = self.redirected(&node);
+                if let Some(owner) = &self.owner {
+                    return open(owner, LONGEST_CONNECT_DEADLINE).await;
+                }
+            }
+            Hint::Elsewhere => self.seeds.rotate_left(1),
+            Hint::None => {}
+        }
+        let deadline = if self.seeds.len() > 1 { SEED_DEADLINE } else { LONGEST_CONNECT_DEADLINE };
+        let mut opened = open(&self.seeds[0], deadline).await;
+        for _ in 1..self.seeds.len() {
+            if opened.is_err() {
+                self.seeds.rotate_left(1);
+                opened = open(&self.seeds[0], deadline).await;
+            }
+        }
+        // The last owner comes after the seeds, because its address may belong to another server by now.
+        match (opened, &self.owner) {
+            (Err(cause), Some(owner)) => open(owner, deadline).await.map_err(|_| cause),
+            (opened, _) => opened,
+        }
+    }
+
+    /// Follows redirects from now on if the first seed that answers refuses `CLUSTER NODES`. Returns whether it does.
+    async fn fall_back_to_seeds(&mut self) -> bool {
+        let seeds = self.server.endpoint.seeds().iter();
+        let seeds: Vec<_> =
+            seeds.map(|seed| self.server.located_at(seed.host.clone(), seed.port)).collect();
+        for seed in &seeds {
+            let Ok(mut connection) = open(seed, SEED_DEADLINE).await else { continue };
+            connection.requests().command(2).arg("CLUSTER").arg("NODES");
+            match timeout(SEED_DEADLINE, connection.reply()).await {
+                Ok(Ok(Frame::Error(error)))
+                    if error.starts_with(b"NOPERM ") || error.starts_with(b"ERR ") =>
+                {
+                    tracing::warn!(
+                        server = %self.server.address(), error = %String::from_utf8_lossy(error),
+                        "the client can't ask the cluster for its primaries, so it notices a failover late; grant the \
+                         user +cluster|nodes"
+                    );
+                    self.seeds = seeds;
+                    return true;
+                }
+                Ok(Ok(_)) => break,
+                Ok(Err(_)) | Err(_) => {}
+            }
+        }
+        false
+    }
+
+    /// The server at the `host:port` of a redirect. A node that knows no host for the other one shares its own.
+    fn redirected(&self, node: &str) -> Option<CheckedServer> {
+        let (host, port) = node.rsplit_once(':')?;
+        let host = match (host, &self.seeds.first()?.endpoint) {
+            ("" | "?", Endpoint::Tcp { host, .. }) => host.as_str(),
+            _ => host.trim_matches(['[', ']']),
+        };
+        Some(self.server.located_at(host.into(), port.parse().ok()?))
+    }
+}
+
+async fn open(server: &CheckedServer, deadline: Duration) -> Result<Connection, Cause> {
+    // Boxed, because the future is large.
+    Box::pin(Connection::open(server, deadline)).await
+}
