@@ -54,6 +54,11 @@ pub mod placement {}
 #[doc = include_str!("recipes.md")]
 pub mod recipes {}
 
+/// [servers]: redlock_core::guide::servers
+/// [cut off]: redlock_core::guide::one_server#a-primary-that-is-cut-off
+#[doc = include_str!("redis_records.md")]
+pub mod redis_records {}
+
 /// [core]: redlock_core::guide::testing
 #[doc = include_str!("testing.md")]
 ///

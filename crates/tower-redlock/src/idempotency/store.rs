@@ -150,8 +150,10 @@ pub trait RecordStore: Send + Sync + 'static {
         limit: usize,
     ) -> impl Future<Output = Result<Vec<(RecordId, Attempt)>, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// A new layer passes the key prefix of its locks, for a store whose keys may be on the same server.
-    #[doc(hidden)]
+    /// Receives the key prefix of the locks from each new layer. By default, it does nothing.
+    ///
+    /// **A store that wraps another store has to forward this call.** Otherwise `RedisRecords` may get no prefix, and then
+    /// shares its records with other services on the same server.
     fn inherit_key_prefix(&self, _prefix: &[u8]) {}
 }
 

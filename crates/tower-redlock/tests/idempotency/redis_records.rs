@@ -1,7 +1,11 @@
 //! `RedisRecords` on real servers. `stores` and `crashes` run the suite of all stores on it.
 
 mod clusters;
+mod prefixes;
+mod released;
 mod replacement;
+mod urls;
+mod vendors;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -12,11 +16,8 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use bb8_redis::redis::cmd;
 use http::{HeaderMap, HeaderValue, StatusCode};
-use redlock_core::{Config, FencingToken, Redlock};
+use redlock_core::{FencingToken, Redlock};
 use redlock_tests::{Fleet, Log, Monitor, Proxy, RedisServer, eventually, own_process};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tower_redlock::idempotency::{
     Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Record, RecordId,
     RecordStore, RedisRecords, Unfinished, WriteResult,
@@ -90,28 +91,6 @@ async fn skip_a_minute() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(61)).await;
     tokio::time::resume();
-}
-
-#[tokio::test]
-async fn records_have_the_key_prefix_of_the_locks_unless_the_store_has_its_own() {
-    let server = RedisServer::start().await;
-    let service = |prefix: &str, records: RedisRecords| {
-        let redlock = Redlock::new(Config::memory().key_prefix(prefix).build().unwrap());
-        let once = IdempotencyLayer::new(redlock, records);
-        Router::new().route("/", post(async || StatusCode::CREATED).route_layer(once))
-    };
-    let of_bank = records(&server);
-    assert_eq!(pay(&service("bank:", of_bank.clone()), "order-1").await, (201, false));
-    assert_eq!(pay(&service("shop:", records(&server)), "order-1").await, (201, false));
-    assert_eq!(pay(&service("", records(&server)), "order-1").await, (201, false));
-    assert_eq!(pay(&service("bank:", records(&server)), "order-1").await, (201, true));
-    let kept = records(&server).key_prefix("bank:");
-    assert_eq!(pay(&service("{bank}:", kept), "order-1").await, (201, true));
-
-    // A clone that the application has kept follows the layer.
-    begin(&of_bank, 1, attempt(now(), now() + 600)).await;
-    assert_eq!(records(&server).key_prefix("bank:").unfinished(9).await.unwrap().len(), 1);
-    assert_eq!(records(&server).unfinished(9).await.unwrap().len(), 0);
 }
 
 #[tokio::test]
@@ -275,6 +254,18 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
 }
 
 #[tokio::test]
+async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
+    let server = RedisServer::start().await;
+    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let (fingerprint, body) =
+        (Fingerprint::from_bytes(FINGERPRINT), Some(vec![7; 17 << 20].into()));
+    let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
+    records.save(&id(1), record.clone(), None).await.unwrap();
+    let Some(Entry::Finished(found)) = records.find(&id(1)).await.unwrap() else { panic!() };
+    assert!(found.body == record.body);
+}
+
+#[tokio::test]
 async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
     let server = RedisServer::start().await;
     let records = records(&server);
@@ -363,41 +354,6 @@ async fn records_do_not_fill_a_server_until_it_evicts_locks() {
     assert_eq!([pay(&app, "new").await, pay(&app, "running").await], [(503, false), (201, true)]);
     server.config_set("maxmemory", "16mb").await;
     assert_eq!(pay(&app, "new").await, (201, false));
-}
-
-/// Forwards connections to a server, and replaces `INFO` in scripts with a command that does not exist.
-async fn forbid_info_in_scripts(listener: TcpListener, port: u16) {
-    let mut connections = JoinSet::new();
-    while let Ok((client, _)) = listener.accept().await {
-        let server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-        let (mut requests, mut to_client) = client.into_split();
-        let (mut replies, mut to_server) = server.into_split();
-        connections.spawn(async move { drop(tokio::io::copy(&mut replies, &mut to_client).await) });
-        connections.spawn(async move {
-            let mut buffer = vec![0; 1 << 16];
-            while let Ok(length @ 1..) = requests.read(&mut buffer).await {
-                let request = String::from_utf8_lossy(&buffer[..length]);
-                to_server.write_all(request.replace("'INFO'", "'NOPE'").as_bytes()).await.unwrap();
-            }
-        });
-    }
-}
-
-#[tokio::test]
-async fn allkeys_eviction_is_refused_if_only_scripts_can_not_run_info() {
-    let server = RedisServer::options().maxmemory(1 << 30, "volatile-lru").start().await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("redis://{}", listener.local_addr().unwrap());
-    let mut relay = JoinSet::new();
-    relay.spawn(forbid_info_in_scripts(listener, server.port()));
-    let records = RedisRecords::connect(&url).await.unwrap();
-    assert!(records.find(&id(0)).await.unwrap().is_none());
-    server.config_set("maxmemory-policy", "allkeys-lru").await;
-    skip_a_minute().await;
-    let connected = RedisRecords::connect(&url).await.unwrap_err().to_string();
-    for error in [connected, refusal(&records).await] {
-        assert!(error.contains("`maxmemory-policy allkeys-lru`"), "{error}");
-    }
 }
 
 #[tokio::test]
@@ -516,8 +472,8 @@ async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
 async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let docs = include_str!("../../src/idempotency/redis/mod.rs");
-    let permissions = docs.lines().find_map(|line| line.strip_prefix("/// ~")).unwrap();
+    let docs = include_str!("../../src/guide/redis_records.md");
+    let permissions = docs.lines().find_map(|line| line.strip_prefix('~')).unwrap();
     let server = RedisServer::options()
         .config("appendonly", "yes")
         .acl(&format!("user all on >secret ~{permissions}"))
@@ -545,19 +501,49 @@ async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
 }
 
 #[tokio::test]
+async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
+    let server = RedisServer::start().await;
+    for command in ["zrem", "del", "hgetall", "hset", "zadd"] {
+        server.run(&["FLUSHALL"]).await;
+        server
+            .run(&["ACL", "SETUSER", command, "on", ">pw", "~*", "+@all", &format!("-{command}")])
+            .await;
+        let url = format!("redis://{command}:pw@127.0.0.1:{}", server.port());
+        let (records, work) = (RedisRecords::connect(&url).await.unwrap(), Work::ungated());
+        let paid = pay(&work.app(layer(&records)), "k").await;
+        assert_eq!((paid, work.times()), ((503, false), 0), "{command}");
+        let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
+        let error = records.find(&id(2)).await.and(begun).unwrap_err().to_string();
+        assert!(error.contains("lacks a permission"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
+    let users = include_str!("../../../../deploy/redis/users.acl");
+    let server = RedisServer::options().acl_file(users).start().await;
+    let url = format!("redis://locker:change-me@127.0.0.1:{}", server.port());
+    let records = RedisRecords::connect(&url).await.unwrap().key_prefix("app:");
+    check_store(&records, id(1), id(2)).await;
+    begin(&records, 3, attempt(1, 2)).await;
+    assert_eq!(records.delete_expired().await.unwrap(), 1);
+}
+
+#[tokio::test]
 async fn errors_and_debug_output_contain_no_password() {
     let server = RedisServer::options().password("hunter2").start().await;
     let address = format!("127.0.0.1:{}", server.port());
     for (url, advice) in [
-        (format!("redis://:hunter3@{address}"), "the login"),
-        (format!("redis://{address}"), "the login"),
-        (format!("redis://:hunter2@{address}/one"), "use the form"),
-        (format!("hunter2@{address}"), "use the form"),
-        (format!("redis+cluster://:hunter3@{address},{address}"), "the login"),
-        (format!("redis+cluster://:hunter2@{address},"), "use the form `redis+cluster://"),
-        (format!("redis+cluster://:hunter2@{address}x"), "use the form `redis+cluster://"),
-        (format!("redis+cluster://:hunter/2@{address}"), "use the form `redis+cluster://"),
-        (format!("redis+sentinel://:hunter2@{address}/main"), "leads to the primary"),
+        (format!("redis://:hunter3@{address}"), "authentication failed"),
+        (format!("redis://{address}"), "authentication failed"),
+        (format!("redis://:hunter2@{address}/one"), "the database is a number"),
+        (format!("redis://{address}?pasword=hunter2"), "the only parameters"),
+        (format!("hunter2@{address}"), "write redis://"),
+        (format!("redis+cluster://:hunter3@{address},{address}"), "authentication failed"),
+        (format!("redis+cluster://:hunter2@{address},"), "write redis+cluster://"),
+        (format!("redis+cluster://:hunter2@{address}x"), "write redis+cluster://"),
+        (format!("redis+cluster://:hunter/2@{address}"), "in a password"),
+        (format!("redis+sentinel://:hunter2@{address}/main"), "its Sentinels"),
     ] {
         let error = RedisRecords::connect(&url).await.unwrap_err();
         let error = format!("{error} {error:?}");

@@ -1,4 +1,4 @@
-//! The names of the keys and the fields of an entry. The docs of [`RedisRecords`](super::RedisRecords) describe them.
+//! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records) describes them.
 
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -30,10 +30,15 @@ impl Keys {
         Self(format!("{prefix}{{redlock}}:records:").into())
     }
 
+    /// Returns the key of the index of all entries.
+    pub(super) fn expiry(&self) -> String {
+        format!("{}expiry", self.0)
+    }
+
     /// Returns the keys that the script expects: the two indexes, and then the hashes of these entries.
     pub(super) fn of(&self, ids: &[RecordId]) -> Vec<String> {
         let Self(start) = self;
-        let indexes = ["expiry", "unfinished"].map(|index| format!("{start}{index}"));
+        let indexes = [self.expiry(), format!("{start}unfinished")];
         indexes.into_iter().chain(ids.iter().map(|id| format!("{start}{id}"))).collect()
     }
 }

@@ -1,13 +1,13 @@
 //! The store in Redis or Valkey.
 //!
-//! `records.lua` has the operations, `format` the stored format, and `error` the messages. `url` and `seeds` find the
-//! server, `connection` talks to it, and `link` replaces the connection.
+//! `records.lua` has the operations, and `place` runs them through the client of the core. `format` has the stored format,
+//! `reply` and `info` read the answers of the server, and `error` has the messages.
 
-mod connection;
 mod error;
 mod format;
-mod link;
-mod seeds;
+mod info;
+mod place;
+mod reply;
 mod url;
 
 use std::fmt;
@@ -19,20 +19,19 @@ use bb8_redis::bb8::{ManageConnection, Pool};
 use bb8_redis::redis::aio::MultiplexedConnection;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use redlock_core::FencingToken;
-use tokio::time::{Instant, sleep};
+use redlock_core::client_for_records::{Reply, SharedConnection};
+use redlock_core::{ConfigError, FencingToken, Redlock};
+use tokio::time::{Instant, sleep, timeout};
 
-use self::connection::{Call, Connector, Source};
 pub(super) use self::error::is_refused;
 use self::error::{Failure, Kind};
-use self::format::{Fields, Keys};
-use self::link::Link;
-use self::seeds::Seeds;
+use self::place::{Call, Origin, Place};
 use super::cleanup::Cleanup;
 use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
-use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
+use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+use crate::store_call::{STORE_WAIT, no_answer};
 
 /// The most entries that one script reads or deletes. Redis runs no other command meanwhile.
 const PAGE: usize = 250;
@@ -45,139 +44,50 @@ const PAUSE: u32 = 3;
 /// **Records are only as durable as this Redis:** if it loses a record in a restart or a failover, a retry of that
 /// request is handled again.
 ///
-/// Give the store the pool that the application already has, or the URL of the server or [cluster](#clusters):
-///
 /// ```no_run
-/// # async fn layer(redlock: redlock_core::Redlock) -> Result<(), Box<dyn std::error::Error>> {
-/// use bb8_redis::{RedisConnectionManager, bb8::Pool};
+/// # fn layer() -> Result<(), Box<dyn std::error::Error>> {
+/// use redlock_core::{Config, Redlock};
 /// use tower_redlock::idempotency::{IdempotencyLayer, RedisRecords};
 ///
-/// let pool = Pool::builder().build(RedisConnectionManager::new("redis://localhost")?).await?;
-/// let once = IdempotencyLayer::new(redlock.clone(), RedisRecords::new(pool));
-///
-/// // With another Redis client, or without one:
-/// let once = IdempotencyLayer::new(redlock, RedisRecords::connect("redis://localhost").await?);
+/// let redlock = Redlock::new(Config::from_env()?.build()?);
+/// let records = RedisRecords::from_redlock(&redlock)?;
+/// let once = IdempotencyLayer::new(redlock, records);
 /// # Ok(()) }
 /// ```
 ///
-/// The server may be the one that has the locks, and the records get the same [key prefix](Self::key_prefix) as the locks.
-/// Reading a response takes one round trip, and so does writing one.
-///
-/// # What the server needs
-///
-/// Records have no TTL, so the eviction policies `volatile-*` never remove them. The store deletes expired records
-/// itself, once a minute while it gets requests. [`keep_expired`](Self::keep_expired) turns that off.
-///
-/// The store checks the server before each new request, so it also notices a setting that is changed later. While it
-/// refuses a server, new requests get a 503 and are not handled, the log has the reason, and stored responses are still
-/// replayed.
-///
-/// | server | what the store does |
-/// |---|---|
-/// | has no `maxmemory`, or the policy `noeviction` or `volatile-*` | works |
-/// | has a `maxmemory` and a policy `allkeys-*` | refuses it, because it may evict records; records that it has evicted already are lost |
-/// | is a replica | refuses it, because it may not have the latest records |
-/// | is full | refuses new requests; a running request still stores its response, even if that exceeds `maxmemory` |
-/// | has a policy `volatile-*`, uses 95% of its `maxmemory`, and has a TTL on less than a tenth of its keys | the same, because it would soon evict the locks of running requests; a cache with many keys near its limit is not refused |
-/// | has no append-only file | works, and logs one warning; snapshots alone lose the latest records |
-/// | forbids `INFO` only in scripts | works, and checks the server with each new connection, so a change is noticed within three seconds |
-/// | forbids `INFO`, or does not report its policy | works without the check of the policy, and logs one warning |
-///
-/// A crash loses up to a second of records with `appendfsync everysec`, and none with `appendfsync always`. A failover
-/// can lose the latest records with either setting, because Redis replicates asynchronously. For payments, also pass the
-/// [`RecordId`] to the provider as its idempotency key; see the [limits](crate::idempotency#limits).
-///
-/// An ACL user needs these permissions. Put the [key prefix](Self::key_prefix), if there is one, after the `~`.
-///
-/// ```text
-/// ~{redlock}:records:* +eval +evalsha +info +time +del +hget +hgetall +hmget +hset +zadd +zrange +zrangebyscore +zrem
-/// ```
-///
-/// # Failovers
-///
-/// The address has to lead to the primary, also after a failover. The store does not ask Sentinels.
-///
-/// A primary that is cut off keeps accepting writes, and its records are lost. The store has to leave that primary before
-/// the new one grants locks, which by default is 33 seconds after the failover (`max_ttl` and three seconds). So the store
-/// uses a connection for at most three seconds, and the resolver has to follow the host name within the remaining time.
-/// While requests arrive, the next connection is opened in the background every two seconds. After a pause, the first
-/// requests wait for a new connection.
-///
-/// If no new connection can be opened, as while the resolver is down, the store logs a warning, keeps its old connection,
-/// and tries again after a second. A call waits at most two seconds for such an attempt. During this time, the store can't
-/// notice that the host name has moved.
-///
-/// # Clusters
-///
-/// Pass `redis+cluster://node1:6379,node2:6379` to [`connect`](Self::connect). Name several nodes, so that one of them
-/// answers after a crash. A `redis://` URL that leads to any node, such as a configuration endpoint, works as well. A pool
-/// can't follow redirects, so [`new`](Self::new) works only with a proxy of the cluster.
-///
-/// All keys of a store share one hash tag, so they are in one slot. The store follows the owner of this slot through
-/// failovers and migrations. With TLS, the certificate of each node has to be valid for the host that the node announces.
-///
-/// - **`cluster-node-timeout` has to be shorter than the quarantine of the locks.** An owner that is cut off from the
-///   other primaries accepts writes for that long. The defaults, 15 and 33 seconds, meet this condition. In a cluster with
-///   only one shard, a cut-off owner never stops accepting writes.
-/// - While the slot is being migrated, requests get a 503, and running requests may be unable to store their responses.
-///   A record that has already moved does not count as missing, unless the owner forgets the migration. That happens if
-///   the migration is cancelled, and can happen if the owner fails over meanwhile.
-///
-/// # Stored format
-///
-/// This is version 1. Each key begins with the [`key_prefix`](Self::key_prefix). An `<id>` is a [`RecordId`] in 64
-/// lowercase hexadecimal digits. Numbers are decimal strings, and times are seconds since the Unix epoch.
-///
-/// | key | type | content |
-/// |---|---|---|
-/// | `{redlock}:records:<id>` | hash | one entry, with the fields below |
-/// | `{redlock}:records:expiry` | sorted set | the ids of all entries, with `expires_at` as the score |
-/// | `{redlock}:records:unfinished` | sorted set | the ids of all attempts, with `started_at` as the score |
-///
-/// | field | value |
-/// |---|---|
-/// | `version` | `1` |
-/// | `state` | `attempt` for a request without a response, `response`, or `no-body` for a response whose body was not stored |
-/// | `token` | the fencing token of the lock under which the entry was written, or `0` if the lock had none |
-/// | `expires_at` | the time from which the entry counts as missing |
-/// | `fingerprint` | the 32 bytes of the [`Fingerprint`](super::Fingerprint) |
-/// | `started_at` | the start of an attempt; empty for a response |
-/// | `status` | the HTTP status; empty for an attempt |
-/// | `headers`, `trailers` | one line `name: value\r\n` for each value; empty for an attempt |
-/// | `body` | the bytes of the body; empty unless the state is `response` |
-///
-/// The store ignores other fields. `version` and `expires_at` keep their meaning in all later versions. The store neither
-/// reads nor replaces an entry of another version until that entry expires, and its request gets a 503.
+/// The guide to [records in Redis](crate::guide::redis_records) has what the server needs, the permissions, the behavior in
+/// failovers and clusters, and the stored format.
 #[derive(Clone, Debug)]
 pub struct RedisRecords {
     /// Used until there is a prefix.
-    unprefixed: Place,
-    /// Set by `key_prefix`, or else by the first layer. Clones share it, so that they find the records of that layer.
+    unprefixed: Arc<Place>,
+    /// Set by `from_redlock` or `key_prefix`, or else by the first layer. Clones share it, so that they find the records of
+    /// that layer.
     prefixed: Arc<OnceLock<Place>>,
     /// `None` if the store keeps expired records.
     cleanup: Option<Arc<Mutex<Cleanup>>>,
 }
 
-/// The keys of a store, and the connection to the server that has them.
-#[derive(Clone, Debug)]
-struct Place {
-    link: Arc<Link>,
-    keys: Keys,
-}
-
-impl Place {
-    fn new(connector: Arc<Connector>, prefix: &str) -> Self {
-        let keys = Keys::new(prefix);
-        Self { link: Arc::new(Link::new(connector, keys.of(&[]).pop())), keys }
-    }
-}
-
 impl RedisRecords {
+    /// Creates a store on the server of the locks, with their login, their TLS setup and their key prefix.
+    ///
+    /// The store opens its own connection when it can. Until then, requests get a 503.
+    ///
+    /// # Errors
+    ///
+    /// The locks are in memory or on several servers. Use [`connect`](Self::connect) to choose the server of the records.
+    pub fn from_redlock(redlock: &Redlock) -> Result<Self, ConfigError> {
+        let fix = "idempotency records need exactly one server or cluster: pass its URL to `RedisRecords::connect`";
+        let records = Self::on(&SharedConnection::to_server_of(redlock.config(), fix)?);
+        records.inherit_key_prefix(redlock.config().key_prefix());
+        Ok(records)
+    }
+
     /// Creates a store on the server of a pool of `bb8-redis` 0.26. For any other client, use
     /// [`connect`](Self::connect).
     ///
     /// At its first request, the store opens one connection with the settings of the pool: the address, the login, the
-    /// database and TLS. All requests share this connection, which is [replaced](#failovers) every few seconds. The pool
+    /// database and TLS. All requests share this connection, which is [replaced](crate::guide::redis_records#failovers) every few seconds. The pool
     /// does not count it, so the store and the handlers never wait for each other.
     ///
     /// The crate `redis` leaves `TCP_NODELAY` off by default, which can delay concurrent requests. Turn it on with
@@ -188,24 +98,15 @@ impl RedisRecords {
         M: ManageConnection<Connection = MultiplexedConnection>,
         M::Error: fmt::Display,
     {
-        Self::on(Arc::new(Connector::new(Source::Pool(Box::new(move || {
-            let pool = pool.clone();
-            Box::pin(async move {
-                pool.dedicated_connection().await.map_err(|error| Failure::not_connected(&error))
-            })
-        })))))
+        Self::on(&SharedConnection::through(pool))
     }
 
-    /// Connects to a server or a [cluster](#clusters), and checks its settings. The URL has the form
-    /// `redis://user:password@host:6379/0` or `redis+cluster://user:password@node1:6379,node2:6379`. Connections have
-    /// `TCP_NODELAY` on.
-    ///
-    /// A `rediss://` or `rediss+cluster://` URL needs TLS in the crate `redis`. Add this line to the dependencies of the
-    /// application: `redis = { version = "1", features = ["tokio-rustls-comp"] }`.
+    /// Connects to a server, and checks its settings. The URL is any that [locks take](redlock_core::Server), such as
+    /// `rediss://user:password@host:6379/0`, or that of Sentinels or of a cluster.
     ///
     /// # Errors
     ///
-    /// - The URL is invalid, or is the URL of Sentinels.
+    /// - The URL is invalid.
     /// - The server can't be reached within four seconds, or refuses the login.
     /// - The server may evict records, or is a replica outside of a cluster.
     ///
@@ -213,43 +114,49 @@ impl RedisRecords {
     ///
     /// The future may be dropped at any time.
     pub async fn connect(url: &str) -> io::Result<Self> {
-        let seeds =
-            url::seeds(url).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let connector = Arc::new(Connector::new(Source::Url(Seeds::new(seeds))));
-        // Without keys, because the prefix, and with it the node of a cluster, may still change.
-        let check = Call { operation: "settings", keys: Vec::new(), arguments: Vec::new() };
-        let link = Link::new(Arc::clone(&connector), None);
-        link.read::<bool>(&check).await.map_err(io::Error::other)?;
-        Ok(Self::on(connector))
+        let server = SharedConnection::to(&url::server(url)).map_err(|error| {
+            let error =
+                format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
+            io::Error::new(io::ErrorKind::InvalidInput, error)
+        })?;
+        // This connection ends here, because the prefix, and with it the node of a cluster, may still change.
+        let place = Place::new(&server, "", Origin::Missing);
+        let info = timeout(STORE_WAIT, place.read_info()).await;
+        let info =
+            info.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, no_answer(STORE_WAIT)))?;
+        info.and_then(|info| info.check()).map_err(io::Error::other)?;
+        Ok(Self::at(place.with_prefix("", Origin::Missing)))
     }
 
-    fn on(connector: Arc<Connector>) -> Self {
-        let unprefixed = Place::new(connector, "");
-        Self { unprefixed, prefixed: Arc::default(), cleanup: Some(Arc::default()) }
+    fn on(server: &SharedConnection) -> Self {
+        Self::at(Place::new(server, "", Origin::Missing))
+    }
+
+    fn at(unprefixed: Place) -> Self {
+        Self {
+            unprefixed: unprefixed.into(),
+            prefixed: Arc::default(),
+            cleanup: Some(Arc::default()),
+        }
     }
 
     fn place(&self) -> &Place {
         self.prefixed.get().unwrap_or(&self.unprefixed)
     }
 
-    fn place_with(&self, prefix: &str) -> Place {
-        Place::new(self.unprefixed.link.connector(), prefix)
-    }
-
     /// Puts this string before the name of each key.
     ///
-    /// Default: the key prefix of the locks of the first [`IdempotencyLayer`](super::IdempotencyLayer) that gets this store or
-    /// a clone of it. Services with different prefixes therefore never see each other's records. A program that uses the
-    /// store without a layer has to set the same prefix here.
-    ///
-    /// In a cluster, a prefix with a hash tag, such as `{app}:`, chooses the slot. Otherwise the tag is `{redlock}`.
+    /// Default: the [key prefix of the locks](crate::guide::redis_records#the-key-prefix). A program that uses the store
+    /// without a layer and without [`from_redlock`](Self::from_redlock) has to set the same prefix here.
     ///
     /// After a change of the prefix, the store does not find earlier records, so retries of their requests are handled
     /// again. To keep the records when you change the prefix of the locks, pass the old prefix here.
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
         // A clone with another prefix has other records to delete, and in a cluster they may be on another node.
-        let prefixed = Arc::new(OnceLock::from(self.place_with(prefix.as_ref())));
+        let prefixed = Arc::new(OnceLock::from(
+            self.unprefixed.with_prefix(prefix.as_ref(), Origin::Application),
+        ));
         Self { prefixed, cleanup: self.cleanup.map(|_| Arc::default()), ..self }
     }
 
@@ -296,13 +203,13 @@ impl RedisRecords {
             return Ok(None);
         }
         let delete = self.call("delete_expired", &ids, ids.iter().map(argument));
-        Ok(Some(self.place().link.run(&delete).await?))
+        Ok(Some(reply::number(&self.place().run(&delete).await?)?))
     }
 
     /// Reads ids from an index. Their entries need a second call, because a script has to declare its keys.
     async fn ids(&self, call: &Call) -> Result<Vec<RecordId>, BoxError> {
-        let ids: Vec<String> = self.place().link.read(call).await?;
-        Ok(ids.iter().map(|id| id.parse()).collect::<Result<_, _>>()?)
+        let ids = reply::strings(self.place().read(call).await?)?;
+        Ok(ids.iter().map(|id| String::from_utf8_lossy(id).parse()).collect::<Result<_, _>>()?)
     }
 
     fn call(
@@ -322,13 +229,9 @@ impl RedisRecords {
         &self,
         id: &RecordId,
         entry: &Entry,
-        existing: Existing,
+        existing: &'static str,
         token: Option<FencingToken>,
     ) -> Call {
-        let existing = match existing {
-            Existing::Keep => "keep",
-            Existing::Replace => "replace",
-        };
         let arguments = [argument(id), existing.into()].into_iter();
         self.call("write", &[*id], arguments.chain(format::encode(entry, token)))
     }
@@ -341,7 +244,7 @@ impl RecordStore for RedisRecords {
             // The task gets a clone without the cleanup, so that it does not keep itself alive.
             cleanup.lock().start_if_due(|| self.clone().keep_expired().delete_slowly());
         }
-        format::decode(id, self.place().link.read(&self.call("find", &[*id], [])).await?)
+        format::decode(id, reply::fields(self.place().read(&self.call("find", &[*id], [])).await?)?)
     }
 
     async fn begin(
@@ -351,8 +254,27 @@ impl RecordStore for RedisRecords {
         existing: Existing,
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
+        let existing = match existing {
+            Existing::Keep => "keep",
+            Existing::Replace => "replace",
+        };
         let begin = self.write_call(id, &Entry::Unfinished(attempt), existing, token);
-        Ok(write_result(self.place().link.run(&begin).await?))
+        Ok(reply::write_result(&self.place().run(&begin).await?)?)
+    }
+
+    async fn find_or_begin(
+        &self,
+        id: &RecordId,
+        attempt: Attempt,
+        token: Option<FencingToken>,
+    ) -> Result<Begun, BoxError> {
+        let begin = self.write_call(id, &Entry::Unfinished(attempt), "find", token);
+        Ok(match self.place().run(&begin).await? {
+            found @ Reply::List(_) => {
+                format::decode(id, reply::fields(found)?)?.map_or(Begun::Superseded, Begun::Found)
+            }
+            written => reply::write_result(&written)?.into(),
+        })
     }
 
     async fn save(
@@ -361,17 +283,18 @@ impl RecordStore for RedisRecords {
         record: Record,
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
-        let save = self.write_call(id, &Entry::Finished(record), Existing::Replace, token);
+        let save = self.write_call(id, &Entry::Finished(record), "replace", token);
         // The connection may have been closed while the handler ran, and the layer does not repeat every save.
-        let is_stored = match self.place().link.run(&save).await {
-            Err(Failure { kind: Kind::WrongServer, .. }) => self.place().link.run(&save).await?,
-            Err(lost @ Failure { kind: Kind::Disconnected, .. }) => {
-                // If the second try is superseded, the first one may be the reason, so the result is unknown.
-                self.place().link.run::<bool>(&save).await?.then_some(true).ok_or(lost)?
-            }
-            reply => reply?,
-        };
-        Ok(write_result(is_stored))
+        let run = async || reply::write_result(&self.place().run(&save).await?);
+        Ok(match run().await {
+            Err(Failure { kind: Kind::WrongServer, .. }) => run().await?,
+            Err(lost @ Failure { kind: Kind::Disconnected, .. }) => match run().await? {
+                // The first try may be the reason, so the result is unknown.
+                WriteResult::Superseded => return Err(lost.into()),
+                stored => stored,
+            },
+            result => result?,
+        })
     }
 
     async fn abort(
@@ -380,7 +303,7 @@ impl RecordStore for RedisRecords {
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
         let abort = self.call("abort", &[*id], [argument(id), format::token(token)]);
-        Ok(write_result(self.place().link.run(&abort).await?))
+        Ok(reply::write_result(&self.place().run(&abort).await?)?)
     }
 
     async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
@@ -389,10 +312,10 @@ impl RecordStore for RedisRecords {
         while attempts.len() < limit {
             let ranks = [first, first + PAGE - 1].map(argument);
             let ids = self.ids(&self.call("unfinished_ids", &[], ranks)).await?;
-            let entries: Vec<Fields> = self.place().link.read(&self.call("read", &ids, [])).await?;
+            let entries = reply::list(self.place().read(&self.call("read", &ids, [])).await?)?;
             let now = unix_seconds(Duration::ZERO);
             for (id, fields) in ids.iter().zip(entries) {
-                match format::decode(id, fields)? {
+                match format::decode(id, reply::fields(fields)?)? {
                     Some(Entry::Unfinished(attempt)) if attempt.expires_at > now => {
                         attempts.push((*id, attempt));
                     }
@@ -411,17 +334,19 @@ impl RecordStore for RedisRecords {
     }
 
     fn inherit_key_prefix(&self, prefix: &[u8]) {
-        self.prefixed.get_or_init(|| match prefix {
-            [] => self.unprefixed.clone(),
-            prefix => self.place_with(&String::from_utf8_lossy(prefix)),
-        });
+        let prefix = String::from_utf8_lossy(prefix);
+        let place =
+            self.prefixed.get_or_init(|| self.unprefixed.with_prefix(&prefix, Origin::Locks));
+        if place.origin == Origin::Locks && place.prefix != prefix {
+            tracing::warn!(
+                "locks with different key prefixes, {:?} and {prefix:?}, share the records of one `RedisRecords`: create a \
+                 store for each, or choose the prefix with `key_prefix`",
+                place.prefix
+            );
+        }
     }
 }
 
 fn argument(value: impl fmt::Display) -> Bytes {
     value.to_string().into()
-}
-
-fn write_result(is_stored: bool) -> WriteResult {
-    if is_stored { WriteResult::Stored } else { WriteResult::Superseded }
 }

@@ -1,7 +1,7 @@
--- The operations of `RedisRecords`. The docs of that type describe the stored format.
+-- The operations of `RedisRecords`. The guide `redis_records` describes the stored format.
 --
--- KEYS: the index `expiry`, the index `unfinished`, and then the hashes of the entries. `settings` has no keys.
--- ARGV: the operation; '' if scripts may run INFO, and otherwise the fields of INFO that the caller has read; the Unix
+-- KEYS: the index `expiry`, the index `unfinished`, and then the hashes of the entries.
+-- ARGV: the operation; '', or after the error NOINFO the fields of INFO that the caller has read; the Unix
 -- time of the caller; and the arguments of the operation.
 --
 -- Redis does not undo the writes of a script that fails. So each operation changes an entry with a single command, adds
@@ -15,8 +15,9 @@
 local expiry, unfinished, entry = KEYS[1], KEYS[2], KEYS[3]
 local operation, callers_info, now = ARGV[1], ARGV[2], tonumber(ARGV[3])
 
+-- Returns a table if scripts can't run INFO.
 local function info(section)
-  return callers_info == '' and redis.call('INFO', section) or callers_info
+  return callers_info == '' and redis.pcall('INFO', section) or callers_info
 end
 
 local function field(text, name)
@@ -36,23 +37,31 @@ local function has_no_room(memory)
   return with_ttl < all / 10
 end
 
--- Returns an error if this server may evict records, or would evict locks for the record of a new request.
-local function unsafe_eviction(is_new_request)
+-- Returns an error if this server may not have the latest records, may evict records, or would evict locks for the record
+-- of a new request.
+local function unsafe_settings(is_new_request)
+  local replication = info('replication')
+  if type(replication) ~= 'string' then return redis.error_reply('NOINFO in scripts') end
+  if field(replication, 'role') == 'slave' then return redis.error_reply('READONLY replica') end
   local memory = info('memory')
   local policy = field(memory, 'maxmemory_policy') or ''
-  -- A server that does not report its limit may have one.
-  if string.sub(policy, 1, 8) == 'allkeys-' and field(memory, 'maxmemory') ~= '0' then
-    return redis.error_reply('EVICTS ' .. policy)
+  if policy == '' or policy == 'noeviction' then return nil end
+  if string.sub(policy, 1, 9) == 'volatile-' then
+    return is_new_request and has_no_room(memory) and redis.error_reply('NOROOM ' .. policy)
   end
-  if is_new_request and string.sub(policy, 1, 9) == 'volatile-' and has_no_room(memory) then
-    return redis.error_reply('NOROOM ' .. policy)
+  -- Other servers have other names for policies that evict any key. A server that does not report its limit may have one.
+  if string.sub(policy, 1, 8) ~= 'allkeys-' or field(memory, 'maxmemory') ~= '0' then
+    return redis.error_reply('EVICTS ' .. policy)
   end
 end
 
--- Like `unsafe_eviction`, and also returns an error if this server may not have the latest records.
-local function unsafe_settings(is_new_request)
-  if field(info('replication'), 'role') == 'slave' then return redis.error_reply('READONLY replica') end
-  return unsafe_eviction(is_new_request)
+-- Fails if a new request could not be stored, removed or replayed after its handler has run. No command here
+-- changes anything, because no id is empty.
+local function rehearse_the_end()
+  -- The first write fails if the server is full or read-only.
+  redis.call('ZADD', expiry, 'XX', 0, '')
+  redis.call('ZREM', expiry, '')
+  if #redis.call('HGETALL', entry) == 0 then redis.call('DEL', entry) end
 end
 
 -- Compares decimal strings, because a number of Lua is exact only up to 2^53.
@@ -70,21 +79,16 @@ local function live_entry()
   return state, token
 end
 
--- The clock of the server has to agree. Otherwise an instance whose clock is far ahead would delete live records.
+-- The clock of the server has to agree. Otherwise an instance whose clock is far ahead would delete live records. Some
+-- servers do not tell their time.
 local function expired_until()
-  return math.min(now, tonumber(redis.call('TIME')[1]))
+  return math.min(now, tonumber(redis.pcall('TIME')[1]) or now)
 end
 
 -- Lets the later writes of this script exceed `maxmemory`. Redis checks the limit only at the first write of a script,
 -- and always allows a removal. This one changes nothing, because no id is empty.
 local function ignore_memory_limit()
   redis.call('ZREM', expiry, '')
-end
-
-if operation == 'settings' then
-  -- A replica in a cluster is a good seed, because it redirects to its primary.
-  if field(info('cluster'), 'cluster_enabled') == '1' then return unsafe_eviction() or 1 end
-  return unsafe_settings() or 1
 end
 
 if operation == 'find' then
@@ -95,21 +99,22 @@ if operation == 'find' then
     if refusal then return refusal end
   end
   if state then return redis.call('HGETALL', entry) end
-  -- The handler may run next, so the server has to accept its response. This write changes nothing, and fails if the
-  -- server is full or read-only.
-  redis.call('ZADD', expiry, 'XX', 0, '')
+  -- The handler may run next.
+  rehearse_the_end()
   return {}
 end
 
+-- `existing` says what happens to a live attempt: 'keep', 'replace', or 'find', which returns any live entry instead.
 if operation == 'write' then
   local id, existing = ARGV[4], ARGV[5]
   local new = {}
   for at = 6, #ARGV, 2 do new[ARGV[at]] = ARGV[at + 1] end
   local begins = new.state == 'attempt'
   local state, token = live_entry()
-  -- A response is stored whatever the settings are, because its work is done.
-  local refusal = begins and unsafe_settings(not state)
+  -- A response is stored and replayed whatever the settings are, because its work is done.
+  local refusal = begins and (not state or state == 'attempt') and unsafe_settings(not state)
   if refusal then return refusal end
+  if state and existing == 'find' then return redis.call('HGETALL', entry) end
   if state and (state ~= 'attempt' or existing == 'keep' or is_larger(token, new.token)) then return 0 end
   -- A full server refuses only new requests. Those that have begun can still finish, or be recovered.
   if state or not begins then ignore_memory_limit() end

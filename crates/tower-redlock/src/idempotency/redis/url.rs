@@ -1,37 +1,21 @@
-//! The URL of a server or of a cluster. No error contains the URL, because it may have a password.
+//! The two parameters that mean something else in a URL of the crate `redis`, with which version 0.2.2 connected.
 
-use bb8_redis::redis::io::tcp::TcpSettings;
-use bb8_redis::redis::{ConnectionInfo, IntoConnectionInfo};
+use redlock_core::Server;
 
-/// Returns the settings of each server that the URL names, with `TCP_NODELAY`.
-pub(super) fn seeds(url: &str) -> Result<Vec<ConnectionInfo>, String> {
+/// Returns the server of a URL, which has the same meaning as for locks.
+pub(super) fn server(url: &str) -> Server {
     let url = url.trim().trim_matches(['"', '\'']);
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    let scheme = scheme.to_ascii_lowercase();
-    if scheme.ends_with("+sentinel") {
-        let error = "`RedisRecords` can't find its server through Sentinels: pass a `redis://` URL that leads to the \
-                     primary, or to a proxy";
-        return Err(error.into());
+    let Some((address, query)) = url.split_once('?') else { return url.into() };
+    // The client chooses the protocol itself.
+    let parameters: Vec<_> = query.split('&').filter(|one| !one.starts_with("protocol=")).collect();
+    let is_socket = address.split_once(':').is_some_and(|(scheme, _)| scheme.ends_with("unix"));
+    if !is_socket && parameters.iter().any(|one| one.starts_with("db=") && *one != "db=0") {
+        tracing::warn!(
+            "the URL of `RedisRecords` has the parameter `db`, which version 0.2.2 ignored: put the database in the path instead, and write `/0` to keep the records of that version"
+        );
     }
-    let Some(scheme) = scheme.strip_suffix("+cluster") else {
-        return Ok(vec![server(url, "redis://user:password@host:6379/0")?]);
-    };
-    let (authority, options) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
-    let (login, nodes) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
-    let seed = |node: &str| {
-        let url = format!("{scheme}://{login}{}{options}", node.trim());
-        server(&url, "redis+cluster://user:password@node1:6379,node2:6379")
-    };
-    nodes.split(',').map(seed).collect()
-}
-
-fn server(url: &str, example: &str) -> Result<ConnectionInfo, String> {
-    let server = url.into_connection_info().map_err(|error| {
-        let next_step = match error.to_string().contains("feature is not enabled") {
-            true => "enable the feature `tokio-rustls-comp` of the crate `redis`".into(),
-            false => format!("use the form `{example}`"),
-        };
-        format!("`RedisRecords` can't use this URL ({error}): {next_step}")
-    })?;
-    Ok(server.set_tcp_settings(TcpSettings::default().set_nodelay(true)))
+    match parameters.is_empty() {
+        true => address.into(),
+        false => format!("{address}?{}", parameters.join("&")).into(),
+    }
 }

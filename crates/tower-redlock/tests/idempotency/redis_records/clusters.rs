@@ -7,7 +7,7 @@ use super::{attempt, begin, id, key, layer, pay, pool, refusal};
 use crate::Work;
 use crate::stores::check_store;
 
-async fn replicate(cluster: &RedisCluster, primary: usize, replica: usize) {
+pub(super) async fn replicate(cluster: &RedisCluster, primary: usize, replica: usize) {
     eventually(HANG, "the replica to have all keys", async || {
         let keys = async |node: usize| cluster[node].try_run::<usize>("DBSIZE").await.unwrap();
         keys(primary).await == keys(replica).await
@@ -72,21 +72,28 @@ async fn records_follow_a_planned_failover_and_a_crash_in_a_cluster() {
 }
 
 #[tokio::test]
-async fn records_leave_a_cut_off_owner_after_the_node_timeout() {
+async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cluster_nodes() {
     let cluster = RedisCluster::options().replicas(1).relays().start().await;
     let old = cluster.owner(&key(0)).await;
     let new = cluster.replica_of(old).await;
     let url = cluster.url_with_seeds([old, (old + 1) % 3]);
     let records = RedisRecords::connect(&url).await.unwrap();
-    assert!(records.find(&id(1)).await.unwrap().is_none());
+    for node in cluster.iter() {
+        node.run(&["ACL", "SETUSER", "few", "on", ">pw", "~*", "+@all", "-cluster"]).await;
+    }
+    let redirected = RedisRecords::connect(&url.replace("://", "://few:pw@")).await.unwrap();
+    for records in [&records, &redirected] {
+        assert!(records.find(&id(1)).await.unwrap().is_none());
+    }
     cluster.partition(&[old]);
     cluster.take_over(new).await;
     let on_new = RedisRecords::connect(&cluster.node_url(new)).await.unwrap();
     begin(&on_new, 1, attempt(1, u64::MAX)).await;
 
+    let has_left = async |records: &RedisRecords| matches!(records.find(&id(1)).await, Ok(Some(_)));
+    eventually(HANG, "the new owner", async || has_left(&records).await).await;
     cluster[old].config_set("cluster-node-timeout", "500").await;
-    eventually(HANG, "the new owner", async || matches!(records.find(&id(1)).await, Ok(Some(_))))
-        .await;
+    eventually(HANG, "the new owner by a redirect", async || has_left(&redirected).await).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The replacement of the store's connection. A proxy stands for a host name.
+//! The replacement of the store's connection. A proxy stands for an address that leads to another server after a failover.
 
 use std::time::Duration;
 
@@ -10,8 +10,11 @@ use tracing::Level;
 use super::{attempt, begin, id, layer, pay, pool, records};
 use crate::{TIMEOUT, Work};
 
-/// The age from which a connection is not used any more.
+/// The age from which a connection of a pool is not used any more.
 const MAX_AGE: Duration = Duration::from_secs(3);
+
+/// The same for a connection to the address in a URL.
+const MAX_AGE_BY_URL: Duration = Duration::from_secs(30);
 
 async fn skip(time: Duration) {
     tokio::time::pause();
@@ -30,7 +33,7 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
         };
         assert!(store.find(&id(0)).await.unwrap().is_none());
         name.lead_new_connections_to(&[&new]);
-        skip(MAX_AGE).await;
+        skip(if has_pool { MAX_AGE } else { MAX_AGE_BY_URL }).await;
 
         let keys = ["a", "b", "c", "d"];
         for (store, replayed) in [(store, false), (records(&new), true)] {
@@ -47,7 +50,7 @@ async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     let log = Log::listen(Level::WARN);
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     let name = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::connect(&name.url()).await.unwrap();
+    let records = RedisRecords::new(pool(&name.url()));
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let is_on_old = async || records.find(&id(1)).await.unwrap().is_some();
 
@@ -72,6 +75,49 @@ async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     assert!(!is_on_old().await);
     drop(records);
     eventually(TIMEOUT, "all connections to close", async || name.connections() == 0).await;
+}
+
+async fn connections(server: &RedisServer) -> u64 {
+    server.command_stats().await.get("hello").copied().unwrap_or_default()
+}
+
+#[tokio::test]
+async fn busy_and_idle_times_of_a_store_need_no_new_connection() {
+    let server = RedisServer::start().await;
+    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    begin(&records, 1, attempt(1, u64::MAX)).await;
+    let before = connections(&server).await;
+    // More calls than the queue and the connection hold.
+    for calls in [3000, 1, 1] {
+        let found = join_all((0..calls).map(async |n| (n, records.find(&id(n % 2)).await))).await;
+        assert!(found.into_iter().all(|(n, entry)| entry.unwrap().is_some() == (n % 2 == 1)));
+        skip(MAX_AGE).await;
+    }
+    assert_eq!(connections(&server).await, before);
+}
+
+#[tokio::test]
+async fn a_store_outlives_the_runtime_of_its_first_request() {
+    let server = RedisServer::start().await;
+    for ends in [true, false] {
+        let records = RedisRecords::connect(&server.url()).await.unwrap();
+        let clone = records.clone();
+        let first = tokio::task::spawn_blocking(move || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(clone.find(&id(1))).unwrap();
+            (!ends).then_some(runtime)
+        });
+        let stopped = first.await.unwrap();
+        eventually(TIMEOUT, "an answer", async || {
+            let found =
+                tokio::time::timeout(Duration::from_millis(500), records.find(&id(1))).await;
+            skip(MAX_AGE).await;
+            matches!(found, Ok(Ok(None)))
+        })
+        .await;
+        stopped.into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,61 @@
+//! The settings of the server, as `INFO` reports them.
+
+use bytes::Bytes;
+
+use super::error::Failure;
+
+/// The beginnings of the lines that the script reads.
+const SCRIPT_FIELDS: [&str; 5] =
+    ["role:", "maxmemory", "used_memory:", "mem_not_counted_for_evict:", "db"];
+
+/// The reply to `INFO`. It is empty if the server forbids the command.
+#[derive(Default)]
+pub(super) struct Info(pub(super) String);
+
+impl Info {
+    fn field(&self, name: &str) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+    }
+
+    pub(super) fn is_cluster(&self) -> bool {
+        self.field("cluster_enabled") == Some("1")
+    }
+
+    /// The fields for a script that can't run `INFO` itself. The result is never empty.
+    pub(super) fn for_script(&self) -> Bytes {
+        let is_read = |line: &&str| SCRIPT_FIELDS.iter().any(|field| line.starts_with(field));
+        let lines: Vec<&str> = self.0.lines().filter(is_read).collect();
+        format!("\n{}", lines.join("\r\n")).into()
+    }
+
+    /// Refuses a server at the start, as `records.lua` does before each request. The script can't run yet, because it has
+    /// to declare a key, and the key prefix is still unknown.
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        // A replica in a cluster is a good seed, because it redirects to its primary.
+        if self.field("role") == Some("slave") && !self.is_cluster() {
+            return Err(Failure::replica());
+        }
+        match self.field("maxmemory_policy").unwrap_or_default() {
+            "" | "noeviction" => Ok(()),
+            policy if policy.starts_with("volatile-") => Ok(()),
+            policy if policy.starts_with("allkeys-") && self.field("maxmemory") == Some("0") => {
+                Ok(())
+            }
+            policy => Err(Failure::evicts(policy)),
+        }
+    }
+
+    /// Warns about a server that may lose records.
+    pub(super) fn warn(&self) {
+        if self.field("maxmemory_policy").is_none_or(str::is_empty) {
+            tracing::warn!(
+                "`RedisRecords` can't check whether Redis evicts records, because `INFO` is forbidden or has no `maxmemory_policy`: make sure that the policy is `noeviction` or `volatile-*`"
+            );
+        }
+        if self.field("aof_enabled") != Some("1") {
+            tracing::warn!(
+                "the Redis of `RedisRecords` reports no append-only file, so a restart may lose records, and their requests would be handled again: set `appendonly yes`"
+            );
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The key prefix of the records.
+
+use axum::Router;
+use redlock_core::{Config, Redlock};
+use redlock_tests::{Log, RedisServer, own_process};
+use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
+use tracing::Level;
+
+use super::{attempt, begin, id, now, pay, records};
+use crate::Work;
+
+fn service(prefix: &str, records: RedisRecords) -> Router {
+    let redlock = Redlock::new(Config::memory().key_prefix(prefix).build().unwrap());
+    Work::ungated().app(IdempotencyLayer::new(redlock, records))
+}
+
+#[tokio::test]
+async fn records_have_the_key_prefix_of_the_locks_unless_the_store_has_its_own() {
+    let server = RedisServer::start().await;
+    let of_bank = records(&server);
+    assert_eq!(pay(&service("bank:", of_bank.clone()), "order-1").await, (201, false));
+    assert_eq!(pay(&service("shop:", records(&server)), "order-1").await, (201, false));
+    assert_eq!(pay(&service("", records(&server)), "order-1").await, (201, false));
+    assert_eq!(pay(&service("bank:", records(&server)), "order-1").await, (201, true));
+    let kept = records(&server).key_prefix("bank:");
+    assert_eq!(pay(&service("{bank}:", kept), "order-1").await, (201, true));
+
+    // A clone that the application has kept follows the layer.
+    begin(&of_bank, 1, attempt(now(), now() + 600)).await;
+    assert_eq!(records(&server).key_prefix("bank:").unfinished(9).await.unwrap().len(), 1);
+    assert_eq!(records(&server).unfinished(9).await.unwrap().len(), 0);
+}
+
+#[tokio::test]
+async fn a_store_that_may_share_its_records_with_another_service_logs_one_warning() {
+    own_process!();
+    let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
+    let warnings =
+        || ["has no key prefix", "different key prefixes"].map(|text| log.lines(text).len());
+    let chosen = records(&server).key_prefix("");
+    for prefix in ["shop:", "bank:"] {
+        pay(&service(prefix, chosen.clone()), "k").await;
+        pay(&service("", records(&server)), "k").await;
+    }
+    assert_eq!(warnings(), [0, 0]);
+
+    // No layer reaches a store inside a wrapper that does not forward the prefix.
+    let wrapped = records(&server);
+    for _ in 0..2 {
+        wrapped.find(&id(1)).await.unwrap();
+    }
+    assert_eq!(warnings(), [1, 0]);
+
+    let shared = records(&server);
+    let _services = ["shop:", "shop:", "bank:"].map(|prefix| service(prefix, shared.clone()));
+    assert_eq!(warnings(), [1, 1]);
+}
+
+#[tokio::test]
+async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are_logged() {
+    own_process!();
+    let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
+    for (before, after) in [("", "{locks}:"), ("{locks}:", ""), ("app:", "{app}:")] {
+        server.run(&["FLUSHALL"]).await;
+        let advice = format!("`RedisRecords::key_prefix({before:?})`");
+        assert_eq!(pay(&service(before, records(&server)), "k").await, (201, false));
+        let kept = service(after, records(&server).key_prefix(before));
+        assert_eq!(pay(&kept, "k").await, (201, true));
+        pay(&service(after, records(&server).key_prefix(after)), "k").await;
+        assert_eq!(log.lines(&advice).len(), 0, "{}", log.text());
+
+        let moved = service(after, records(&server));
+        for key in ["a", "b"] {
+            assert_eq!(pay(&moved, key).await, (201, false));
+        }
+        assert_eq!(log.lines(&advice).len(), 1, "{}", log.text());
+    }
+}

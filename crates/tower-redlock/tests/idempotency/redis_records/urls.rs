@@ -1,0 +1,182 @@
+//! Locks and records with the same URL.
+
+use std::time::Duration;
+
+use axum::Router;
+use futures_util::future::{FutureExt, join_all};
+use redlock_core::{Config, Redlock};
+use redlock_tests::{
+    HANG, Log, RedisCluster, RedisServer, Sentinels, eventually, own_process, plain_config,
+};
+use tower_redlock::idempotency::{IdempotencyLayer, RedisRecords};
+use tracing::Level;
+
+use super::clusters::replicate;
+use super::pay;
+use crate::Work;
+
+/// Two instances of a service, one with each constructor. Their locks and their records have the same URL.
+struct Service {
+    url: String,
+    work: Work,
+    instances: [Router; 2],
+}
+
+impl Service {
+    async fn start(url: &str) -> Self {
+        let locks = || Redlock::new(plain_config([url]).build().unwrap());
+        let (work, first) = (Work::ungated(), locks());
+        let of_locks = RedisRecords::from_redlock(&first).unwrap();
+        let connected = RedisRecords::connect(url).await.unwrap();
+        let instances = [(first, of_locks), (locks(), connected)]
+            .map(|(redlock, records)| work.app(IdempotencyLayer::new(redlock, records)));
+        Self { url: url.into(), work, instances }
+    }
+
+    /// Each instance handles one payment, and replays that of the other.
+    async fn pays(&self, name: &str) {
+        for (first, second) in [(0, 1), (1, 0)] {
+            let (key, before) = (format!("{name}-{first}"), self.work.times());
+            let what = format!("the payment {key} with {}", self.url);
+            for (instance, is_replayed) in [(first, false), (second, true)] {
+                let paid =
+                    async || pay(&self.instances[instance], &key).await == (201, is_replayed);
+                eventually(HANG, &what, paid).await;
+            }
+            assert_eq!(self.work.times(), before + 1, "{what}");
+        }
+    }
+
+    /// Both instances replay the earlier payments.
+    async fn replays(&self, name: &str) {
+        let before = self.work.times();
+        for instance in &self.instances {
+            eventually(HANG, &self.url, async || {
+                pay(instance, &format!("{name}-0")).await == (201, true)
+            })
+            .await;
+        }
+        assert_eq!(self.work.times(), before, "{}", self.url);
+    }
+}
+
+async fn database() {
+    let server = RedisServer::options().unix_socket().start().await;
+    let (tcp, unix) = (server.url(), server.unix_url());
+    for url in [format!("{tcp}2"), format!("{tcp}?db=3"), format!("{unix}?db=4")] {
+        Service::start(&url).await.pays("a").await;
+    }
+    let keyspace: String = server.try_run("INFO keyspace").await.unwrap();
+    let used: Vec<_> = keyspace.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
+    assert_eq!(used, ["db2", "db3", "db4"]);
+}
+
+async fn password_file_that_rotates() {
+    let server = RedisServer::options().acl("user app on >old ~* +@all").start().await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "old\n").unwrap();
+    let url =
+        format!("redis://app@127.0.0.1:{}?password_file={}", server.port(), file.path().display());
+    let service = Service::start(&url).await;
+    service.pays("a").await;
+    std::fs::write(&file, "new\n").unwrap();
+    server.run(&["ACL", "SETUSER", "app", "resetpass", ">new"]).await;
+    server.run(&["CLIENT", "KILL", "USER", "app"]).await;
+    service.replays("a").await;
+    service.pays("b").await;
+}
+
+async fn tls() {
+    let server = RedisServer::options().tls_and_plain().start().await;
+    let url = format!("{}?ca={}", server.tls_url(), server.ca_path().display());
+    Service::start(&url).await.pays("a").await;
+
+    server.config_set("tls-auth-clients", "yes").await;
+    let refused = RedisRecords::connect(&url).await.unwrap_err().to_string();
+    assert!(refused.contains("can't connect"), "{refused}");
+    let (cert, key) = (server.certificates().cert_path(), server.certificates().key_path());
+    let url = format!("{url}&cert={}&key={}", cert.display(), key.display());
+    Service::start(&url).await.pays("b").await;
+}
+
+async fn sentinels_through_a_failover() {
+    let sentinels = Sentinels::start().await;
+    let service = Service::start(&sentinels.url()).await;
+    service.pays("a").await;
+    let old = sentinels.primary().await.port();
+    sentinels.fail_over().await;
+    let new = sentinels.primary().await;
+    assert_ne!(new.port(), old);
+    service.replays("a").await;
+    // The old primary accepts writes until the Sentinels have made it a replica.
+    for instance in &service.instances {
+        let (before, mut number) = (records_on(new).await, 0);
+        eventually(HANG, "a record on the new primary", async || {
+            number += 1;
+            pay(instance, &format!("{before}-{number}")).await;
+            records_on(new).await > before
+        })
+        .await;
+    }
+}
+
+async fn records_on(server: &RedisServer) -> usize {
+    server.try_run("ZCARD {redlock}:records:expiry").await.unwrap()
+}
+
+async fn cluster_whose_only_seed_crashes() {
+    let cluster = RedisCluster::options().replicas(1).start().await;
+    let old = cluster.owner("{locks}:").await;
+    let new = cluster.replica_of(old).await;
+    let service = Service::start(&cluster.url_with_seeds([old])).await;
+    service.pays("a").await;
+    replicate(&cluster, old, new).await;
+    cluster.kill(old);
+    cluster.take_over(new).await;
+    service.replays("a").await;
+    service.pays("b").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_work_with_every_url_that_locks_take() {
+    join_all([
+        database().boxed_local(),
+        password_file_that_rotates().boxed_local(),
+        tls().boxed_local(),
+        sentinels_through_a_failover().boxed_local(),
+        cluster_whose_only_seed_crashes().boxed_local(),
+    ])
+    .await;
+}
+
+#[tokio::test]
+async fn a_service_starts_while_redis_is_down_and_pays_when_it_is_back() {
+    let server = RedisServer::start().await;
+    server.kill();
+    let config = plain_config([server.url()]).server_deadline(Duration::from_secs(1));
+    let redlock = Redlock::new(config.build().unwrap());
+    let records = RedisRecords::from_redlock(&redlock).unwrap();
+    let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
+    assert_eq!(pay(&app, "k").await, (503, false));
+    server.restart().await;
+    eventually(HANG, "the payment", async || pay(&app, "k").await == (201, false)).await;
+}
+
+#[tokio::test]
+async fn locks_without_a_single_server_do_not_choose_one_for_the_records() {
+    let fleet = redlock_tests::Fleet::start(3).await;
+    for config in [Config::servers(fleet.urls()), Config::memory()] {
+        let error = RedisRecords::from_redlock(&Redlock::new(config.build().unwrap())).unwrap_err();
+        assert!(error.fix().contains("`RedisRecords::connect`"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_database_that_the_released_version_ignored_is_logged() {
+    own_process!();
+    let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
+    for (end, warnings) in [("3", 0), ("?db=0", 0), ("?protocol=resp3&db=3", 1)] {
+        RedisRecords::connect(&format!("{}{end}", server.url())).await.unwrap();
+        assert_eq!(log.lines("the parameter `db`").len(), warnings);
+    }
+}
