@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use redlock_tests::model::cases::{Effort, Verdict, all};
 use redlock_tests::model::mutant::Mutant;
-use redlock_tests::model::names::Names;
+use redlock_tests::model::names::{Event, Names};
 use redlock_tests::model::search::refute;
 
 #[test]
@@ -31,8 +31,13 @@ fn every_mistake_of_the_models_has_a_quick_search() {
 
 #[test]
 fn a_resolver_that_lags_one_second_longer_than_stated_allows_a_second_holder() {
-    for (max_ttl, ttl, stated) in [(30, 10, 21), (4, 4, 1)] {
-        let names = Names::with_longest_lag(max_ttl, ttl);
+    for (max_ttl, ttl, event, stated) in [
+        (12, 4, Event::PreviousRestarts, 9),
+        (4, 4, Event::PreviousRestarts, 1),
+        (6, 2, Event::PreviousDemoted, 3),
+        (8, 2, Event::NewRestarted, 4),
+    ] {
+        let names = Names::with_longest_lag(max_ttl, ttl, event);
         assert_eq!(names.lag, stated);
         assert!(refute(&Names { lag: stated + 1, ..names }, 50_000_000).found.is_some());
     }

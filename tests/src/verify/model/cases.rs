@@ -14,7 +14,7 @@ use super::lease::Lease;
 use super::lifetimes::Lifetimes;
 use super::marks::Marks;
 use super::mutant::Mutant;
-use super::names::Names;
+use super::names::{Event, Names};
 use super::order::Order;
 use super::reclaim::Reclaim;
 use super::resharding::{Config, Resharding};
@@ -358,13 +358,21 @@ fn quarantines() -> Vec<Case> {
 fn names() -> Vec<Case> {
     let names = |effort, names: Names| case(Subject::Quarantine, effort, names.mutant, names);
     let broken = |mutant, base| names(Effort::Quick, Names { mutant: Some(mutant), ..base });
-    let (short, longest) = (Names::with_longest_lag(6, 2), Names::with_longest_lag(4, 4));
+    let restarts = |max_ttl, ttl| Names::with_longest_lag(max_ttl, ttl, Event::PreviousRestarts);
+    let (short, longest) = (restarts(6, 2), restarts(4, 4));
+    let demoted = Names::with_longest_lag(6, 2, Event::PreviousDemoted);
+    let restarted = Names::with_longest_lag(8, 2, Event::NewRestarted);
     vec![
         names(Effort::Quick, short.clone()),
         names(Effort::Quick, longest.clone()),
+        names(Effort::Quick, demoted.clone()),
+        names(Effort::Quick, Names::with_longest_lag(8, 5, Event::PreviousDemoted)),
+        names(Effort::Quick, restarted.clone()),
         // The default times.
-        names(Effort::Quick, Names::with_longest_lag(30, 10)),
-        names(Effort::Normal, Names::with_longest_lag(30, 30)),
+        names(Effort::Normal, restarts(30, 10)),
+        broken(Mutant::RestartedUnchecked, Names { lag: 0, ..short.clone() }),
+        broken(Mutant::PromotionForgotten, Names { lag: 0, ..restarted }),
+        broken(Mutant::SilenceIsDemotion, Names { lag: 0, ..demoted }),
         broken(Mutant::ReplicaForgotten, Names { lag: 0, ..short.clone() }),
         broken(Mutant::ReclaimedBesidePrevious, Names { lag: 0, ..short }),
         broken(Mutant::PromotedLikeRestarted, Names { lag: 0, ..longest }),

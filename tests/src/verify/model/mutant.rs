@@ -178,6 +178,15 @@ pub enum Mutant {
     /// The quarantine of a promoted replica behind a host name lasts only for `max_ttl`.
     #[value(name = "M68")]
     PromotedLikeRestarted,
+    /// A process does not look a host name up again if the server has restarted, and knows of no replica.
+    #[value(name = "M69")]
+    RestartedUnchecked,
+    /// A process sets its key again at once on a new primary that has forgotten its promotion in a restart.
+    #[value(name = "M70")]
+    PromotionForgotten,
+    /// A process takes a previous primary that does not answer for a replica.
+    #[value(name = "M71")]
+    SilenceIsDemotion,
     /// A holder renews its lock at once after a failover, although its lease ends before others have left the previous owner.
     #[value(name = "M74")]
     ShortLeaseReclaimed,
