@@ -30,6 +30,7 @@ mod counter_losses;
 mod growth;
 mod injector;
 mod locks;
+mod moving_name;
 mod network;
 mod options;
 mod orphans;
@@ -38,6 +39,7 @@ mod processes;
 mod report;
 mod resharding;
 mod setup;
+mod single_server;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -76,6 +78,10 @@ pub const CLIENT: &str = "client";
 pub async fn run(options: &Options, program: &Path) -> Report {
     if options.cluster {
         return Box::pin(cluster::run(options, program)).await;
+    }
+    if options.name {
+        let start = async |folder: &Path| moving_name::Pair::start(options, folder).await;
+        return Box::pin(single_server::run(options, program, start)).await;
     }
     // By default a primary waits five seconds for more replicas before it sends its data.
     let mut server = RedisServer::options().config("repl-diskless-sync-delay", "0");
@@ -210,6 +216,9 @@ pub async fn run_client(job: &str) {
         let _end = std::io::stdin().read_to_end(&mut Vec::new());
         stop_at_end.send_replace(true);
     });
+    if job.options.name {
+        moving_name::resolve_from_files(&job);
+    }
     let redlock = setup::client(&job);
     let mut stopped = stop.subscribe();
     tokio::select! {

@@ -34,6 +34,10 @@ pub struct Options {
     /// `crash`, `failover`, `takeover`, `failback`, `kill` and `migrate`. The clocks of the clients are right.
     #[arg(long, conflicts_with_all = ["client", "growth", "monitor", "reshard", "servers", "skew", "spacing"])]
     pub cluster: bool,
+    /// Lock on a primary with a replica, behind a host name that every second client sees move late. Its faults are `kill`,
+    /// `crash` (the previous primary restarts empty), `failover` and `takeover`. The clocks of the clients are right.
+    #[arg(long, conflicts_with_all = ["client", "cluster", "growth", "monitor", "reshard", "servers", "skew", "spacing"])]
+    pub name: bool,
     /// The number of client processes; 2 for HTTP.
     #[arg(long, default_value_t = 8, default_value_if("client", "http", "2"))]
     pub clients: usize,
@@ -48,7 +52,7 @@ pub struct Options {
     /// The time to live of a lock. With a TTL of minutes, orphaned keys do not expire before they are
     /// found. Clients are then neither killed nor leave locks behind.
     #[arg(long, value_parser = parse_duration, default_value = "600ms")]
-    #[arg(default_value_ifs = [("client", "http", "2s"), ("growth", "true", "2s"), ("cluster", "true", "2s")])]
+    #[arg(default_value_ifs = [("client", "http", "2s"), ("growth", "true", "2s"), ("cluster", "true", "2s"), ("name", "true", "2s")])]
     pub ttl: Duration,
 
     /// The kinds of faults, separated by commas. By default all except `clock`; for HTTP and growth those that end soon.
@@ -56,7 +60,7 @@ pub struct Options {
     pub only: Vec<Kind>,
     /// The average interval between faults.
     #[arg(long, value_parser = parse_duration, default_value = "400ms", help_heading = "Faults")]
-    #[arg(default_value_ifs = [("growth", "true", "20s"), ("client", "http", "2500ms"), ("cluster", "true", "15s")])]
+    #[arg(default_value_ifs = [("growth", "true", "20s"), ("client", "http", "2500ms"), ("cluster", "true", "15s"), ("name", "true", "18s")])]
     pub every: Duration,
     /// The time after a data loss in which no other server loses its data.
     #[arg(long, value_parser = parse_duration, default_value = "0s", help_heading = "Faults")]
@@ -171,6 +175,9 @@ impl Options {
         kinds.retain(|kind| is_chosen(*kind));
         match self.cluster {
             true => kinds.retain(|kind| kind.suits_a_cluster()),
+            false if self.name => kinds.retain(|kind| {
+                matches!(kind, Kind::Kill | Kind::Crash | Kind::Failover | Kind::Takeover)
+            }),
             false => kinds.retain(|kind| !kind.needs_a_cluster()),
         }
         kinds.retain(|kind| self.may_leave_locks() || !kind.requires_a_short_ttl());

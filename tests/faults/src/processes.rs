@@ -112,7 +112,7 @@ impl Processes {
                 groups: Groups::at_first(options),
                 clock_ahead: match options.max_clock_skew {
                     Some(_) => 0.0,
-                    None if options.cluster => 0.0,
+                    None if options.cluster || options.name => 0.0,
                     None => options.skew.as_secs_f64() * (2.0 * random.f64() - 1.0),
                 },
                 seed: random.u64(..1 << 53),

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::locks::HOLDERS;
 use super::processes::Job;
 use super::resharding::Groups;
-use super::{Options, Switch, cluster};
+use super::{Options, Switch, cluster, moving_name};
 
 /// Provisions servers that were just started. Otherwise they would vote only after one time to live.
 pub(crate) async fn provision(options: &Options, fleet: &Fleet) {
@@ -67,7 +67,7 @@ fn redlock(config: ConfigBuilder, options: &Options, label: &str, ahead: f64) ->
         .clock(WrongClock { right: SystemClock::new(), ahead })
         .fleet("faults")
         .ttl(ttl)
-        .max_ttl(ttl)
+        .max_ttl(if options.name { ttl + moving_name::MAX_TTL_MARGIN } else { ttl })
         .max_readers(HOLDERS)
         .server_deadline(ttl / 4)
         .retry_interval(Duration::from_millis(5), Duration::from_millis(50))

@@ -3,7 +3,7 @@
 mod pump;
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::{RedisServer, eventually};
 #[derive(Debug)]
 pub struct Proxy {
     url: String,
-    port: u16,
+    address: SocketAddrV4,
     /// The ports of the servers. Connections go to each in turn.
     upstreams: Arc<Mutex<Vec<u16>>>,
     flow: watch::Sender<Flow>,
@@ -38,9 +38,23 @@ impl Proxy {
     /// Starts a proxy for a port of 127.0.0.1.
     pub async fn start(upstream_port: u16) -> Self {
         let (listener, port) = listen_on_a_free_port().await;
+        Self::listening(listener, SocketAddrV4::new(Ipv4Addr::LOCALHOST, port), upstream_port)
+    }
+
+    /// Starts a proxy for a port of 127.0.0.1 at another address of this machine.
+    pub async fn start_at((ip, port): (Ipv4Addr, u16), upstream_port: u16) -> Self {
+        let address = SocketAddrV4::new(ip, port);
+        Self::listening(
+            TcpListener::bind(address).await.expect("a free address"),
+            address,
+            upstream_port,
+        )
+    }
+
+    fn listening(listener: TcpListener, address: SocketAddrV4, upstream_port: u16) -> Self {
         let proxy = Self {
-            url: format!("redis://127.0.0.1:{port}/"),
-            port,
+            url: format!("redis://{address}/"),
+            address,
             upstreams: Arc::new(Mutex::new(vec![upstream_port])),
             flow: watch::Sender::new(Flow::default()),
             counts: Arc::default(),
@@ -54,7 +68,7 @@ impl Proxy {
     /// Starts a proxy for a server. The URL keeps the scheme and the password of the server.
     pub async fn in_front_of(server: &RedisServer) -> Self {
         let mut proxy = Self::start(server.port()).await;
-        let (of_server, own) = (format!(":{}/", server.port()), format!(":{}/", proxy.port));
+        let (of_server, own) = (format!(":{}/", server.port()), format!(":{}/", proxy.port()));
         proxy.url = server.url().replace(&of_server, &own);
         proxy
     }
@@ -68,7 +82,7 @@ impl Proxy {
     /// The port of the proxy.
     #[must_use]
     pub fn port(&self) -> u16 {
-        self.port
+        self.address.port()
     }
 
     /// Closes the connection to the server as soon as the client closes its own, and drops the bytes in
@@ -152,9 +166,8 @@ impl Proxy {
     /// Listens again after [`refuse`](Self::refuse).
     pub async fn accept(&self) {
         self.refuse().await;
-        let address = (Ipv4Addr::LOCALHOST, self.port);
         let listener = eventually(Duration::from_secs(5), "the proxy's port", async || {
-            TcpListener::bind(address).await
+            TcpListener::bind(self.address).await
         })
         .await;
         *self.acceptor.lock() = Some(self.spawn_acceptor(listener));
