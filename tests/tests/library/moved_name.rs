@@ -45,7 +45,9 @@ impl Pair {
     }
 
     async fn without_replication() -> Self {
-        let start = || RedisServer::options().config("repl-diskless-sync-delay", "0").start();
+        // Without a file from the replication, a restart loses all data.
+        let options = RedisServer::options().config("repl-diskless-load", "swapdb");
+        let start = || options.clone().config("repl-diskless-sync-delay", "0").start();
         let (primary, replica) = tokio::join!(start(), start());
         let (port, open, mut relays) = (free_port().unwrap(), Arc::default(), JoinSet::new());
         for (address, server, open) in [
@@ -177,6 +179,67 @@ async fn a_holder_that_follows_the_name_loses_its_lock_before_the_previous_prima
     assert!(first.lease().is_lost(), "two holders");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name() {
+    let follows = async |host: &str, config: fn([String; 1]) -> ConfigBuilder| {
+        let (pair, resolver) = (Pair::start().await, Resolver::of(host));
+        pair.primary.kill();
+        pair.replica.promote().await;
+        pair.primary.restart().await;
+        // Its resolver is behind, and its server knows of no replica.
+        let late = connected(config(pair.url(host))).await;
+        resolver.answer(Reply::OneOf(&[REPLICA]));
+        eventually(HANG, "the idle process to leave", async || {
+            pair.open.load(Ordering::SeqCst) == 0
+        })
+        .await;
+        pair.replica.set_foreign("seat", "another process", 10 * HANG).await;
+        assert!(late.try_lock("seat").await.is_err(), "two holders at {host}");
+    };
+    tokio::join!(
+        follows("restarted-guarded.test", guarded_config),
+        follows("restarted-plain.test", plain_config),
+        follows("restarted-own-thread.test", |url| guarded_config(url).own_thread(true)),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_holder_loses_its_lock_on_a_new_primary_that_has_forgotten_its_promotion() {
+    let pair = Pair::start().await;
+    let (timely, _late) = (Resolver::of("forgot-timely.test"), Resolver::of("forgot-late.test"));
+    let holder = pair.process("forgot-timely.test").await;
+    let rival = pair.process("forgot-late.test").await;
+    pair.replica.promote().await;
+    pair.replica.restart().await;
+    let first = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
+
+    timely.answer(Reply::OneOf(&[REPLICA]));
+    let _second = rival.lock("seat").wait(HANG).await.unwrap();
+    assert!(first.lease().is_lost(), "two holders");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_holder_keeps_its_lock_through_a_planned_failover() {
+    let (pair, resolver) = (Pair::start().await, Resolver::of("planned.test"));
+    let ttl = Duration::from_secs(9);
+    let config = guarded_config(pair.url("planned.test")).ttl(ttl).max_ttl(6 * ttl);
+    let holder = connected(config.server_deadline(ttl / 5)).await;
+    let held = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
+    // After a renewal, all connections are open, and quiet for longer than a lookup takes.
+    let acquired_until = held.lease().valid_until();
+    eventually(HANG, "a renewal", async || held.lease().valid_until() > acquired_until).await;
+    let first_end = held.lease().valid_until();
+
+    pair.replica.promote().await;
+    pair.primary.run(&["REPLICAOF", "127.0.0.1", &pair.replica.port().to_string()]).await;
+    resolver.answer(Reply::OneOf(&[REPLICA]));
+    eventually(HANG, "a renewal, or the end of the lock", async || {
+        held.lease().is_lost() || held.lease().valid_until() > first_end + ttl / 2
+    })
+    .await;
+    assert!(!held.lease().is_lost());
+}
+
 #[tokio::test]
 async fn a_primary_that_is_cut_off_at_an_ip_address_allows_a_second_lock_and_is_warned_of_once() {
     own_process!();
@@ -267,12 +330,12 @@ async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_wa
         if forgets_replica {
             pair.primary.config_set("repl-backlog-ttl", "1").await;
         }
-        // A connection relies for one second on the answer that there is no replica.
+        // A connection relies for two seconds on an answer of the resolver.
         eventually(HANG, "the old primary to be alone", async || {
             let info: String = pair.primary.try_run("INFO replication").await.unwrap();
             let alone =
                 if forgets_replica { "repl_backlog_active:0" } else { "connected_slaves:0" };
-            info.contains(alone) && idle_since.elapsed() > Duration::from_secs(1)
+            info.contains(alone) && idle_since.elapsed() > Duration::from_secs(2)
         })
         .await;
         let is_granted = match extends {

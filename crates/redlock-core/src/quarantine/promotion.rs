@@ -6,10 +6,12 @@
 //! - The quarantine is [`LEAVING_TIME`] longer, so that there is a margin even if the TTL of a lock is `max_ttl`
 //!   (`model --mutant M68`).
 //! - A held lock is set again only if its key outlasts the quarantine. Until then another process may acquire the key on
-//!   the previous primary, where the holder does not renew it any more (`model --mutant M67`).
+//!   the previous primary, where the holder does not renew it any more (`model --mutant M67`). That wait ends
+//!   when the previous primary answers as a replica, and not when it is silent (`model --mutant M71`).
 //!
 //! Both rules only change the arguments `length` and `leaving` of the quarantine script.
 
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,9 @@ use crate::clock::millis;
 use crate::config::LEAVING_TIME;
 use crate::protocol::op::Op;
 
+/// The largest number of previous primaries that are remembered.
+const MOST_RIVALS: usize = 16;
+
 /// What the connections to one host name have learned about promotions.
 #[derive(Debug, Default)]
 pub(crate) struct Promotion(Mutex<Seen>);
@@ -29,30 +34,57 @@ pub(crate) struct Promotion(Mutex<Seen>);
 struct Seen {
     /// The name has led to a promoted replica.
     was_promoted: bool,
-    /// The address and the run id of the last primary, unless it is known to be a replica now.
-    primary: Option<(IpAddr, Option<Arc<str>>)>,
-    /// When this process last moved to a promoted replica, from a server that may still be a primary.
-    moved_at: Option<Instant>,
+    /// The last primary, unless it is known to be a replica now.
+    primary: Option<Primary>,
+    /// The earlier primaries that may still grant locks, each with the time at which this process left it.
+    rivals: VecDeque<(IpAddr, Instant)>,
+}
+
+/// A primary, as it describes itself to a new connection.
+#[derive(Debug)]
+pub(crate) struct Primary {
+    pub(crate) address: IpAddr,
+    pub(crate) run_id: Option<Arc<str>>,
+    pub(crate) was_promoted: bool,
+    pub(crate) has_replica: bool,
 }
 
 impl Promotion {
     /// Records that a new connection leads to a primary.
-    pub(crate) fn saw_primary(&self, address: IpAddr, run: Option<Arc<str>>, was_promoted: bool) {
+    pub(crate) fn saw_primary(&self, mut primary: Primary) {
         let mut seen = self.0.lock();
-        let is_another = |(last_address, last_run): &(IpAddr, Option<Arc<str>>)| {
-            *last_address != address && (run.is_none() || *last_run != run)
-        };
-        if was_promoted && seen.primary.as_ref().is_some_and(is_another) {
-            seen.moved_at = Some(Instant::now());
+        if let Some(last) = seen.primary.take() {
+            if last.address == primary.address
+                || last.run_id.is_some() && last.run_id == primary.run_id
+            {
+                primary.has_replica |= last.has_replica;
+            // A promoted replica forgets its promotion when it restarts (`model --mutant M70`).
+            } else if primary.was_promoted || last.has_replica {
+                primary.was_promoted = true;
+                seen.rivals.retain(|(rival, _)| *rival != last.address);
+                seen.rivals.push_front((last.address, Instant::now()));
+                seen.rivals.truncate(MOST_RIVALS);
+            }
         }
-        seen.was_promoted |= was_promoted;
-        seen.primary = Some((address, run));
+        seen.was_promoted |= primary.was_promoted;
+        seen.primary = Some(primary);
     }
 
-    /// Records that a new connection leads to a replica. A previous primary that has become a replica grants no locks, as
+    /// Records that the server at this address is a replica. A previous primary that has become a replica grants no locks, as
     /// after a planned failover.
     pub(crate) fn saw_replica(&self, address: IpAddr) {
-        self.0.lock().primary.take_if(|(last_address, _)| *last_address == address);
+        let mut seen = self.0.lock();
+        seen.primary.take_if(|last| last.address == address);
+        seen.rivals.retain(|(rival, _)| *rival != address);
+    }
+
+    /// The addresses of the previous primaries for which reclaims wait. `usual_length` is that of a quarantine without a
+    /// promotion, in milliseconds.
+    pub(crate) fn rivals(&self, usual_length: u64) -> Vec<IpAddr> {
+        let length = Duration::from_millis(self.length(usual_length));
+        let seen = self.0.lock();
+        let recent = seen.rivals.iter().filter(|(_, left_at)| left_at.elapsed() < length);
+        recent.map(|(address, _)| *address).collect()
     }
 
     /// The length of a quarantine in milliseconds, where `usual` is the length without a promotion.
@@ -66,11 +98,9 @@ impl Promotion {
     /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim.
     pub(crate) fn leaving(&self, usual_length: u64, op: Op) -> u64 {
         let Op::Reclaim { ttl, .. } = op else { return 0 };
-        let length = self.length(usual_length);
-        let is_recent = |moved_at: Instant| moved_at.elapsed() < Duration::from_millis(length);
-        match self.0.lock().moved_at.is_some_and(is_recent) {
-            true => length.saturating_sub(millis(ttl)),
-            false => 0,
+        match self.rivals(usual_length).is_empty() {
+            true => 0,
+            false => self.length(usual_length).saturating_sub(millis(ttl)),
         }
     }
 }
@@ -83,10 +113,16 @@ mod tests {
 
     const FIRST: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 1));
     const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
+    const THIRD: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 3));
+
+    fn primary(address: IpAddr, was_promoted: bool) -> Primary {
+        let run_id = Some(address.to_string().into());
+        Primary { address, run_id, was_promoted, has_replica: false }
+    }
 
     fn on_first_primary() -> Promotion {
         let promotion = Promotion::default();
-        promotion.saw_primary(FIRST, Some("first".into()), false);
+        promotion.saw_primary(primary(FIRST, false));
         promotion
     }
 
@@ -100,7 +136,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reclaims_wait_during_the_quarantine_after_a_promotion_and_not_in_later_ones() {
         let promotion = on_first_primary();
-        promotion.saw_primary(SECOND, Some("second".into()), true);
+        promotion.saw_primary(primary(SECOND, true));
         assert_eq!(times(&promotion), (33_000, 23_000));
         tokio::time::advance(Duration::from_secs(33)).await;
         assert_eq!(times(&promotion), (33_000, 0));
@@ -109,15 +145,26 @@ mod tests {
     #[test]
     fn a_restart_at_another_address_changes_no_time() {
         let promotion = on_first_primary();
-        promotion.saw_primary(SECOND, Some("second".into()), false);
+        promotion.saw_primary(primary(SECOND, false));
         assert_eq!(times(&promotion), (30_000, 0));
+    }
+
+    #[test]
+    fn reclaims_wait_until_each_previous_primary_is_a_replica() {
+        let promotion = on_first_primary();
+        promotion.saw_primary(primary(SECOND, true));
+        promotion.saw_primary(primary(THIRD, true));
+        promotion.saw_replica(SECOND);
+        assert_eq!(times(&promotion), (33_000, 23_000));
+        promotion.saw_replica(FIRST);
+        assert_eq!(times(&promotion), (33_000, 0));
     }
 
     #[test]
     fn reclaims_do_not_wait_if_the_previous_primary_has_become_a_replica() {
         let promotion = on_first_primary();
         promotion.saw_replica(FIRST);
-        promotion.saw_primary(SECOND, Some("second".into()), true);
+        promotion.saw_primary(primary(SECOND, true));
         assert_eq!(times(&promotion), (33_000, 0));
     }
 }

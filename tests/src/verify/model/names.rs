@@ -157,7 +157,8 @@ impl Protocol for Names {
         if self.event == Event::PreviousDemoted && !state.is_demoted && state.restarted.is_none() {
             steps.push(Step::Demote);
         }
-        if state.restarted.is_none() && (self.event == Event::PreviousRestarts || state.is_demoted) {
+        if state.restarted.is_none() && (self.event == Event::PreviousRestarts || state.is_demoted)
+        {
             steps.push(Step::Restart { is_durable: false });
             if !state.is_demoted {
                 steps.push(Step::Restart { is_durable: true });
@@ -173,7 +174,9 @@ impl Protocol for Names {
             }
             let holder = state.keys[process.server as usize].map(|(holder, _)| holder);
             let votes = match process.server {
-                Server::Previous => previous_votes && (process.since_lookup <= TRUST || has_forgotten),
+                Server::Previous => {
+                    previous_votes && (process.since_lookup <= TRUST || has_forgotten)
+                }
                 Server::New => age >= self.quarantine(),
             };
             if votes && process.lease == 0 && holder.is_none() {
@@ -189,11 +192,15 @@ impl Protocol for Names {
                 steps.push(Step::AskRole(number));
             }
             let outlasts = age + self.ttl >= self.quarantine();
-            let misses_promotion = self.event == Event::NewRestarted && self.is(Mutant::PromotionForgotten);
+            let misses_promotion =
+                self.event == Event::NewRestarted && self.is(Mutant::PromotionForgotten);
             if process.server == Server::New
                 && process.lease > 0
                 && holder.is_none_or(|holder| holder == number)
-                && (outlasts || process.has_no_rival || misses_promotion || self.is(Mutant::ReclaimedBesidePrevious))
+                && (outlasts
+                    || process.has_no_rival
+                    || misses_promotion
+                    || self.is(Mutant::ReclaimedBesidePrevious))
             {
                 steps.push(Step::Reclaim(number));
             }
@@ -217,7 +224,9 @@ impl Protocol for Names {
                 }
             }
             Step::DropReplica => state.has_dropped_replica = true,
-            Step::Demote => (state.is_demoted, state.keys[Server::Previous as usize]) = (true, None),
+            Step::Demote => {
+                (state.is_demoted, state.keys[Server::Previous as usize]) = (true, None)
+            }
             Step::Restart { is_durable: true } => state.restarted = Some(0),
             Step::Restart { is_durable: false } => {
                 (state.restarted, state.is_demoted) = (Some(self.max_ttl), false);

@@ -266,9 +266,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// The buffer for requests. The next poll sends them.
     pub(crate) fn requests(&mut self) -> &mut Requests {
-        if let Some(name_check) = &mut self.name_check {
-            name_check.ask_for_replicas(&mut self.requests);
-        }
         &mut self.requests
     }
 
@@ -290,7 +287,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             primary.poll(cx)?;
         }
         if let Some(name_check) = &mut self.name_check {
-            ready!(name_check.poll(cx, received.is_ready()))?;
+            ready!(name_check.poll(cx))?;
         }
         received.map(Ok)
     }
@@ -311,9 +308,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 if self.take_reply_to_login() {
                     // Registers the timer of the next renewal.
                     return self.poll_received(cx);
-                }
-                if self.take_reply_about_replicas() {
-                    continue;
                 }
                 return Poll::Ready(Ok(()));
             }
@@ -342,18 +336,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         self.renewal = Some(renewal);
         is_reply
-    }
-
-    /// Takes the complete reply if it is the one to a question of the [`NameCheck`], for which no caller waits.
-    fn take_reply_about_replicas(&mut self) -> bool {
-        let (next, is_push) = (self.answered, self.is_push());
-        let Some(mut name_check) = self.name_check.take_if(|check| !is_push && check.awaits(next))
-        else {
-            return false;
-        };
-        name_check.answered(&self.take_reply());
-        self.name_check = Some(name_check);
-        true
     }
 
     /// Whether the next message is a push, which has no request.

@@ -1,15 +1,17 @@
 //! Checks that the configured servers are different ones, and that each address leads to one of them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::timeout;
 
 use super::connection::Connection;
 use super::lookup::addresses;
 use super::server_info::ServerInfo;
-use crate::config::{CheckedServer, Login};
+use crate::config::{CheckedServer, Endpoint, Login};
 use crate::node::lane::link::Cause;
 
 /// The largest number of addresses of one host name that are compared.
@@ -17,6 +19,9 @@ pub(super) const MAX_ADDRESSES: usize = 4;
 
 /// Connections to a host name with one address, which may be that of a load balancer.
 const TRIES: usize = 2;
+
+/// The deadline for asking the server at one address.
+const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The run id of each server of a `Redlock`. Two addresses with the same run id would count the vote of
 /// one server twice.
@@ -50,21 +55,36 @@ pub(crate) async fn runs_behind(server: &CheckedServer, login: Option<&Login>) -
         0 | 1 => vec![None; TRIES],
         _ => addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect(),
     };
-    let runs = join_all(tried.into_iter().map(|address| run_id_at(server, address, login))).await;
-    runs.into_iter().filter_map(|run| run.ok().flatten()).collect()
+    let infos = tried.into_iter().map(|address| read_info(server, address, login, "server"));
+    join_all(infos).await.into_iter().filter_map(|info| info.ok()?.run_id()).collect()
 }
 
-/// The run id of the server at one address, or at any address of its name.
-pub(super) async fn run_id_at(
+/// A section of the `INFO` of the server at an address that its host name has or had. `None` if it does not answer in time.
+pub(super) async fn info_at(
+    server: &CheckedServer,
+    address: IpAddr,
+    section: &str,
+) -> Option<ServerInfo> {
+    let Endpoint::Tcp { port, .. } = server.endpoint else { return None };
+    let asking = async {
+        let login = server.login().await.ok()?;
+        read_info(server, Some(SocketAddr::new(address, port)), login.as_ref(), section).await.ok()
+    };
+    timeout(PROBE_DEADLINE, asking).await.ok()?
+}
+
+/// Asks the server at one address, or at any address of its name.
+async fn read_info(
     server: &CheckedServer,
     address: Option<SocketAddr>,
     login: Option<&Login>,
-) -> Result<Option<Arc<str>>, Cause> {
+    section: &str,
+) -> Result<ServerInfo, Cause> {
     let mut connection = Connection::open_at(server, address, login).await?;
-    connection.requests().command(2).arg("INFO").arg("server");
+    connection.requests().command(2).arg("INFO").arg(section);
     let mut server_info = ServerInfo::default();
     server_info.add(&connection.reply().await?);
-    Ok(server_info.run_id())
+    Ok(server_info)
 }
 
 #[cfg(test)]

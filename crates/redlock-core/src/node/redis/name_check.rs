@@ -1,15 +1,15 @@
-//! Checks that the host name of a primary with replicas still resolves to the server of an open connection.
+//! Checks that a host name still resolves to the server of an open connection.
 //!
 //! A primary that is cut off can't tell a promoted replica from a dead one, and keeps granting locks. Only its name shows
-//! the failover. So once a server has had a replica, each connection checks the name once a second, and ends if the name
-//! leads to another server. [`promotion`](crate::quarantine::promotion) makes the new primary wait for that.
+//! the failover. So each connection checks the name once a second, and ends if the name leads to another server.
+//! [`promotion`](crate::quarantine::promotion) makes the new primary wait for that. A server without replicas is checked too,
+//! because a previous primary forgets its replica after `repl-timeout` or a restart (`model --mutant M66`, `M69`).
 //!
 //! A connection stays open while the resolver gives no answer, or answers that the name has no address. So an outage of
 //! the resolver does not stop the locks. It has the same effect as an outdated answer.
 
-use std::collections::VecDeque;
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,26 +17,21 @@ use std::time::Duration;
 
 use futures_util::future::{Fuse, FutureExt, join_all};
 use parking_lot::Mutex;
-use tokio::sync::SetOnce;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::identity::{MAX_ADDRESSES, run_id_at};
+use super::identity::{MAX_ADDRESSES, info_at};
 use super::lookup::{Name, Route, now, refresh};
-use super::resp::{Frame, Requests};
 use super::server_info::ServerInfo;
 use crate::clock::Moment;
 use crate::config::{CheckedServer, Endpoint};
 use crate::node::lane::link::Cause;
 
-/// The time from one lookup to the next, and from one question about replicas to the next.
+/// The time from one lookup to the next.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// For how long after the start of a check the replies of the server count. Later replies wait for the next check, as
 /// after the process was suspended.
 const TRUST: Duration = Duration::from_secs(2);
-
-/// The deadline for finding out which server has another address.
-const COMPARE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The largest number of addresses that a connection remembers for its server.
 const MOST_ALIASES: usize = 32;
@@ -51,7 +46,6 @@ pub(super) struct NameCheck {
     watching: Fuse<Pin<Box<dyn Future<Output = Cause> + Send>>>,
     /// The result of `watching`.
     ended: Option<Cause>,
-    question: ReplicaQuestion,
 }
 
 /// The other end of a connection.
@@ -60,22 +54,8 @@ struct Target {
     name: Name,
     address: IpAddr,
     run_id: Mutex<Option<Arc<str>>>,
-    /// Shared by all connections to the name. It stays set, because a primary that is cut off stops listing its replica
-    /// after `repl-timeout` (`model --mutant M66`).
-    has_had_replicas: Arc<SetOnce<()>>,
     /// When the last completed check began.
     checked_at: Mutex<Option<Moment>>,
-}
-
-/// The question whether the server has got a replica. It is only sent together with other requests, so an idle connection
-/// stays idle. It is written before them, so its answer is known before any of their votes counts.
-struct ReplicaQuestion {
-    /// When the question was last written. At first, a time before the handshake.
-    asked_at: Moment,
-    /// The replication id, as long as the server reports that it has no replica. Otherwise no question is needed.
-    replication_id: Option<Box<str>>,
-    /// The numbers of the awaited replies on the connection.
-    sent: VecDeque<u64>,
 }
 
 impl NameCheck {
@@ -87,15 +67,12 @@ impl NameCheck {
             server: server.clone(),
             address: address.to_canonical(),
             run_id: Mutex::new(name.run_id()),
-            has_had_replicas: name.has_had_replicas(),
             checked_at: Mutex::new(None),
             name,
         });
         let watching: Pin<Box<dyn Future<Output = Cause> + Send>> =
-            Box::pin(Arc::clone(&target).watch(route.is_last_known));
-        let question =
-            ReplicaQuestion { asked_at: now(), replication_id: None, sent: VecDeque::new() };
-        Some(Self { target, watching: watching.fuse(), ended: None, question })
+            Box::pin(Arc::clone(&target).watch());
+        Some(Self { target, watching: watching.fuse(), ended: None })
     }
 
     /// The address of the server.
@@ -106,66 +83,18 @@ impl NameCheck {
     /// Takes the description that the server gave in the handshake.
     pub(super) fn introduce(&mut self, info: &ServerInfo) {
         *self.target.run_id.lock() = info.run_id();
-        self.note_replicas(info);
-    }
-
-    fn note_replicas(&mut self, info: &ServerInfo) {
-        let id = info.field("master_replid").unwrap_or_default();
-        // The first replica changes the id. Nothing else shows a replica that left an hour ago.
-        let has_new_id = self.question.replication_id.take().is_some_and(|known| *known != *id);
-        if has_new_id || info.may_have_replicas() {
-            let _new_or_known = self.target.has_had_replicas.set(());
-        } else if info.field("connected_slaves").is_some() {
-            self.question.replication_id = Some(id.into());
-        }
-    }
-
-    /// Writes the question about replicas if it is due. Other requests are about to be written.
-    pub(super) fn ask_for_replicas(&mut self, requests: &mut Requests) {
-        let question = &mut self.question;
-        if question.replication_id.is_some() && now().since(question.asked_at) >= INTERVAL {
-            question.asked_at = now();
-            question.sent.push_back(requests.written());
-            requests.command(2).arg("INFO").arg("replication");
-        }
-    }
-
-    /// Whether the reply with this number is the one to the question about replicas.
-    pub(super) fn awaits(&self, reply: u64) -> bool {
-        self.question.sent.front() == Some(&reply)
-    }
-
-    /// Takes the reply to the question about replicas.
-    pub(super) fn answered(&mut self, reply: &Frame<'_>) {
-        self.question.sent.pop_front();
-        // An error such as `BUSY` may be temporary, so the question is asked again.
-        if !matches!(reply, Frame::Error(_)) {
-            let mut info = ServerInfo::default();
-            info.add(reply);
-            self.note_replicas(&info);
-        }
     }
 
     /// Ready if a reply that has arrived by now counts. Fails if the connection must not be used any longer.
-    pub(super) fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        has_reply: bool,
-    ) -> Poll<Result<(), Cause>> {
-        let has_had_replicas = self.target.has_had_replicas.initialized();
-        // The replies of a server without replicas cost no time here.
-        if (has_had_replicas || !has_reply)
-            && let Poll::Ready(cause) = self.watching.poll_unpin(cx)
-        {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
+        if let Poll::Ready(cause) = self.watching.poll_unpin(cx) {
             self.ended = Some(cause);
         }
         let is_recent = |checked_at: Moment| now().since(checked_at) <= TRUST;
         match &self.ended {
             Some(cause) => Poll::Ready(Err(cause.clone())),
             // `watching` wakes the task when its next check is complete.
-            None if has_had_replicas && !self.target.checked_at.lock().is_some_and(is_recent) => {
-                Poll::Pending
-            }
+            None if !self.target.checked_at.lock().is_some_and(is_recent) => Poll::Pending,
             None => Poll::Ready(Ok(())),
         }
     }
@@ -173,14 +102,9 @@ impl NameCheck {
 
 impl Target {
     /// Checks the name until it leads to another server, and returns that as the reason to end the connection.
-    ///
-    /// Without replicas, only a connection to a last known address is checked, until the resolver answers again.
-    async fn watch(self: Arc<Self>, mut is_unconfirmed: bool) -> Cause {
-        let (connected_at, mut aliases) = (now(), Vec::new());
+    async fn watch(self: Arc<Self>) -> Cause {
+        let mut aliases = Vec::new();
         loop {
-            if !is_unconfirmed {
-                self.has_had_replicas.wait().await;
-            }
             let mut begun = now();
             if let Some((asked_at, addresses)) = refresh(&self.name, INTERVAL).await {
                 if !self.is_behind(&addresses, &mut aliases).await {
@@ -189,7 +113,6 @@ impl Target {
                 if begun.since(asked_at) < INTERVAL {
                     begun = begun.min(asked_at);
                 }
-                is_unconfirmed &= addresses.is_empty() || asked_at < connected_at;
             }
             *self.checked_at.lock() = Some(begun);
             sleep(INTERVAL.saturating_sub(now().since(begun))).await;
@@ -222,13 +145,7 @@ impl Target {
 
     /// Asks the server at an address for its run id. `None` if it does not answer.
     async fn run_at(&self, address: IpAddr) -> Option<RunAt> {
-        let Endpoint::Tcp { port, .. } = self.server.endpoint else { return None };
-        let asking = async {
-            let login = self.server.login().await.ok()?;
-            let at = Some(SocketAddr::new(address, port));
-            run_id_at(&self.server, at, login.as_ref()).await.ok()?
-        };
-        Some((address, timeout(COMPARE_DEADLINE, asking).await.ok()??))
+        Some((address, info_at(&self.server, address, "server").await?.run_id()?))
     }
 
     fn leave(&self, addresses: &[IpAddr]) -> Cause {

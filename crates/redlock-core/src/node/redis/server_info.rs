@@ -75,12 +75,6 @@ impl ServerInfo {
         replicas.any(|replica| !replica.contains(",port=0,"))
     }
 
-    /// Whether the server has a replica, or had one lately. It keeps its backlog for an hour by default.
-    pub(super) fn may_have_replicas(&self) -> bool {
-        let is_set = |name| self.field(name).is_some_and(|value| value != "0");
-        is_set("connected_slaves") || is_set("repl_backlog_active") || self.was_promoted()
-    }
-
     /// Whether `min-replicas-to-write` is set, so that the server refuses locks when it is cut off.
     pub(super) fn needs_replicas_to_write(&self) -> bool {
         self.field("min_slaves_good_slaves").is_some()

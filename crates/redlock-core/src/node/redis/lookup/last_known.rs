@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use tokio::sync::SetOnce;
 
 use crate::clock::Moment;
 
@@ -34,7 +33,6 @@ struct Known {
     /// Empty if the name does not exist.
     addresses: Vec<SocketAddr>,
     run_id: Option<Arc<str>>,
-    has_had_replicas: Arc<SetOnce<()>>,
 }
 
 impl Name {
@@ -50,8 +48,7 @@ impl Name {
         }
         let earlier = all.iter().position(|known| known.name == *self);
         let earlier = earlier.and_then(|earlier| all.remove(earlier));
-        let (run_id, has_had_replicas) =
-            earlier.map(|known| (known.run_id, known.has_had_replicas)).unwrap_or_default();
+        let run_id = earlier.and_then(|known| known.run_id);
         if all.len() >= MOST_NAMES {
             all.pop_front();
         }
@@ -61,7 +58,6 @@ impl Name {
             asked_at_moment,
             addresses: addresses.to_vec(),
             run_id,
-            has_had_replicas,
         });
     }
 
@@ -86,11 +82,6 @@ impl Name {
     /// The last run that an answer has led to.
     pub(in crate::node::redis) fn run_id(&self) -> Option<Arc<str>> {
         self.with(|known| known.run_id.clone()).flatten()
-    }
-
-    /// Set as soon as any connection to the name has found signs of a replica.
-    pub(in crate::node::redis) fn has_had_replicas(&self) -> Arc<SetOnce<()>> {
-        self.with(|known| Arc::clone(&known.has_had_replicas)).unwrap_or_default()
     }
 
     /// Whether a lookup that began after this time has an answer.
