@@ -1,9 +1,11 @@
 //! The replacement of the store's connection. A proxy stands for an address that leads to another server after a failover.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_tests::{Log, Proxy, RedisServer, eventually, own_process};
+use redlock_core::internals::resolve_by;
+use redlock_tests::{Log, Proxy, RedisServer, eventually, free_port, own_process};
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 use tracing::Level;
 
@@ -42,6 +44,27 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
         }
         assert_eq!((work.times(), old.keys().await), (4, Vec::new()));
     }
+}
+
+#[tokio::test]
+async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_the_connection_expires()
+ {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let (before, after, port) =
+        (Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3), free_port().unwrap());
+    let _relays = tokio::join!(
+        Proxy::start_at((before, port), old.port()),
+        Proxy::start_at((after, port), new.port())
+    );
+    resolve_by("records.test", move || {
+        std::thread::sleep(Duration::from_millis(1300));
+        Ok(vec![before.into()])
+    });
+    let store = RedisRecords::connect(&format!("redis://records.test:{port}")).await.unwrap();
+    begin(&store, 1, attempt(1, u64::MAX)).await;
+    resolve_by("records.test", move || Ok(vec![after.into()]));
+    eventually(TIMEOUT, "the new server", async || matches!(store.find(&id(1)).await, Ok(None)))
+        .await;
 }
 
 #[tokio::test]

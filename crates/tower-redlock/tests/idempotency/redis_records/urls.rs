@@ -99,6 +99,15 @@ async fn tls() {
     Service::start(&url).await.pays("b").await;
 }
 
+async fn cluster_whose_certificate_has_only_the_name_of_the_seed() {
+    let options = RedisCluster::options().tls().shards(1);
+    let cluster = options.server(|node| node.config("bind", "127.0.0.1 127.0.0.2")).start().await;
+    // The certificate has `localhost` and 127.0.0.1.
+    cluster[0].config_set("cluster-announce-ip", "127.0.0.2").await;
+    let (port, ca) = (cluster[0].port(), cluster.ca_path().display());
+    Service::start(&format!("rediss+cluster://localhost:{port}?ca={ca}")).await.pays("a").await;
+}
+
 async fn sentinels_through_a_failover() {
     let sentinels = Sentinels::start().await;
     let service = Service::start(&sentinels.url()).await;
@@ -143,6 +152,7 @@ async fn records_work_with_every_url_that_locks_take() {
         database().boxed_local(),
         password_file_that_rotates().boxed_local(),
         tls().boxed_local(),
+        cluster_whose_certificate_has_only_the_name_of_the_seed().boxed_local(),
         sentinels_through_a_failover().boxed_local(),
         cluster_whose_only_seed_crashes().boxed_local(),
     ])
