@@ -73,22 +73,23 @@ enum Command {
     /// If the lock can't be renewed, `redlock` stops the command before another machine can get the lock. The command
     /// gets SIGTERM when a third of the time to live is left, and SIGKILL when the lock expires.
     ///
-    /// A lost lock does not stop these processes: programs of other users, such as those under `sudo`; programs that
-    /// start their own process group, as `timeout` does without `--foreground`; and processes that keep running in the
-    /// background after the command has ended.
+    /// SIGTERM and SIGKILL go to all processes that the command has started. They do not reach programs of other users,
+    /// such as those under `sudo`. On systems other than Linux, they reach only the command's process group, which
+    /// `timeout` leaves unless it has `--foreground`.
     ///
     /// If `redlock` itself is killed, the command keeps running, and the lock expires after --ttl. On Linux, write
     /// `-- setpriv --pdeathsig KILL COMMAND` to kill the command together with `redlock`.
     ///
-    /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. After a signal, it holds the
-    /// lock until every process in the command's process group has ended, because a program that a shell script started
-    /// can outlive the shell. Ctrl-Z suspends neither `redlock` nor the command, because a suspended process can't
-    /// renew a lock. `nohup` works only on Linux.
+    /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. Ctrl-Z suspends neither
+    /// `redlock` nor the command, because a suspended process can't renew a lock. `nohup` works only on Linux.
+    ///
+    /// A program that a shell script started can outlive the shell. So if the command ends by a signal, or after INT,
+    /// TERM, HUP or QUIT, its remaining processes get SIGTERM, and SIGKILL after --kill-after. `redlock` holds the lock
+    /// until they have ended. If the command ends by itself, its background processes keep running without the lock.
     ///
     /// If standard input is a terminal, the command shares the process group of `redlock`, so that it can read from the
-    /// terminal. This has three effects. A lost lock stops only the command, and not its child processes. INT and QUIT
-    /// reach the command only from the keyboard. And only on Linux does `redlock` wait for child processes after a
-    /// signal; they get the signals that arrive after the command has ended. To avoid these effects, add `</dev/null`.
+    /// terminal. INT and QUIT then reach the command only from the keyboard, and only on Linux does `redlock` stop and
+    /// await its child processes. To avoid these effects, add `</dev/null`.
     ///
     /// If standard input is a pipe or a file, the command can't prompt for a password on the terminal.
     #[command(after_help = EXIT_CODES)]

@@ -1,8 +1,8 @@
 //! `redlock run`: runs a command while holding the lock on a key.
 
+mod descendants;
 mod failure_note;
 mod lock;
-mod orphans;
 mod process;
 mod program;
 mod signals;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use self::failure_note::{forget_failure, note_failure};
 pub(crate) use self::lock::RESTART;
-use self::process::Process;
+use self::process::{MAY_STILL_RUN, Process};
 use self::program::find;
 use self::signals::{Signals, background_reads, resume_group, suspensions};
 use crate::failure::{Failure, LOCKED, LOST};
@@ -57,6 +57,11 @@ pub(crate) struct Run {
     /// when the key is locked, and can be at most --max-ttl.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     min_hold: Duration,
+    /// How long the processes that outlive an interrupted command have to end, before they get SIGKILL
+    ///
+    /// The time starts when the command ends by a signal or after one. The lock is held meanwhile.
+    #[arg(long, value_name = "TIME", default_value = "90s", value_parser = parse_duration)]
+    kill_after: Duration,
     /// Allow up to this many commands to hold the key at the same time
     ///
     /// Use the same number in every command for this key. A command without --permits takes a separate lock, and is
@@ -134,7 +139,7 @@ impl Run {
                 biased;
                 // First, because Ctrl-C reaches `redlock` and the command at the same time.
                 signal = signals.next() => process.forward(signal),
-                code = process.ended() => return code,
+                code = process.ended(self.kill_after) => return code,
                 _ = suspensions.recv() => resume_group(),
                 // The shell sees only `redlock`, so `fg` does not resume the command.
                 _ = background_reads.recv() => reads_again_at = Some(Instant::now() + READ_PAUSE),
@@ -146,9 +151,7 @@ impl Run {
                     let loss = self.loss(lease);
                     let outcome = match process.stop(lease).await {
                         true => "The command was stopped",
-                        false => {
-                            "The command may still run, because `redlock` can't stop programs of other users"
-                        }
+                        false => MAY_STILL_RUN,
                     };
                     return Err(Failure::new(LOST, format!("{loss}. {outcome}")));
                 }

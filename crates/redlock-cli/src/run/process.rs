@@ -1,7 +1,8 @@
-//! The process of the command, and the group of all processes that it starts.
+//! The process of the command, and all processes that it starts.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, IsTerminal, stdin};
+use std::io::{self, IsTerminal, Write, stderr, stdin};
+use std::mem::replace;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -14,17 +15,28 @@ use rustix::process::{
     test_kill_process_group, wait,
 };
 use tokio::signal::unix::{self, SignalKind};
-use tokio::time::{sleep, timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
 
-use super::orphans::Orphans;
+use super::descendants::Descendants;
 use super::program::find;
 use crate::failure::{Failure, USAGE};
+use crate::report::printable;
 
-/// The interval between checks whether the process group has ended.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The longest interval between checks whether all processes have ended.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A shorter wait for the processes that outlive the command is not reported.
+const SILENT_WAIT: Duration = Duration::from_secs(1);
+
+/// The most processes that the report of that wait names.
+const MOST_NAMED: usize = 5;
 
 /// How long to wait for killed processes to end.
 const KILLED_WITHIN: Duration = Duration::from_secs(1);
+
+pub(super) const MAY_STILL_RUN: &str =
+    "The command may still run, because `redlock` can't stop programs of other users";
 
 #[derive(Debug)]
 pub(crate) struct Process {
@@ -36,9 +48,14 @@ pub(crate) struct Process {
     /// The process group of the command. `None` if standard input is a terminal: the command then shares the group of
     /// `redlock`, because only the foreground group can read from a terminal and gets Ctrl-C.
     group: Option<Pid>,
-    orphans: Orphans,
-    /// Whether a signal was passed on to the command.
-    was_signalled: bool,
+    descendants: Descendants,
+    /// Whether the command got a signal that usually ends a program.
+    was_asked_to_end: bool,
+    /// Whether all processes got TERM. Many programs take a second one as the order to drop their work.
+    got_term: bool,
+    /// When the command ended by a signal or after one.
+    interrupted_at: Option<Instant>,
+    has_reported_wait: bool,
 }
 
 impl Process {
@@ -67,7 +84,7 @@ impl Process {
         };
         // If the caller ignores CHLD, the system discards the exit codes of commands until there is a handler.
         let ended = unix::signal(SignalKind::child())?;
-        let orphans = Orphans::adopt();
+        let descendants = Descendants::adopt();
         let child = match spawn(program, None) {
             // A script without a `#!` line. Shells, cron and `flock` run it in the same way.
             Err(error) if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {
@@ -78,26 +95,67 @@ impl Process {
         let child = child.map_err(|error| Failure::of_start(program, &error))?;
         let pid = Pid::from_child(&child);
         let group = Some(pid).filter(|_| !shares_group);
-        Ok(Self { pid, status: None, ended, group, orphans, was_signalled: false })
+        Ok(Self {
+            pid,
+            status: None,
+            ended,
+            group,
+            descendants,
+            was_asked_to_end: false,
+            got_term: false,
+            interrupted_at: None,
+            has_reported_wait: false,
+        })
     }
 
     /// Waits for the end of the command, and returns its exit code.
     ///
-    /// After a signal, it also waits for the processes that the command started. A signal ends a shell at once, while
-    /// the program that the shell runs may still finish its work.
-    pub(crate) async fn ended(&mut self) -> Result<u8, Failure> {
+    /// After a signal, the processes that the command started get TERM, and KILL after `kill_after`, and it waits for them
+    /// too. A signal ends a shell at once, while the program that the shell runs may still finish its work.
+    ///
+    /// After the future was dropped, the next call continues the same wait.
+    pub(crate) async fn ended(&mut self, kill_after: Duration) -> Result<u8, Failure> {
         let status = self.status().await?;
-        if self.was_signalled || status.signaled() {
-            self.all_ended().await;
-            while self.group.is_none() && !self.orphans.in_own_group().is_empty() {
-                sleep(PAUSE).await;
-                self.reap()?;
-            }
+        if self.was_asked_to_end || status.signaled() {
+            self.end_the_rest(kill_after).await;
         }
         match status.exit_status() {
             Some(code) => Ok(u8::try_from(code).unwrap_or(u8::MAX)),
             None => Err(Failure::of_signal(status.terminating_signal().unwrap_or_default())),
         }
+    }
+
+    async fn end_the_rest(&mut self, kill_after: Duration) {
+        if !self.got_term {
+            self.forward(Signal::TERM);
+        }
+        let since = *self.interrupted_at.get_or_insert_with(Instant::now);
+        let until = |time: Duration| time.saturating_sub(since.elapsed());
+        if timeout(until(SILENT_WAIT.min(kill_after)), self.all_ended()).await.is_ok() {
+            return;
+        }
+        if !replace(&mut self.has_reported_wait, true) {
+            let line = format!(
+                "redlock: the command has ended; holding the lock for its remaining processes{}, which get KILL in \
+                 {:.0?} (--kill-after)",
+                self.names(),
+                until(kill_after)
+            );
+            // On another thread, because standard error may be a pipe that is full.
+            let printed = spawn_blocking(move || writeln!(stderr(), "{line}"));
+            let _printed_or_late = timeout(PAUSE, printed).await;
+        }
+        if timeout(until(kill_after), self.all_ended()).await.is_err() && !self.kill().await {
+            let _printed = writeln!(stderr(), "redlock: {MAY_STILL_RUN}");
+        }
+    }
+
+    /// The first remaining processes in parentheses. Empty if the system does not list them.
+    fn names(&self) -> String {
+        let first = self.descendants.list().into_iter().take(MOST_NAMED);
+        let names: Vec<_> =
+            first.map(|one| format!("{} {}", printable(&one.name), one.pid)).collect();
+        if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
     }
 
     async fn status(&mut self) -> io::Result<WaitStatus> {
@@ -126,18 +184,21 @@ impl Process {
 
     /// Passes a signal on to the command.
     pub(crate) fn forward(&mut self, signal: Signal) {
-        self.was_signalled = true;
+        self.was_asked_to_end |= !matches!(signal, Signal::USR1 | Signal::USR2);
+        self.got_term |= signal == Signal::TERM;
+        // While the command runs, it decides what the other signals mean for its processes.
+        let to_all = signal == Signal::TERM || self.status.is_some();
         // A terminal sends these to the whole group. It sends HUP only to the first process of its session.
         let is_of_terminal = matches!(signal, Signal::INT | Signal::QUIT);
         if self.group.is_some() || !is_of_terminal {
-            let _sent = self.signal(signal);
+            let _sent = self.signal(signal, to_all);
         }
         // A stopped process can't handle the signal. The system stops a command in a group of its own if it
         // reads from the terminal.
-        let _sent = self.signal(Signal::CONT);
+        let _sent = self.signal(Signal::CONT, to_all);
     }
 
-    /// Sends TERM, and then KILL at the end of the lease if any process of the group is left. Returns `false` if the
+    /// Sends TERM, and then KILL at the end of the lease if any process is left. Returns `false` if the
     /// remaining processes belong to other users, and so do not get the signals.
     pub(crate) async fn stop(&mut self, lease: &Lease) -> bool {
         self.forward(Signal::TERM);
@@ -145,33 +206,54 @@ impl Process {
             () = self.all_ended() => return true,
             _ = timeout(lease.remaining(), lease.lost()) => {}
         }
-        let _sent = self.signal(Signal::KILL);
-        let _ended = timeout(KILLED_WITHIN, self.all_ended()).await;
-        self.signal(Signal::KILL) != Err(Errno::PERM)
+        self.kill().await
     }
 
-    /// Waits for the end of all processes of the group.
+    /// Returns `false` if the remaining processes belong to other users.
+    async fn kill(&mut self) -> bool {
+        let began = Instant::now();
+        // Repeated, because a process may start another one just before it is killed.
+        loop {
+            let killed = self.signal(Signal::KILL, true);
+            if timeout(PAUSE, self.all_ended()).await.is_ok() {
+                return true;
+            }
+            if began.elapsed() >= KILLED_WITHIN {
+                return killed != Err(Errno::PERM);
+            }
+        }
+    }
+
+    /// Waits for the end of the command and of all its processes.
     async fn all_ended(&mut self) {
         let _status = self.status().await;
-        while self.group.is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH)) {
-            sleep(PAUSE).await;
+        while self.group.is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
+            || !self.descendants.list().is_empty()
+        {
+            let _ended_or_not = timeout(PAUSE, self.ended.recv()).await;
             let _reaped = self.reap();
         }
     }
 
-    /// Sends a signal. An error means that the processes have ended, or that all of them belong to other users.
-    fn signal(&self, signal: Signal) -> Result<(), Errno> {
-        match self.group {
-            Some(group) => kill_process_group(group, signal),
-            None if self.status.is_none() => kill_process(self.pid, signal),
-            // The command has ended, and its process ID may have been reused.
-            None => {
-                let orphans = self.orphans.in_own_group().into_iter();
-                orphans
-                    .map(|orphan| kill_process(orphan, signal))
-                    .reduce(Result::or)
-                    .unwrap_or(Ok(()))
+    /// Sends a signal to the command with its process group, or `to_all` its processes. An error means that they have
+    /// ended, or that all of them belong to other users.
+    fn signal(&self, signal: Signal, to_all: bool) -> Result<(), Errno> {
+        // Listed first, so that the programs with which a process cleans up do not get the signal.
+        let mut others = if to_all { self.descendants.list() } else { Vec::new() };
+        let sent = match self.group {
+            Some(group) => {
+                others.retain(|other| other.group != Some(group));
+                Some(kill_process_group(group, signal))
             }
-        }
+            None if self.status.is_none() => {
+                others.retain(|other| other.pid != self.pid);
+                Some(kill_process(self.pid, signal))
+            }
+            // The command has ended, and its process ID may have been reused.
+            None => None,
+        };
+        let others = others.iter().map(|other| kill_process(other.pid, signal));
+        let results = sent.into_iter().chain(others).filter(|sent| *sent != Err(Errno::SRCH));
+        results.reduce(Result::or).unwrap_or(Err(Errno::SRCH))
     }
 }

@@ -6,6 +6,7 @@ use redlock_tests::{Fleet, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
+use tokio::time::timeout;
 
 use super::{
     HANG, RELEASED, Running, answered, ended, eventually_released, in_terminal, redlock,
@@ -89,7 +90,7 @@ async fn after_a_signal_in_a_terminal_the_lock_is_held_until_all_programs_of_a_s
 }
 
 #[tokio::test]
-async fn in_a_terminal_a_second_signal_ends_the_program_of_a_script_but_no_other_child() {
+async fn in_a_terminal_term_ends_the_program_of_a_script_but_no_other_child() {
     let fleet = Fleet::start(1).await;
     // `cat` is a child of `redlock` as well, and ends only after it.
     let job = format!("bash -c 'exec > >(cat); exec {RUN_JOB} sh -c \"$SCRIPT\"'; exit $?");
@@ -97,15 +98,95 @@ async fn in_a_terminal_a_second_signal_ends_the_program_of_a_script_but_no_other
     terminal.env("SCRIPT", "sleep 120 & echo $$ $PPID; wait");
     let mut running = Running::start(terminal);
     let ids = running.line().await;
-    let (script, parent) = ids.split_once(' ').unwrap();
-    let parent = Pid::from_raw(parent.parse().unwrap()).unwrap();
-    kill_process(parent, Signal::TERM).unwrap();
-    eventually(HANG, "the end of the script", async || {
-        !fs::exists(format!("/proc/{script}")).unwrap()
-    })
-    .await;
-    kill_process(parent, Signal::TERM).unwrap();
+    send(ids.split_once(' ').unwrap().1, Signal::TERM);
     assert_eq!(running.ended().await.code, Some(143));
+}
+
+fn send(pid: &str, signal: Signal) {
+    kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), signal).unwrap();
+}
+
+fn exists(pid: &str) -> bool {
+    fs::exists(format!("/proc/{pid}")).unwrap()
+}
+
+/// The options `run` and a script that starts `$WORKER` in this way, and waits for it. The worker gets the id of the script.
+fn with_worker(fleet: &Fleet, run: &[&str], starter: &str, worker: &str) -> Running {
+    let script = format!("{starter} sh -c \"$WORKER\" $$ & wait");
+    let arguments = [&["run", "--wait", "60s"], run, &["--", "sh", "-c", &script]].concat();
+    let mut command = redlock(fleet, &arguments);
+    command.env("WORKER", worker);
+    Running::start(command)
+}
+
+#[tokio::test]
+async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
+    let fleet = Fleet::start(1).await;
+    let worker = "trap 'trap \"\" TERM; sleep 0.2; echo finished; exit' TERM; echo $0 $$; \
+                  i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done";
+    for starter in ["", "timeout 1h", "setsid"] {
+        for is_killed in [false, true] {
+            let mut running = with_worker(&fleet, &["job"], starter, worker);
+            let ids = running.line().await;
+            let (script, worker) = ids.split_once(' ').unwrap();
+            if is_killed {
+                send(script, Signal::KILL)
+            } else {
+                running.send(Signal::TERM)
+            }
+            timeout(HANG, running.child.wait()).await.expect("redlock ends").unwrap();
+            assert!(!exists(worker), "`{starter}`, {is_killed}: the worker has outlived the lock");
+            let ended = running.ended().await;
+            let code = if is_killed { 137 } else { 143 };
+            assert_eq!(
+                (ended.code, ended.stdout.as_str()),
+                (Some(code), "finished\n"),
+                "{ended:?}"
+            );
+        }
+    }
+}
+
+/// Prints the ids of the script and of itself, and ignores TERM.
+const STUBBORN: &str = "trap '' TERM; echo $0 $$; exec sleep 120";
+
+#[tokio::test]
+async fn a_program_that_ignores_term_is_named_in_one_line_and_then_killed() {
+    let fleet = Fleet::start(1).await;
+    let mut running = with_worker(&fleet, &["--kill-after", "2s", "job"], "setsid", STUBBORN);
+    let ids = running.line().await;
+    let (script, worker) = ids.split_once(' ').unwrap();
+    send(script, Signal::KILL);
+    let ended = running.ended().await;
+    assert_eq!((ended.code, ended.stderr.lines().count()), (Some(137), 1), "{ended:?}");
+    assert!(ended.stderr.contains(&format!("(sleep {worker})")), "{ended:?}");
+    fleet.eventually_empty(RELEASED).await;
+}
+
+#[tokio::test]
+async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
+    let fleet = Fleet::start(1).await;
+    let mut running = with_worker(&fleet, &["--max-hold", "5s", "job"], "setsid", STUBBORN);
+    let ids = running.line().await;
+    assert_eq!(running.ended().await.code, Some(70));
+    assert!(!exists(ids.split_once(' ').unwrap().1));
+}
+
+#[tokio::test]
+async fn a_command_that_ends_by_itself_leaves_its_background_programs_running() {
+    let fleet = Fleet::start(1).await;
+    // In a session of its own, so that the signal for the command does not reach it.
+    let script = "trap 'exit 0' USR1; setsid sleep 120 >/dev/null 2>&1 & echo $!; wait";
+    let mut running =
+        Running::start(redlock(&fleet, &["run", "--wait", "60s", "job", "--", "sh", "-c", script]));
+    let daemon = running.line().await;
+    let is_started =
+        async || fs::read_to_string(format!("/proc/{daemon}/comm")).unwrap() == "sleep\n";
+    eventually(HANG, "the daemon", is_started).await;
+    running.send(Signal::USR1);
+    assert_eq!(running.ended().await.code, Some(0));
+    assert!(!fs::read_to_string(format!("/proc/{daemon}/stat")).unwrap().contains(") Z "));
+    send(&daemon, Signal::KILL);
 }
 
 /// Bash continues a script after Ctrl-C, unless the signal has ended the program in the foreground.

@@ -1,0 +1,61 @@
+//! The processes that the command has started, in any process group or session. Only Linux lists them, in `/proc`.
+
+use std::fs;
+
+use rustix::process::{Pid, getpid};
+
+#[derive(Debug)]
+pub(super) struct Descendants {
+    /// The children that `redlock` had before the command, such as the `tee` of a script that ends with `exec redlock`.
+    inherited: Vec<Pid>,
+}
+
+#[derive(Debug)]
+pub(super) struct Descendant {
+    pub(super) pid: Pid,
+    pub(super) name: String,
+    /// `None` if the group was created outside of this container.
+    pub(super) group: Option<Pid>,
+    parent: Pid,
+}
+
+impl Descendants {
+    /// Makes `redlock` the parent of orphaned processes from now on, so that they stay its descendants. In a container
+    /// whose first process does not reap children, they would otherwise also stay forever as zombies.
+    pub(super) fn adopt() -> Self {
+        #[cfg(target_os = "linux")]
+        let _adopts = rustix::process::set_child_subreaper(Some(getpid()));
+        let children = processes().filter(|process| process.parent == getpid());
+        Self { inherited: children.map(|child| child.pid).collect() }
+    }
+
+    /// The command and its descendants, parents before their children.
+    pub(super) fn list(&self) -> Vec<Descendant> {
+        let mut others: Vec<_> =
+            processes().filter(|one| !self.inherited.contains(&one.pid)).collect();
+        let (mut found, mut parents) = (Vec::new(), vec![getpid()]);
+        while let Some(parent) = parents.pop() {
+            for child in others.extract_if(.., |other| other.parent == parent) {
+                parents.push(child.pid);
+                found.push(child);
+            }
+        }
+        found
+    }
+}
+
+fn processes() -> impl Iterator<Item = Descendant> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let id = |text: &str| Pid::from_raw(text.parse().ok().filter(|id| *id > 0)?);
+        let pid = id(entry.file_name().to_str()?)?;
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // The parent and the group come after the name and the state. The name is in parentheses, and may contain any
+        // character.
+        let (name, fields) = stat.split_once(" (")?.1.rsplit_once(") ")?;
+        let mut fields = fields.split(' ').skip(1);
+        let (parent, group) = (id(fields.next()?)?, id(fields.next()?));
+        Some(Descendant { pid, name: name.to_owned(), group, parent })
+    })
+}
