@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::error::LockError;
@@ -160,8 +161,8 @@ impl Guard {
     }
 
     /// Prevents [`close`](crate::Redlock::close) and [`shutdown`](crate::Redlock::shutdown) from releasing this lock.
-    /// If either of them ends the lock, its key is left to expire, even if the guard is released or dropped
-    /// afterwards.
+    /// If either of them ends the lock, its key stays locked. A key with [renewal](crate::LockRequest::renew) is
+    /// renewed until the guard is released or dropped, and then left to expire.
     ///
     /// Call this before you start work that can't be stopped by dropping a future, such as `spawn_blocking`.
     /// [`Redlock::with_lock`](crate::Redlock::with_lock) calls it for you.
@@ -209,6 +210,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        self.lease.0.has_guard.store(false, Ordering::Release);
         // A child process has a copy of the guard. The lock stays with its parent.
         if self.context.check_process().is_ok()
             && self.context.renewer.release(&self.lease.0).is_some()

@@ -1,4 +1,4 @@
-//! Locks whose handler blocks the runtime while the only server loses its data, or accepts no further connection.
+//! Locks that only the standby can renew, because the runtime of the application is blocked or has ended.
 
 use std::mem::replace;
 use std::thread;
@@ -86,4 +86,24 @@ fn a_handler_that_blocks_keeps_its_lock_while_the_server_accepts_no_connection()
         };
         eventually(HANG, "a renewal", is_renewed).await;
     });
+}
+
+#[test]
+fn a_key_is_renewed_after_a_shutdown_and_the_end_of_the_runtime_while_its_guard_exists() {
+    let servers = Runtime::new().unwrap();
+    let server = servers.block_on(RedisServer::start());
+    let config = Config::servers([server.url()]).ttl(TTL).server_deadline(Duration::from_secs(3));
+    let guard = Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let redlock = Redlock::new(config.build().unwrap());
+        provision(&redlock).await;
+        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        assert_eq!(redlock.shutdown(HANG).await.left_to_expire, 1);
+        guard
+    });
+    assert!(guard.is_lost());
+    let mut left = Duration::MAX;
+    servers.block_on(eventually(HANG, "a renewal", async || {
+        let now = server.pttl("order").await.expect("the key does not expire");
+        now > replace(&mut left, now)
+    }));
 }

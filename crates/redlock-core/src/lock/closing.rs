@@ -2,14 +2,19 @@
 //!
 //! Closing tells each holder that its lock is lost, but that does not stop a thread or a task that the holder has
 //! spawned. If the key were released, another process could work at the same time. So a key whose work may still be
-//! running is left to expire.
+//! running is kept: it is renewed for as long as its guard exists, and then left to expire.
 
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
+
+use crate::clock::{Moment, sleep_until};
 use crate::lock::held::HeldLock;
 use crate::lock::renewal_schedule::Renewer;
-use crate::protocol::validity::{LeaseState, LostReason};
+use crate::protocol::validity::{LeaseState, LostReason, Validity};
+use crate::protocol::votes::Majority;
 
 /// The keys that are left to expire.
 #[derive(Debug, Default)]
@@ -17,6 +22,9 @@ pub(crate) struct KeptKeys {
     /// Whether they include the key of each holder that does not release its lock itself.
     includes_all: AtomicBool,
     count: AtomicUsize,
+    /// The keys that the standby has to renew, until it takes them.
+    to_renew: Mutex<Vec<KeptKey>>,
+    are_renewed: AtomicBool,
 }
 
 impl KeptKeys {
@@ -34,10 +42,18 @@ impl KeptKeys {
         self.count.swap(0, Ordering::AcqRel)
     }
 
-    /// [Releases](HeldLock::release) a lock. If its key is left to expire, the lock ends in this process only.
+    /// Whether the standby renews any of them, or has done so. It needs its connections for that.
+    pub(crate) fn are_renewed(&self) -> bool {
+        self.are_renewed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn take_to_renew(&self) -> Vec<KeptKey> {
+        take(&mut self.to_renew.lock())
+    }
+
+    /// [Releases](HeldLock::release) a lock. If its key is kept, the lock ends in this process only.
     pub(super) fn release(&self, lock: &HeldLock) -> Option<LeaseState> {
-        let closed = LeaseState::Lost(LostReason::Closed);
-        if !lock.is_kept_on_close.load(Ordering::Acquire) || lock.state() != closed {
+        if !lock.is_kept() {
             return lock.release();
         }
         let mut validity = lock.validity.lock();
@@ -48,18 +64,56 @@ impl KeptKeys {
         self.count.fetch_add(1, Ordering::AcqRel);
         drop(validity);
         lock.changed.notify_waiters();
-        Some(closed)
+        Some(LeaseState::Lost(LostReason::Closed))
+    }
+}
+
+/// A kept key whose guard still exists.
+#[derive(Debug)]
+pub(super) struct KeptKey {
+    lock: Arc<HeldLock>,
+    /// The holder has been told to stop, so the validity of the lock itself has ended.
+    validity: Validity,
+}
+
+impl KeptKey {
+    /// Renews the key until its guard is gone or the key is lost. It runs on the standby, because the application's
+    /// runtime usually ends right after closing, while the process waits for the thread that owns the guard.
+    pub(super) async fn renew(self) {
+        let Self { lock, mut validity } = self;
+        let (config, clock) = (&lock.config, &*lock.config.clock);
+        while validity.overdue_at() != Moment::NEVER {
+            sleep_until(clock, validity.overdue_at()).await;
+            let now = clock.now();
+            if !lock.has_guard.load(Ordering::Acquire) || validity.lost(now).is_some() {
+                return;
+            }
+            let drift = |ttl| config.drift().of(ttl);
+            let Some(extension) = validity.renewing_on_standby(now, drift) else { continue };
+            let (lease_end, safety) = (now + validity.remaining(now), config.settings.safety);
+            let round = lock.claim.renew_on_standby(extension.ttl(), lease_end, safety);
+            match round.ours().await {
+                Majority::Yes => _ = validity.extended(extension, clock.now()),
+                Majority::No => return,
+                Majority::Undecided => {}
+            }
+        }
     }
 }
 
 impl HeldLock {
-    /// Leaves the key to expire if closing ends the lock.
+    fn is_kept(&self) -> bool {
+        self.is_kept_on_close.load(Ordering::Acquire)
+            && self.state() == LeaseState::Lost(LostReason::Closed)
+    }
+
+    /// Keeps the key if closing ends the lock.
     pub(crate) fn keep_on_close(&self) {
         self.is_kept_on_close.store(true, Ordering::Release);
     }
 }
 
-/// Locks that ended because the handle was closed. Dropping it releases their keys, or leaves them to expire.
+/// Locks that ended because the handle was closed. Dropping it releases their keys, or keeps them.
 #[derive(Debug)]
 pub(crate) struct EndedLocks {
     pub(super) locks: Vec<Arc<HeldLock>>,
@@ -78,10 +132,20 @@ impl EndedLocks {
 impl Drop for EndedLocks {
     fn drop(&mut self) {
         for lock in &self.locks {
-            if self.renewer.kept_keys.includes_all() {
+            let kept_keys = &self.renewer.kept_keys;
+            if kept_keys.includes_all() {
                 lock.keep_on_close();
             }
-            self.renewer.release(lock);
+            let is_kept = lock.is_kept();
+            // The release has no result if the holder has released the lock first.
+            if self.renewer.release(lock).is_some() && is_kept {
+                let validity = lock.validity.lock().of_kept_key();
+                if validity.is_renewed() {
+                    kept_keys.are_renewed.store(true, Ordering::Release);
+                    kept_keys.to_renew.lock().push(KeptKey { lock: Arc::clone(lock), validity });
+                    self.renewer.standby.wake_up();
+                }
+            }
         }
     }
 }

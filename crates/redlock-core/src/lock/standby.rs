@@ -1,4 +1,4 @@
-//! The standby: it renews leases while the application blocks its runtime, and ends
+//! The standby: it renews leases while the application blocks its runtime, renews [kept keys](super::closing), and ends
 //! [waits that last too long](crate::node::round_limit).
 //!
 //! A handler that blocks its thread also stops the [renewer](super::renewal_schedule), or the task of a connection. So
@@ -98,6 +98,11 @@ impl Standby {
         }
     }
 
+    /// Makes it look for kept keys.
+    pub(super) fn wake_up(&self) {
+        self.sooner.notify_one();
+    }
+
     /// Ends it.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
@@ -180,6 +185,7 @@ fn run(renewer: &Renewer) {
 async fn stand_by(renewer: &Renewer) {
     let standby = &renewer.standby;
     let mut renewals = FuturesUnordered::new();
+    let mut kept_keys = FuturesUnordered::new();
     let mut is_connected = false;
     let end_long_waits = standby.round_limit.enforce();
     tokio::pin!(end_long_waits);
@@ -187,6 +193,8 @@ async fn stand_by(renewer: &Renewer) {
         if standby.is_needed.load(Ordering::Acquire) && !replace(&mut is_connected, true) {
             standby.nodes.iter().filter_map(Weak::upgrade).for_each(|node| node.connect_standby());
         }
+        let to_renew = renewer.kept_keys.take_to_renew().into_iter();
+        kept_keys.extend(to_renew.map(|key| caught("a renewal", key.renew())));
         let wakes_at = *standby.wakes_at.lock();
         tokio::select! {
             biased;
@@ -206,6 +214,7 @@ async fn stand_by(renewer: &Renewer) {
             () = standby.sooner.notified() => {}
             () = &mut end_long_waits => {}
             Some(_) = renewals.next() => {}
+            Some(_) = kept_keys.next() => {}
         }
     }
 }

@@ -110,7 +110,7 @@ impl Extension {
 ///
 /// Its end moves only when a majority has confirmed an extension. It counts from before the extension was
 /// sent, and only the clock of this process judges it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Validity {
     terms: LeaseTerms,
     state: State,
@@ -422,6 +422,12 @@ impl Validity {
             self.state = State::Lost(reason);
         }
         held
+    }
+
+    /// The validity of the key of a lock that closing has ended for its holder. The servers still have the key on the same
+    /// terms.
+    pub(crate) fn of_kept_key(&self) -> Self {
+        Self { state: State::Held, released: false, ..self.clone() }
     }
 
     /// Records the release. A lock that was lost before stays lost, so that its leases still report the

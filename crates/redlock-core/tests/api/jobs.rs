@@ -1,4 +1,4 @@
-//! Scheduled jobs in a service. The tests of `redlock run` have further cases of the same code.
+//! Jobs in a service, also when it stops. The tests of `redlock run` have further cases of the same acquisition.
 #![cfg(feature = "test-util")]
 
 use std::time::Duration;
@@ -102,4 +102,53 @@ async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
 fn a_writer_refuses_server_wait() {
     let error = job(&Redlock::in_memory()).write().check().unwrap_err();
     assert!(error.to_string().contains("server_wait = 60s"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_shutdown_a_key_is_renewed_until_its_guard_is_dropped() {
+    for servers in [1, 3] {
+        let (cluster, [stops, other]) = service(servers).await;
+        let guard = stops.lock("report").renew(true).await.unwrap();
+        assert_eq!(stops.shutdown(5 * SECOND).await.left_to_expire, 1);
+        stops.close(5 * SECOND).await;
+        drop(stops);
+        assert!(guard.is_lost(), "the holder is told to stop");
+        sleep(20 * SECOND).await;
+        cluster.server(0).restart_empty();
+        assert!(other.lock("report").wait(120 * SECOND).await.is_err(), "{servers} servers");
+        drop(guard);
+        other.lock("report").wait(11 * SECOND).await.unwrap().release().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
+    let (_cluster, [stops, other]) = service(3).await;
+    let lock = |key| stops.lock(key).renew(true);
+    let _not_renewed = stops.lock("ttl").await.unwrap();
+    let _limited = lock("max_hold").max_hold(30 * SECOND).await.unwrap();
+    let lease = lock("dropped").await.map(|guard| (guard.lease().clone(), guard)).unwrap();
+    stops.shutdown(5 * SECOND).await;
+    drop(lease.1);
+    let held = async || {
+        let is_held = async |key| other.inspect(key).await.unwrap().held;
+        [is_held("ttl").await, is_held("dropped").await, is_held("max_hold").await]
+    };
+    sleep(25 * SECOND).await;
+    assert_eq!(held().await, [false, false, true]);
+    sleep(16 * SECOND).await;
+    assert_eq!(held().await, [false; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
+    let (cluster, [stops, _other]) = service(1).await;
+    let _guard = stops.lock("report").renew(true).await.unwrap();
+    stops.shutdown(5 * SECOND).await;
+    cluster.server(0).lose_requests(true);
+    sleep(15 * SECOND).await;
+    cluster.server(0).restart_empty();
+    cluster.heal();
+    sleep(8 * SECOND).await;
+    assert_eq!(cluster.server(0).holder("report"), None);
 }
