@@ -1,5 +1,7 @@
 //! The runtime for the tasks of a lock service: its connections, renewals and timers.
 
+pub(crate) mod reporter;
+
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};
@@ -31,7 +33,7 @@ impl TaskRuntime {
     /// Starts a thread for the tasks. If the system refuses one, the tasks run on the runtimes of the callers.
     pub(crate) fn on_own_thread() -> Self {
         let own = OwnThread::start().inspect_err(|error| {
-            tracing::error!(%error, "can't start the thread of the lock service; its tasks run on the caller's \
+            reporter::error!(%error, "can't start the thread of the lock service; its tasks run on the caller's \
                 runtime");
         });
         let tasks = Self { own: own.ok(), ..Self::default() };
@@ -87,11 +89,12 @@ pub(crate) fn run_on_thread<F: Future>(
     work: impl FnOnce() -> F + Send + 'static,
 ) -> io::Result<()> {
     let run = move || {
+        reporter::detach_this_thread();
         // Not before the thread starts. If the system refused it, a caller within a runtime could not drop this one.
         let runtime = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {
-                return tracing::error!(%error, "can't create the runtime for a thread of the lock service");
+                return reporter::error!(%error, "can't create the runtime for a thread of the lock service");
             }
         };
         runtime.block_on(async { work().await });

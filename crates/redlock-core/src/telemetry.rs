@@ -2,6 +2,9 @@
 //!
 //! Events identify a lock by its number in this process, and never contain its key or the random part of its token. The
 //! name of a lock is empty if no name was set.
+//!
+//! Only the caller acquires and releases a lock. Everything else may happen on a thread of the library, and goes through the
+//! [`reporter`].
 
 #[cfg(feature = "metrics")]
 mod metric;
@@ -28,6 +31,7 @@ use crate::clock;
 use crate::error::{ErrorKind, LockError};
 use crate::fencing::FencingToken;
 use crate::protocol::validity::LostReason;
+use crate::tasks::reporter;
 use crate::token::Token;
 
 static ACQUISITIONS: Metric = Metric::new("redlock_acquire_total", "outcome");
@@ -200,8 +204,8 @@ impl HoldTelemetry {
         let name = shown(self.name);
         match reason {
             // The application closed the handle, so this is no surprise.
-            LostReason::Closed => tracing::debug!(lock, name, ?token, %reason, "lock lost"),
-            _ => tracing::warn!(lock, name, ?token, %reason, own_fault, "lock lost"),
+            LostReason::Closed => reporter::debug!(lock, name, ?token, %reason, "lock lost"),
+            _ => reporter::warn!(lock, name, ?token, %reason, own_fault, "lock lost"),
         }
     }
 
@@ -209,11 +213,11 @@ impl HoldTelemetry {
         let name = shown(self.name);
         let outcome = match extended {
             Ok(valid) => {
-                tracing::debug!(lock, name, valid_ms = clock::millis(*valid), "lock extended");
+                reporter::debug!(lock, name, valid_ms = clock::millis(*valid), "lock extended");
                 "extended"
             }
             Err(error) => {
-                tracing::debug!(lock, name, %error, "lock not extended");
+                reporter::debug!(lock, name, %error, "lock not extended");
                 if error.kind() == ErrorKind::Lost { "lost" } else { "unavailable" }
             }
         };
@@ -263,8 +267,13 @@ impl Drop for Release {
 /// Counts a failed connection to a server.
 pub(crate) fn server_error(server: &str, kind: &'static str) {
     #[cfg(feature = "metrics")]
-    metrics::counter!("redlock_server_errors_total", "server" => server.to_owned(), "kind" => kind)
-        .increment(1);
+    {
+        let server = server.to_owned();
+        reporter::record(move || {
+            metrics::counter!("redlock_server_errors_total", "server" => server, "kind" => kind)
+                .increment(1);
+        });
+    }
     #[cfg(not(feature = "metrics"))]
     let _ = (server, kind);
 }

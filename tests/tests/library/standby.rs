@@ -1,13 +1,17 @@
 //! Locks that only the standby can renew, because the runtime of the application is blocked or has ended.
 
+use std::fs;
 use std::mem::replace;
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use redis::cmd;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, RedisServer, eventually, provision};
+use redlock_tests::{HANG, RedisServer, eventually, own_process, provision};
 use tokio::runtime::{Builder, Runtime};
+use tracing::Level;
 
 /// The standby begins after half of this time, and has the other half to succeed.
 const TTL: Duration = Duration::from_secs(14);
@@ -53,6 +57,35 @@ fn a_handler_that_blocks_keeps_its_lock_when_the_server_is_flushed() {
             the_key_is_back(server).await;
         },
     );
+}
+
+#[test]
+fn a_handler_that_blocks_keeps_its_lock_while_the_log_is_stalled() {
+    static STALL: Mutex<()> = Mutex::new(());
+    own_process!();
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let file = Arc::new(log.reopen().unwrap());
+    let writer = move || {
+        if thread::current().name().is_some_and(|name| name.starts_with("redlock")) {
+            drop(STALL.lock());
+        }
+        Arc::clone(&file)
+    };
+    tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_writer(writer).init();
+    let stall = STALL.lock();
+    // The standby logs its first renewal at the latest, so only the second one shows that it goes on.
+    blocks(
+        async |_| {},
+        async |server| {
+            for _ in 0..2 {
+                server.run(&["FLUSHALL"]).await;
+                the_key_is_back(server).await;
+            }
+        },
+    );
+    drop(stall);
+    let is_logged = async || fs::read_to_string(log.path()).unwrap().contains("lock extended");
+    Runtime::new().unwrap().block_on(eventually(HANG, "the event of the standby", is_logged));
 }
 
 #[test]

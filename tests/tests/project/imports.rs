@@ -61,3 +61,21 @@ fn modules_import_only_what_the_architecture_allows() {
     assert!(checked > 100, "only {checked} imports were found");
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
+
+/// A subscriber may block, so code that the threads of the library run logs by `tasks::reporter`.
+#[test]
+fn only_code_that_the_application_calls_logs_directly() {
+    let core = root().join("crates/redlock-core/src");
+    let of_callers =
+        ["config", "protocol", "redlock", "request", "telemetry.rs", "tasks/reporter.rs"];
+    let macros = ["event", "error", "warn", "info", "debug", "trace"]
+        .map(|name| format!("tracing::{name}!"));
+    let mut direct = files("rs");
+    direct.retain(|(path, source)| {
+        path.strip_prefix(&core)
+            .is_ok_and(|file| !of_callers.iter().any(|part| file.starts_with(part)))
+            && macros.iter().any(|name| source.contains(name))
+    });
+    let direct: Vec<_> = direct.iter().map(|(path, _)| path).collect();
+    assert!(direct.is_empty(), "use the macros of `tasks::reporter` in {direct:?}");
+}

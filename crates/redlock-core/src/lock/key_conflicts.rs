@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use crate::key::Key;
 use crate::protocol::votes::ServerAnswer;
 use crate::report::ServerReport;
+use crate::tasks::reporter;
 
 /// The largest number of keys that are logged, and remembered in order to log none twice.
 const MOST_KEYS: usize = 1024;
@@ -29,7 +30,7 @@ impl KeyConflicts {
     pub(crate) fn find_other_types(&self, full_key: &Key, servers: &[ServerReport]) {
         let servers = addresses(servers, ServerAnswer::is_occupied);
         if !servers.is_empty() && self.is_new(full_key) {
-            tracing::warn!(
+            reporter::warn!(
                 servers,
                 key_prefix = %self.key_prefix.escape_ascii(),
                 "another program keeps data of another type under a key, so that key can't be locked; set \
@@ -42,7 +43,7 @@ impl KeyConflicts {
     pub(crate) fn find_values(&self, full_key: &Key, servers: &[ServerReport]) {
         let servers = addresses(servers, is_foreign_for_ever);
         if !servers.is_empty() && self.is_new(full_key) {
-            tracing::warn!(
+            reporter::warn!(
                 servers,
                 key_prefix = %self.key_prefix.escape_ascii(),
                 "the value under a key is not a token of this library and never expires, so it belongs to another \
@@ -58,7 +59,7 @@ impl KeyConflicts {
             return false;
         }
         if logged.len() == MOST_KEYS {
-            tracing::warn!(
+            reporter::warn!(
                 "another program keeps data under {MOST_KEYS} keys; further keys are not logged"
             );
         }

@@ -24,7 +24,8 @@ use crate::clock::{Moment, sleep_until};
 use crate::lock::renewal_schedule::Renewer;
 use crate::node::Node;
 use crate::node::round_limit::RoundLimit;
-use crate::panic::{caught, caught_now, restarted};
+use crate::panic::{caught, restarted};
+use crate::tasks::reporter;
 
 /// The pause after a panic, such as one in the clock of the application.
 const PAUSE_AFTER_PANIC: Duration = Duration::from_millis(10);
@@ -134,7 +135,7 @@ pub(crate) fn start_standby(renewer: &Arc<Renewer>) {
 }
 
 fn log_failure(error: &io::Error) {
-    tracing::error!(
+    reporter::error!(
         %error,
         "can't start the thread for overdue renewals; a handler that blocks its thread may lose its lock, or keep \
          other requests waiting"
@@ -161,13 +162,14 @@ fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
 
 /// Runs the standby on this thread until it is closed. Its connections end with their runtime.
 fn run(renewer: &Renewer) {
+    reporter::detach_this_thread();
     let mut is_logged = false;
     while !renewer.standby.is_closed.load(Ordering::Acquire) {
         let runtime = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {
                 if !replace(&mut is_logged, true) {
-                    let _logged = caught_now("the log", || log_failure(&error));
+                    log_failure(&error);
                 }
                 thread::sleep(PAUSE_WITHOUT_RUNTIME);
                 continue;

@@ -19,7 +19,7 @@ use super::Node;
 use super::lane::Lane;
 use super::lane::driver::Driver;
 use super::lane::link::Connector;
-use crate::tasks::{TaskRuntime, run_on_thread};
+use crate::tasks::{TaskRuntime, reporter, run_on_thread};
 
 /// The time for the last releases, for all lanes of a [`Redlock`](crate::Redlock) together.
 pub(crate) const SHUTDOWN_GRACE: Duration = Duration::from_millis(250);
@@ -138,7 +138,7 @@ impl<C: Connector> Lane<C> {
                 }
             };
             if timeout(SHUTDOWN_GRACE, all_sent).await.is_err() {
-                tracing::debug!(
+                reporter::debug!(
                     server = %lane.address,
                     "not all keys were released before the shutdown; they stay until they expire"
                 );

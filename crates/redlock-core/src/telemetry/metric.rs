@@ -5,6 +5,8 @@ use std::sync::OnceLock;
 use metrics::{Key, Label, Level, Metadata, with_recorder};
 use tokio::time::Instant;
 
+use crate::tasks::reporter;
+
 /// The label `lock` of locks without a name. Prometheus drops labels that are empty.
 const UNNAMED: &str = "unnamed";
 
@@ -40,24 +42,32 @@ impl Metric {
     /// Counts an event. `value` is that of the second label.
     pub(super) fn count(&'static self, value: &'static str, lock: &'static str) {
         let key = self.key(value, lock);
-        with_recorder(|recorder| recorder.register_counter(key, &METADATA)).increment(1);
+        reporter::record(move || {
+            with_recorder(|recorder| recorder.register_counter(key, &METADATA)).increment(1)
+        });
     }
 
     pub(super) fn increment(&'static self, lock: &'static str) {
         let key = self.key("", lock);
-        with_recorder(|recorder| recorder.register_gauge(key, &METADATA)).increment(1);
+        reporter::record(move || {
+            with_recorder(|recorder| recorder.register_gauge(key, &METADATA)).increment(1)
+        });
     }
 
     pub(super) fn decrement(&'static self, lock: &'static str) {
         let key = self.key("", lock);
-        with_recorder(|recorder| recorder.register_gauge(key, &METADATA)).decrement(1);
+        reporter::record(move || {
+            with_recorder(|recorder| recorder.register_gauge(key, &METADATA)).decrement(1)
+        });
     }
 
     /// Records the time since `since`.
     pub(super) fn record(&'static self, since: Instant, lock: &'static str) {
         let key = self.key("", lock);
-        let histogram = with_recorder(|recorder| recorder.register_histogram(key, &METADATA));
-        histogram.record(since.elapsed());
+        let time = since.elapsed();
+        reporter::record(move || {
+            with_recorder(|recorder| recorder.register_histogram(key, &METADATA)).record(time)
+        });
     }
 
     fn key(&'static self, value: &'static str, lock: &'static str) -> &'static Key {

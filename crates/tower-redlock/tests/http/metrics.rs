@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::thread;
 use std::time::Duration;
 
 use http::{Request, Response};
+use metrics::{Counter, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use redlock_core::{ErrorKind, LostReason, Redlock, Released, Token};
+use redlock_core::{Config, ErrorKind, LostReason, Redlock, Released, Safety, Token};
 use redlock_tests::{Fleet, eventually, own_process};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
@@ -250,4 +252,43 @@ async fn the_dashboard_uses_exactly_the_recorded_metrics() {
     let recorded: BTreeSet<String> = metrics.0.keys().map(name).collect();
     let recorded: BTreeSet<&str> = recorded.iter().map(String::as_str).collect();
     assert_eq!(used, recorded);
+}
+
+/// Blocks on the threads of the library, forever.
+struct Stalled;
+
+impl Recorder for Stalled {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, _: &metrics::Key, _: &Metadata<'_>) -> Counter {
+        while thread::current().name().is_some_and(|name| name.starts_with("redlock")) {
+            thread::park();
+        }
+        Counter::noop()
+    }
+
+    fn register_gauge(&self, _: &metrics::Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::noop()
+    }
+
+    fn register_histogram(&self, _: &metrics::Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}
+
+#[tokio::test]
+async fn a_recorder_that_blocks_stops_no_renewal() {
+    own_process!();
+    metrics::set_global_recorder(Stalled).ok().unwrap();
+    let (fleet, ttl) = (Fleet::start(1).await, Duration::from_secs(9));
+    let config = Config::servers(fleet.urls()).safety(Safety::Plain).own_thread(true);
+    let redlock = Redlock::new(config.ttl(ttl).server_deadline(ttl / 3).build().unwrap());
+    let guard = redlock.lock("order").renew(true).wait(TIMEOUT).await.unwrap();
+    // Further than one renewal of the lock service and one of the standby reach.
+    let later = guard.valid_until() + ttl;
+    eventually(3 * TIMEOUT, "the renewals", async || guard.valid_until() > later).await;
 }

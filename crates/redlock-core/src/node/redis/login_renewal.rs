@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::resp::Requests;
 use crate::config::{CheckedServer, Login, RenewalTime};
 use crate::node::lane::link::Cause;
+use crate::tasks::reporter;
 
 /// The renewal of the login of one connection.
 pub(super) struct LoginRenewal {
@@ -79,7 +80,7 @@ impl LoginRenewal {
     /// Tries again after a pause.
     fn failed(&mut self, cause: &str) {
         if !replace(&mut self.is_logged, true) {
-            tracing::warn!(
+            reporter::warn!(
                 server = %self.server.address(), %cause,
                 "credentials are not renewed; an open connection keeps the previous credentials and tries again"
             );

@@ -25,6 +25,7 @@ use super::server_info::ServerInfo;
 use crate::clock::Moment;
 use crate::config::{CheckedServer, Endpoint};
 use crate::node::lane::link::Cause;
+use crate::tasks::reporter;
 
 /// The time from one lookup to the next.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -149,7 +150,7 @@ impl Target {
     }
 
     fn leave(&self, addresses: &[IpAddr]) -> Cause {
-        tracing::info!(
+        reporter::info!(
             server = %self.server.address(), from = %self.address, to = ?addresses,
             "the host name leads to another server; connecting to it"
         );

@@ -8,6 +8,7 @@ use bb8_redis::redis::aio::{ConnectionLike, MultiplexedConnection};
 use bb8_redis::redis::{Value, cmd};
 
 use crate::config::{CheckedServer, ServerPool};
+use crate::tasks::reporter;
 
 /// Finds the database of the locks, and tells the pool. Fails if it contradicts the one that is set.
 pub(super) async fn settle(
@@ -26,7 +27,7 @@ pub(super) async fn settle(
         // Processes of version 0.2.0 with these settings lock in the selected database, so the locks stay there.
         Some(selected) if in_url == set => {
             if pool.is_first_with_wrong_name() {
-                tracing::warn!(
+                reporter::warn!(
                     server = %server.address(),
                     "the pool selects database {selected}, and {set} is set, so its locks do not exclude those of processes \
                      in database {set}; stop all processes, add `.database({selected})` to its `Server`, and raise `epoch`"

@@ -35,6 +35,7 @@ use super::resp::Frame;
 use crate::clock::{Clock, Moment, SystemClock};
 use crate::config::{CheckedServer, Endpoint, LEAVING_TIME};
 use crate::node::lane::link::Cause;
+use crate::tasks::reporter;
 
 /// The time from one question to the next. A single one without a majority does not end a connection.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
@@ -265,7 +266,7 @@ impl Sentinels {
             };
             let answers = self.ask(has_moved).await;
             if let Some(now) = answers.majority().filter(|now| **now != current) {
-                tracing::info!(
+                reporter::info!(
                     server = %self.server, from = %current, to = %now,
                     "the Sentinels name another primary; connecting to it"
                 );

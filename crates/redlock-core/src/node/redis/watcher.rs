@@ -22,7 +22,7 @@ use super::resp::Frame;
 use crate::config::{Backoff, CheckedServer, Config};
 use crate::key::Key;
 use crate::node::lane::link::Cause;
-use crate::tasks::TaskRuntime;
+use crate::tasks::{TaskRuntime, reporter};
 
 /// Time before another `CLIENT TRACKING` after the server refused it.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
@@ -226,7 +226,7 @@ impl Watcher {
         match failure {
             Failure::Refused(cause) => {
                 if !self.is_refused.swap(true, Ordering::Relaxed) {
-                    tracing::info!(
+                    reporter::info!(
                         server = %self.server.address(), %cause,
                         "server does not support key notifications; falling back to polling"
                     );
@@ -234,7 +234,7 @@ impl Watcher {
                 REFUSED_PAUSE
             }
             Failure::Down(cause) => {
-                tracing::debug!(
+                reporter::debug!(
                     server = %self.server.address(), %cause,
                     "can't connect for key notifications"
                 );

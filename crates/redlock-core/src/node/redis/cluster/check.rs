@@ -26,7 +26,7 @@ use crate::config::CheckedServer;
 use crate::node::lane::link::Cause;
 use crate::node::redis::connection::Connection;
 use crate::node::redis::primary::INTERVAL;
-use crate::tasks::run_on_thread;
+use crate::tasks::{reporter, run_on_thread};
 
 /// The age up to which answers are good enough for a new connection. It is also the shortest time from one question
 /// to the next at the same address.
@@ -89,7 +89,7 @@ impl SharedCheck {
     /// Logs the warning about a cluster of one shard, unless another connection has logged it.
     pub(super) fn warn_once(&self, server: &str, confirmation: &Confirmation) {
         if confirmation.is_unprotected() && !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(%server, warning = ONE_SHARD, "nothing protects against a primary that is cut off");
+            reporter::warn!(%server, warning = ONE_SHARD, "nothing protects against a primary that is cut off");
         }
     }
 
@@ -232,7 +232,7 @@ impl Survey<'_> {
     fn log_change(&mut self, owner: &Owner) {
         let (server, slot) = (self.cluster.address(), self.cluster.slot.number);
         if let Some(previous) = self.owner.replace(owner.clone()).filter(|last| last != owner) {
-            tracing::info!(
+            reporter::info!(
                 %server, slot, from = %previous.id, to = %owner.id, config_epoch = owner.epoch,
                 "the slot of the locks has another owner or config epoch; connecting again"
             );

@@ -1,0 +1,221 @@
+//! Log events and metrics of the library's own threads.
+//!
+//! The subscriber and the recorder belong to the application, and may block, for example on a full pipe. A thread that
+//! renews locks must not wait for them, so it passes its reports to other threads. On a thread of the application a report
+//! is made at once, because it belongs to the span and the subscriber of that thread.
+
+use std::cell::{OnceCell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::thread;
+
+use tracing::level_filters::LevelFilter;
+use tracing::{Level, Value};
+
+/// The most reports that wait for the subscriber, and for the recorder. Further ones are dropped.
+const MOST_WAITING: usize = 65_536;
+
+type Report = Box<dyn FnOnce() + Send>;
+
+thread_local! {
+    /// Set on the threads of the library. Each has its own queues, so they end with it, and a fork shares none of them.
+    static QUEUES: OnceCell<Queues> = const { OnceCell::new() };
+}
+
+/// Separate, so that a stalled log does not stop the metrics.
+#[derive(Default)]
+struct Queues {
+    events: Queue,
+    #[cfg(feature = "metrics")]
+    metrics: Queue,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// Its thread starts with the first report. The channel allocates only for the reports that wait.
+    sender: RefCell<Option<Sender<Report>>>,
+    waiting: Arc<AtomicUsize>,
+}
+
+impl Queue {
+    fn push(&self, report: Report) {
+        let mut sender = self.sender.borrow_mut();
+        if sender.is_none() {
+            *sender = self.start();
+        }
+        if let Some(sender) = &*sender
+            && self.waiting.load(Ordering::Relaxed) < MOST_WAITING
+        {
+            self.waiting.fetch_add(1, Ordering::Relaxed);
+            let _sent = sender.send(report);
+        }
+    }
+
+    /// `None` if the system refuses the thread. The next report tries again.
+    fn start(&self) -> Option<Sender<Report>> {
+        let ((sender, reports), waiting) = (channel::<Report>(), Arc::clone(&self.waiting));
+        let run = move || {
+            for report in reports {
+                waiting.fetch_sub(1, Ordering::Relaxed);
+                let _made_or_panicked = catch_unwind(AssertUnwindSafe(report));
+            }
+        };
+        thread::Builder::new().name("redlock-report".into()).spawn(run).ok().map(|_| sender)
+    }
+}
+
+/// Passes the reports of this thread to other threads from now on.
+pub(crate) fn detach_this_thread() {
+    QUEUES.with(|queues| _ = queues.set(Queues::default()));
+}
+
+#[inline]
+fn make(queue: fn(&Queues) -> &Queue, report: impl FnOnce() + Send + 'static) {
+    // A destructor of another thread-local value may release a lock after the queues are gone.
+    if QUEUES.try_with(|queues| queues.get().is_some()).unwrap_or(false) {
+        QUEUES.with(|queues| _ = queues.get().map(|queues| queue(queues).push(Box::new(report))));
+    } else {
+        report();
+    }
+}
+
+/// Makes a call of the metrics recorder.
+#[cfg(feature = "metrics")]
+#[inline]
+pub(crate) fn record(call: impl FnOnce() + Send + 'static) {
+    make(|queues| &queues.metrics, call);
+}
+
+/// Makes a call of the subscriber.
+pub(crate) fn log(call: impl FnOnce() + Send + 'static) {
+    make(|queues| &queues.events, call);
+}
+
+/// Whether events of a level may be logged. It does not ask the subscriber. Without one, `tracing` may pass events to the
+/// crate `log`.
+pub(crate) fn may_log(level: Level) -> bool {
+    let most = LevelFilter::current();
+    most == LevelFilter::OFF || level <= most
+}
+
+/// The value of a field, as a copy for another thread.
+pub(crate) trait Field {
+    type Copy: Value + Send + 'static;
+
+    fn copy(&self) -> Self::Copy;
+}
+
+macro_rules! fields {
+    ($($field:ty => $copy:ty),+) => {$(
+        impl Field for $field {
+            type Copy = $copy;
+
+            fn copy(&self) -> $copy {
+                self.to_owned()
+            }
+        }
+    )+};
+}
+
+fields!(str => String, String => String, bool => bool, u8 => u8, u16 => u16, u32 => u32, u64 => u64, usize => usize);
+
+impl<F: Field + ?Sized> Field for &F {
+    type Copy = F::Copy;
+
+    fn copy(&self) -> F::Copy {
+        F::copy(self)
+    }
+}
+
+impl<F: Field> Field for Option<F> {
+    type Copy = Option<F::Copy>;
+
+    fn copy(&self) -> Self::Copy {
+        self.as_ref().map(F::copy)
+    }
+}
+
+/// `tracing::event!` with copies of its fields, which it takes one by one.
+macro_rules! event {
+    ($level:ident, target: $target:expr, $($rest:tt)+) => {
+        if $crate::tasks::reporter::may_log(tracing::Level::$level) {
+            $crate::tasks::reporter::event!([target: $target, tracing::Level::$level,] $($rest)+);
+        }
+    };
+    ($level:ident, $($rest:tt)+) => {
+        $crate::tasks::reporter::event!($level, target: module_path!(), $($rest)+)
+    };
+    ([$($done:tt)+] $message:literal $(,)?) => {
+        let message = std::fmt::format(format_args!($message));
+        $crate::tasks::reporter::log(move || tracing::event!($($done)+ "{message}"));
+    };
+    ([$($done:tt)+] $name:ident = %$value:expr, $($rest:tt)+) => {
+        let copy = format!("{}", $value);
+        $crate::tasks::reporter::event!([$($done)+ $name = %copy,] $($rest)+);
+    };
+    ([$($done:tt)+] $name:ident = ?$value:expr, $($rest:tt)+) => {
+        let copy = format!("{:?}", $value);
+        $crate::tasks::reporter::event!([$($done)+ $name = %copy,] $($rest)+);
+    };
+    ([$($done:tt)+] $name:ident = $value:expr, $($rest:tt)+) => {
+        let copy = $crate::tasks::reporter::Field::copy(&$value);
+        $crate::tasks::reporter::event!([$($done)+ $name = copy,] $($rest)+);
+    };
+    ([$($done:tt)+] $name:ident, $($rest:tt)+) => {
+        $crate::tasks::reporter::event!([$($done)+] $name = $name, $($rest)+);
+    };
+    ([$($done:tt)+] $format:tt $name:ident, $($rest:tt)+) => {
+        $crate::tasks::reporter::event!([$($done)+] $name = $format $name, $($rest)+);
+    };
+}
+
+macro_rules! error {
+    ($($event:tt)+) => { $crate::tasks::reporter::event!(ERROR, $($event)+) };
+}
+
+// The name `warn` belongs to an attribute.
+macro_rules! warning {
+    ($($event:tt)+) => { $crate::tasks::reporter::event!(WARN, $($event)+) };
+}
+
+macro_rules! info {
+    ($($event:tt)+) => { $crate::tasks::reporter::event!(INFO, $($event)+) };
+}
+
+macro_rules! debug {
+    ($($event:tt)+) => { $crate::tasks::reporter::event!(DEBUG, $($event)+) };
+}
+
+pub(crate) use {debug, error, event, info, warning as warn};
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::tasks::run_on_thread;
+
+    #[test]
+    fn a_thread_of_the_library_goes_on_while_its_reports_block_and_keeps_a_bounded_number() {
+        const HANG: Duration = Duration::from_secs(60);
+        let ((unblock, blocked), (posted, all_posted)) = (channel::<()>(), channel());
+        let (made, reports) = channel();
+        let work = move || async move {
+            log(|| panic!("the log is full"));
+            log(move || _ = blocked.recv());
+            for number in 0..2 * MOST_WAITING {
+                let made = made.clone();
+                log(move || made.send(number).unwrap());
+            }
+            posted.send(()).unwrap();
+        };
+        run_on_thread("test", work).unwrap();
+        all_posted.recv_timeout(HANG).unwrap();
+        drop(unblock);
+        let reports: Vec<_> = reports.iter().collect();
+        assert!((MOST_WAITING - 2..=MOST_WAITING).contains(&reports.len()), "{}", reports.len());
+        assert!(reports.is_sorted());
+    }
+}
