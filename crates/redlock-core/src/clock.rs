@@ -6,7 +6,7 @@
 use std::fmt;
 use std::future::pending;
 use std::ops::Add;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A point in time on a [`Clock`], counted from the origin of that clock.
@@ -61,6 +61,12 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_1970.as_micros()).unwrap_or_default()
     }
+}
+
+/// The time on a [`SystemClock`] that the whole process shares.
+pub(crate) fn system_now() -> Moment {
+    static CLOCK: LazyLock<SystemClock> = LazyLock::new(SystemClock::new);
+    CLOCK.now()
 }
 
 /// Whole milliseconds, the unit of the servers. Rounds down, as the validity does.

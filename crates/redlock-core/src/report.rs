@@ -4,8 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cause::CauseKind;
 pub use crate::protocol::votes::ServerAnswer;
-use crate::protocol::votes::majority;
+use crate::protocol::votes::{Vote, majority};
 
 /// The answer of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,11 +16,24 @@ pub struct ServerReport {
     pub server: String,
     /// The answer.
     pub answer: ServerAnswer,
+    cause: Option<CauseKind>,
 }
 
 impl ServerReport {
-    pub(crate) fn new(server: &str, answer: ServerAnswer) -> Self {
-        Self { server: server.into(), answer }
+    pub(crate) fn new(server: &str, vote: impl Into<Vote>) -> Self {
+        let Vote { answer, cause, .. } = vote.into();
+        Self { server: server.into(), answer, cause }
+    }
+
+    /// Returns the kind of the reason in [`ServerAnswer::Refused`] or [`ServerAnswer::Failed`], and `None` for other answers.
+    #[must_use]
+    pub const fn cause(&self) -> Option<CauseKind> {
+        self.cause
+    }
+
+    /// Whether another program keeps data of another type under the key.
+    pub(crate) fn is_occupied(&self) -> bool {
+        self.cause == Some(CauseKind::WrongType)
     }
 }
 

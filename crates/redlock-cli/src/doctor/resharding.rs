@@ -13,52 +13,64 @@ use redlock_core::{Config, GroupHealth, Safety, ServerAnswer};
 
 use super::{Seen, votes};
 
-/// The reason shown for a server that has not learned of the resharding.
-pub(super) const UNPREPARED: &str =
-    "it has no record of this resharding, and would accept a process that lacks REDLOCK_PREVIOUS";
+/// Why a server would let an old and a new process hold the same lock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Danger {
+    reason: &'static str,
+    pub(super) advice: &'static str,
+}
 
-/// The reason shown for a server that a process without `REDLOCK_PREVIOUS` has reached first.
-pub(super) const BYPASSED: &str = "a process that lacks REDLOCK_PREVIOUS has used it, and can hold the same \
-                                   lock as a process with the old settings";
+/// The server has not learned of the resharding.
+const UNPREPARED: Danger = Danger {
+    reason: "it has no record of this resharding, and would accept a process that lacks REDLOCK_PREVIOUS",
+    advice: "Before you deploy these settings, run `redlock run first-contact -- true` with them.",
+};
+
+/// A process without `REDLOCK_PREVIOUS` has reached the server first.
+const BYPASSED: Danger = Danger {
+    reason: "a process that lacks REDLOCK_PREVIOUS has used it, and can hold the same lock as a process with the old settings",
+    advice: "Stop all processes that use these servers without REDLOCK_PREVIOUS. Then raise the epoch, and \
+             run `redlock run first-contact -- true` with the new epoch.",
+};
 
 /// The conclusion of the report if [`refuse_unprepared`] has found unprepared servers.
 pub(super) const RESULT: &str = "do not deploy these settings yet";
 
-/// Marks as refused each server that would let an old and a new process hold the same lock. Returns whether it marked
-/// any server.
+/// Marks as refused each server that would let an old and a new process hold the same lock. Returns the dangers by the
+/// addresses of these servers.
 pub(super) fn refuse_unprepared(
     groups: &mut [GroupHealth],
     seen: &HashMap<String, Seen>,
     config: &Config,
-) -> bool {
+) -> HashMap<String, Danger> {
+    let mut dangers = HashMap::new();
     if config.previous().next().is_none() || config.safety() != Safety::Guarded {
-        return false;
+        return dangers;
     }
-    let fact = |server: &str, name: &str| {
-        let (_, value) = seen.get(server)?.facts.iter().find(|(other, _)| *other == name)?;
-        Some(value.as_str())
-    };
-    let number = |server: &str, name: &str| fact(server, name)?.parse::<u32>().ok();
+    let facts = |server: &str| seen.get(server)?.facts.as_ref();
+    let epoch = |server: &str| facts(server)?.epoch;
     let ours = config.epoch();
     let previous = config.previous().flat_map(|(_, servers)| servers);
-    let old_epoch = previous.filter_map(|server| number(server, "epoch")).max();
+    let old_epoch = previous.filter_map(epoch).max();
     // `finish-resharding` has begun to refuse the old processes.
     if old_epoch.is_some_and(|epoch| epoch >= ours) {
-        return false;
+        return dangers;
     }
     // A server that votes may have been too slow to report its facts. Its record is then unknown, which does not mean
     // that it is missing.
     let mut servers = groups.iter().flat_map(|group| &group.servers);
-    let is_unsure =
-        servers.any(|one| votes(&one.answer) && fact(&one.server, "round trip").is_none());
-    let reason = |server: &str| match number(server, "epoch") {
-        _ if number(server, "resharding") == Some(ours) => None,
+    let is_unsure = servers.any(|one| votes(&one.answer) && facts(&one.server).is_none());
+    let reason = |server: &str| match epoch(server) {
+        _ if facts(server).is_some_and(|facts| facts.resharding == Some(ours)) => None,
         // The old servers are gone after a resharding.
         Some(epoch) if epoch >= ours && old_epoch.is_none() => is_unsure.then_some(UNPREPARED),
-        Some(epoch) if epoch == ours && fact(server, "quarantine").is_none() => Some(BYPASSED),
+        Some(epoch)
+            if epoch == ours && facts(server).is_some_and(|facts| !facts.is_quarantined) =>
+        {
+            Some(BYPASSED)
+        }
         _ => Some(UNPREPARED),
     };
-    let mut has_found = false;
     // Skip the groups that only the previous configuration has, which come last. A process without `REDLOCK_PREVIOUS`
     // does not use them.
     for group in groups.iter_mut().take(config.groups().count()) {
@@ -69,11 +81,11 @@ pub(super) fn refuse_unprepared(
         for server in &mut group.servers {
             let accepts =
                 votes(&server.answer) || matches!(server.answer, ServerAnswer::Quarantined { .. });
-            if let Some(reason) = reason(&server.server).filter(|_| accepts) {
-                server.answer = ServerAnswer::Refused(reason.into());
-                has_found = true;
+            if let Some(danger) = reason(&server.server).filter(|_| accepts) {
+                server.answer = ServerAnswer::Refused(danger.reason.into());
+                dangers.insert(server.server.clone(), danger);
             }
         }
     }
-    has_found
+    dangers
 }

@@ -1,6 +1,7 @@
 //! The program `redlock` on real servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod causes;
 mod cluster;
 mod deployment;
 mod exclusion;

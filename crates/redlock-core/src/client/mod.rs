@@ -1,3 +1,23 @@
-//! The Redis client. It knows nothing of locks.
+//! The Redis client: URLs, logins that rotate, TLS, and the way to the current primary. It knows nothing of locks.
+//!
+//! A [`Client`] makes [`PrimaryConnection`]s. Each is a bare [`connection`], which knows nothing of failovers, together with
+//! the check of the [`primary`]. ARCHITECTURE.md lists the modules from top to bottom.
 
+pub(crate) mod connection;
+pub(crate) mod error;
+mod login_renewal;
+pub(crate) mod lookup;
+pub(crate) mod opening;
+#[cfg(feature = "bb8-redis")]
+mod pool_database;
+#[cfg(feature = "bb8-redis")]
+mod pool_stream;
+pub(crate) mod primary;
+pub(crate) mod probe;
+pub(crate) mod resp;
+pub(crate) mod server_info;
 pub(crate) mod shared;
+mod stream;
+mod to_primary;
+
+pub(crate) use self::to_primary::{Client, Connecting, PrimaryConnection};

@@ -448,7 +448,7 @@ impl ConfigBuilder {
             memory,
             settings: self.settings,
             only_looks: false,
-            shared: Arc::default(),
+            identity: Arc::default(),
         }
     }
 

@@ -14,7 +14,6 @@ mod label;
 mod safety;
 mod server;
 mod settings;
-mod shared;
 mod text;
 
 use std::fmt;
@@ -43,7 +42,6 @@ pub(crate) use self::server::{
     CheckedServer, Endpoint, Login, NodeAddress, RenewalTime, hash_tag, with_hash_tag,
 };
 pub use self::server::{Credentials, Server};
-pub(crate) use self::shared::{SharedService, SharedServices};
 
 #[doc(hidden)]
 pub use self::text::parse_duration;
@@ -121,8 +119,8 @@ pub struct Config {
     pub(crate) memory: bool,
     pub(crate) settings: Settings,
     pub(crate) only_looks: bool,
-    /// Common to all clones. A method that changes a setting replaces it.
-    pub(crate) shared: SharedServices,
+    /// Common to all clones, which share a lock service. A method that changes a setting replaces it.
+    pub(crate) identity: Arc<()>,
 }
 
 impl Config {
@@ -181,7 +179,7 @@ impl Config {
     #[must_use]
     pub fn only_looks(mut self) -> Self {
         self.only_looks = true;
-        self.shared = SharedServices::default();
+        self.identity = Arc::default();
         self
     }
 

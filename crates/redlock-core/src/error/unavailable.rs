@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::cause::CauseKind;
 use crate::error::{ErrorKind, LockError};
 use crate::protocol::votes::majority;
 use crate::report::{ServerAnswer, ServerReport};
@@ -100,7 +101,7 @@ pub(super) fn are_quarantined(servers: &[ServerReport]) -> bool {
             || report.answer.is_vote()
             || matches!(report.answer, ServerAnswer::NoAnswer)
     };
-    let is_misconfigured = |report: &ServerReport| matches!(&report.answer, ServerAnswer::Refused(why) if why.starts_with("CONFIG "));
+    let is_misconfigured = |report: &ServerReport| report.cause() == Some(CauseKind::OtherSettings);
     // The quarantine of one server is over, and it waits for the counters of another one.
     let waits = |report: &ServerReport| matches!(report.answer, ServerAnswer::Quarantined { ready_in } if ready_in.is_zero());
     let is_down = |report: &ServerReport| !may_vote(&report);
@@ -112,7 +113,7 @@ pub(super) fn are_quarantined(servers: &[ServerReport]) -> bool {
 
 /// Whether data of another type under the key leaves too few servers for a majority.
 pub(super) fn are_occupied(servers: &[ServerReport]) -> bool {
-    let free = servers.iter().filter(|report| !report.answer.is_occupied()).count();
+    let free = servers.iter().filter(|report| !report.is_occupied()).count();
     !servers.is_empty() && free < majority(servers.len())
 }
 
@@ -140,6 +141,12 @@ fn votes_in(servers: &[ServerReport], back_within: Duration) -> Duration {
 mod tests {
     use super::super::tests::{held, report};
     use super::*;
+    use crate::cause::Cause;
+    use crate::protocol::answer::Vote;
+
+    fn refused(kind: CauseKind) -> ServerReport {
+        ServerReport::new("n:3", Vote::refused(Cause::new(kind, "its reason")))
+    }
 
     #[test]
     fn a_retry_waits_for_the_silent_node_that_decides() {
@@ -182,7 +189,7 @@ mod tests {
         }
         // It waits for the counters of the server that is down.
         let waits = || report(ServerAnswer::Quarantined { ready_in: Duration::ZERO });
-        let other = || report(ServerAnswer::Refused("CONFIG the server is used".into()));
+        let other = || refused(CauseKind::OtherSettings);
         for servers in [
             vec![quarantined(), down(), down()],
             vec![down(), down(), missing()],
@@ -199,8 +206,8 @@ mod tests {
 
     #[test]
     fn a_key_is_occupied_if_the_servers_without_data_of_another_type_are_no_majority() {
-        let list = || report(ServerAnswer::Refused("WRONGTYPE kind; set `key_prefix`".into()));
-        let (full, voted) = (|| report(ServerAnswer::Refused("OOM".into())), || held("a", 9));
+        let list = || refused(CauseKind::WrongType);
+        let (full, voted) = (|| refused(CauseKind::OutOfMemory), || held("a", 9));
         let error = |servers| LockError::unavailable(servers, Duration::from_secs(1));
         for servers in [vec![list(), list(), voted()], vec![list(), full(), list()], vec![list()]] {
             let error = error(servers);

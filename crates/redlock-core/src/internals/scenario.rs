@@ -9,14 +9,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::differential::{Op, Request, Stage, Wire};
+use crate::client::resp::Frame;
 use crate::clock::{Clock, Moment, millis};
 use crate::config::Config;
 use crate::node::memory::dataset::Dataset;
 use crate::node::memory::record::{self, refused};
 use crate::node::redis::quarantine::{arguments, decode_report};
-use crate::node::redis::resp::Frame;
 use crate::node::redis::scripts::QUARANTINE;
-use crate::protocol::votes::ServerAnswer;
+use crate::protocol::votes::{ServerAnswer, Vote};
 use crate::quarantine::parameters::{GuardParameters, Resharding};
 use crate::quarantine::state::State;
 
@@ -137,8 +137,10 @@ impl Names {
                 longest(closed.longest),
                 stage(closed.stage),
             ],
-            State::Refused(ServerAnswer::Refused(why)) => vec![Some(format!("refused {why}"))],
-            State::Refused(answer) => vec![Some(answer.to_string())],
+            State::Refused(Vote { answer: ServerAnswer::Refused(why), .. }) => {
+                vec![Some(format!("refused {why}"))]
+            }
+            State::Refused(Vote { answer, .. }) => vec![Some(answer.to_string())],
         };
         parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
@@ -225,7 +227,7 @@ impl Double {
         let state = match op {
             Op::Reclaim { .. } => match self.dataset.reclaim(caller, request, micros) {
                 ServerAnswer::Granted => return Ok(GRANTED.to_owned()),
-                refusal => State::Refused(refusal),
+                refusal => State::Refused(refusal.into()),
             },
             _ => self.dataset.call(caller, micros, false),
         };

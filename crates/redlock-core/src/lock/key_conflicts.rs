@@ -28,7 +28,7 @@ impl KeyConflicts {
 
     /// Logs a key that a node refuses because data of another type is under it.
     pub(crate) fn find_other_types(&self, full_key: &Key, servers: &[ServerReport]) {
-        let servers = addresses(servers, ServerAnswer::is_occupied);
+        let servers = addresses(servers, ServerReport::is_occupied);
         if !servers.is_empty() && self.is_new(full_key) {
             reporter::warn!(
                 servers,
@@ -41,7 +41,7 @@ impl KeyConflicts {
 
     /// Logs a key whose value is not a token and never expires.
     pub(crate) fn find_values(&self, full_key: &Key, servers: &[ServerReport]) {
-        let servers = addresses(servers, is_foreign_for_ever);
+        let servers = addresses(servers, |server| is_foreign_for_ever(&server.answer));
         if !servers.is_empty() && self.is_new(full_key) {
             reporter::warn!(
                 servers,
@@ -73,8 +73,8 @@ pub(crate) fn is_foreign_for_ever(answer: &ServerAnswer) -> bool {
     matches!(answer, ServerAnswer::Held { label: None, remaining: None })
 }
 
-fn addresses(servers: &[ServerReport], is_meant: impl Fn(&ServerAnswer) -> bool) -> String {
-    let meant = servers.iter().filter(|report| is_meant(&report.answer));
+fn addresses(servers: &[ServerReport], is_meant: impl Fn(&ServerReport) -> bool) -> String {
+    let meant = servers.iter().filter(|report| is_meant(report));
     meant.map(|report| report.server.as_str()).collect::<Vec<_>>().join(", ")
 }
 

@@ -1,5 +1,5 @@
 //! The standby: it renews leases while the application blocks its runtime, renews [kept keys](super::closing), and ends
-//! [waits that last too long](crate::node::round_limit).
+//! [waits that last too long](crate::node::round::limit).
 //!
 //! A handler that blocks its thread also stops the [renewer](super::renewal_schedule), or the task of a connection. So
 //! the standby has its own thread and its own connections, on which it renews a lease whose renewal is overdue. Like
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use crate::clock::{Moment, sleep_until};
 use crate::lock::renewal_schedule::Renewer;
 use crate::node::Node;
-use crate::node::round_limit::RoundLimit;
+use crate::node::round::limit::RoundLimit;
 use crate::panic::{caught, restarted};
 use crate::tasks::reporter;
 

@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cause::{Cause, CauseKind};
+
 /// The answer of one server to one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -33,7 +35,7 @@ pub enum ServerAnswer {
         /// The difference.
         by: Duration,
     },
-    /// The server did not run the command, for this reason.
+    /// The server did not run the command, for this reason. [`ServerReport::cause`](crate::ServerReport::cause) has its kind.
     Refused(Arc<str>),
     /// No answer arrived within the [`server_deadline`](crate::ConfigBuilder::server_deadline). The server
     /// may have run the command.
@@ -49,11 +51,6 @@ impl ServerAnswer {
     /// Whether another lock holds the key.
     pub(crate) const fn is_held(&self) -> bool {
         matches!(self, Self::Held { .. })
-    }
-
-    /// Whether another program keeps data of another type under the key.
-    pub(crate) fn is_occupied(&self) -> bool {
-        matches!(self, Self::Refused(why) if why.starts_with("WRONGTYPE"))
     }
 
     /// Whether the answer counts as a vote, for or against the lock.
@@ -128,16 +125,33 @@ pub enum Counter {
     At(u64),
 }
 
-/// An answer, and the counter that came with it.
+/// An answer, and what came with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Vote {
     pub(crate) answer: ServerAnswer,
     pub(crate) counter: Option<Counter>,
+    /// The kind of a refusal or a failure.
+    pub(crate) cause: Option<CauseKind>,
+}
+
+impl Vote {
+    pub(crate) const fn granted(counter: Option<Counter>) -> Self {
+        Self { answer: ServerAnswer::Granted, counter, cause: None }
+    }
+
+    pub(crate) fn refused(Cause { kind, message }: Cause) -> Self {
+        Self { answer: ServerAnswer::Refused(message), counter: None, cause: Some(kind) }
+    }
+
+    pub(crate) fn failed(Cause { kind, message }: Cause) -> Self {
+        Self { answer: ServerAnswer::Failed(message), counter: None, cause: Some(kind) }
+    }
 }
 
 impl From<ServerAnswer> for Vote {
     fn from(answer: ServerAnswer) -> Self {
-        Self { answer, counter: None }
+        let has_cause = matches!(answer, ServerAnswer::Refused(_) | ServerAnswer::Failed(_));
+        Self { answer, counter: None, cause: has_cause.then_some(CauseKind::Other) }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::votes::{ServerAnswer, Vote};
+use crate::cause::{Cause, CauseKind};
 
 /// The reply to one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,7 +12,7 @@ pub(crate) enum Reply {
     /// The server did not run the command. It has to be sent again by itself, with its script in full.
     Resend,
     /// The server refused, and would refuse all further commands on this connection.
-    Unfit(Arc<str>),
+    Unfit(Cause),
     /// The server may have lost its data. The command may have been executed, but its answer does not
     /// count.
     Lost(Arc<str>),
@@ -22,7 +23,7 @@ impl Reply {
     /// belongs to another program.
     pub(crate) fn is_released(&self) -> bool {
         match self {
-            Self::Vote(vote) => vote.answer.is_vote() || vote.answer.is_occupied(),
+            Self::Vote(vote) => vote.answer.is_vote() || vote.cause == Some(CauseKind::WrongType),
             Self::Resend | Self::Unfit(_) | Self::Lost(_) => false,
         }
     }
@@ -34,7 +35,8 @@ impl Reply {
                 ServerAnswer::Refused(why) | ServerAnswer::Failed(why) => Some(Arc::clone(why)),
                 _ => None,
             },
-            Self::Unfit(why) | Self::Lost(why) => Some(Arc::clone(why)),
+            Self::Unfit(cause) => Some(Arc::clone(&cause.message)),
+            Self::Lost(why) => Some(Arc::clone(why)),
             Self::Resend => None,
         }
     }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use smallvec::{SmallVec, smallvec};
 
+use crate::cause::CauseKind;
 pub use crate::protocol::answer::ServerAnswer;
 pub(crate) use crate::protocol::answer::{Counter, Vote};
 use crate::protocol::voters::Voters;
@@ -77,6 +78,8 @@ pub(crate) struct Tally {
     answers: SmallVec<[ServerAnswer; USUAL_SERVERS]>,
     /// Empty until the first counter arrives, then one for each server.
     counters: SmallVec<[Option<Counter>; USUAL_SERVERS]>,
+    /// The kind of each refusal and failure, with the number of its server.
+    causes: Vec<(usize, CauseKind)>,
     /// By group.
     counts: [Counts; 2],
     verdict: Option<Verdict>,
@@ -119,6 +122,7 @@ impl Tally {
             voters,
             answers: smallvec![ServerAnswer::NoAnswer; voters.count()],
             counters: SmallVec::new(),
+            causes: Vec::new(),
             counts: [Counts::default(); 2],
             // Without servers no answer would ever arrive.
             verdict: (voters.count() == 0).then_some(Verdict::Unavailable),
@@ -129,7 +133,7 @@ impl Tally {
     ///
     /// The verdict is returned as soon as no missing answer can change it. From then on it stays the same.
     pub(crate) fn record(&mut self, server: usize, vote: impl Into<Vote>) -> Option<Verdict> {
-        let Vote { answer, counter } = vote.into();
+        let Vote { answer, counter, cause } = vote.into();
         let Some(slot @ ServerAnswer::NoAnswer) = self.answers.get_mut(server) else {
             return self.verdict;
         };
@@ -145,6 +149,7 @@ impl Tally {
             ServerAnswer::NoAnswer => return self.verdict,
         }
         *slot = answer;
+        self.causes.extend(cause.map(|cause| (server, cause)));
         if let Some(counter) = counter {
             self.record_counter(server, counter);
         }
@@ -237,6 +242,15 @@ impl Tally {
 
     pub(crate) fn answers(&self) -> &[ServerAnswer] {
         &self.answers
+    }
+
+    /// The answers with the kinds of their causes, by server.
+    pub(crate) fn votes(&self) -> Vec<Vote> {
+        let mut votes: Vec<Vote> = self.answers.iter().cloned().map(Vote::from).collect();
+        for (server, cause) in &self.causes {
+            votes[*server].cause = Some(*cause);
+        }
+        votes
     }
 
     /// The counters that came with the answers so far, by server.
@@ -395,8 +409,7 @@ mod tests {
 
     #[test]
     fn the_first_counter_of_each_server_is_kept() {
-        let granted =
-            |value| Vote { answer: ServerAnswer::Granted, counter: Some(Counter::At(value)) };
+        let granted = |value| Vote::granted(Some(Counter::At(value)));
         let mut tally = Tally::new(3.into());
         tally.record(0, ServerAnswer::TimedOut);
         tally.record(2, granted(7));

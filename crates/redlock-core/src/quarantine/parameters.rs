@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use super::promotion::Promotion;
 use super::state::{Report, ReportSlot, State, States};
+use crate::cause::{Cause, CauseKind};
 use crate::clock::{Clock, micros, millis};
 use crate::config::{
     CheckPolicy, CheckedServer, Config, DEFAULT_MAX_READERS, Lifetimes, Safety, ServerCheck,
 };
 use crate::key::Key;
+use crate::protocol::answer::Vote;
 use crate::protocol::op::Op;
 use crate::protocol::votes::ServerAnswer;
 
@@ -195,31 +197,31 @@ impl GuardParameters {
         let earliest = latest.saturating_sub(micros(report.observed.round_trip()));
         let nearest = report.server_time.max(earliest).min(latest);
         match self.excessive_skew(report.server_time, nearest) {
-            Some(ahead) => {
-                Report { state: State::Refused(ServerAnswer::skewed(ahead / 1_000)), ..report }
-            }
+            Some(ahead) => Report {
+                state: State::Refused(ServerAnswer::skewed(ahead / 1_000).into()),
+                ..report
+            },
             None => report,
         }
     }
 
     /// The answer of a server that does not accept the settings of this process. `None`: its error has another reason.
-    pub(crate) fn refusal(&self, error: &str) -> Option<ServerAnswer> {
+    pub(crate) fn refusal(&self, error: &str) -> Option<Vote> {
         let (code, theirs) = error.split_once(' ')?;
-        let why = match code {
-            "EPOCH" => format!(
+        let (kind, why) = match code {
+            "EPOCH" => (CauseKind::OldEpoch, format!(
                 "{theirs}: `epoch` is {} here and {theirs} on the server, so this process is out of date; deploy the \
                  current configuration",
                 self.epoch
-            ),
-            "RESHARDING" => {
+            )),
+            "RESHARDING" => (CauseKind::Resharding, 
                 "keys still move to other groups; set `previous` (REDLOCK_PREVIOUS) in this process to the same \
                  groups as in the other processes"
-                    .into()
-            }
-            "CONFIG" => self.differs_from(theirs),
+                    .into()),
+            "CONFIG" => (CauseKind::OtherSettings, self.differs_from(theirs)),
             _ => return None,
         };
-        Some(ServerAnswer::Refused(format!("{code} {why}").into()))
+        Some(Vote::refused(Cause::new(kind, format!("{code} {why}"))))
     }
 
     /// The error for a server that processes with another configuration use.

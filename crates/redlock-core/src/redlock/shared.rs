@@ -1,13 +1,25 @@
 //! The lock service that the clones of a configuration share.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use tokio::runtime::Handle;
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle};
 
 use super::Redlock;
 use super::fork::ProcessContext;
-use crate::config::{Config, SharedService};
+use crate::config::Config;
 use crate::lock::context::Context;
+
+/// The lock services that were converted from configurations.
+static SERVICES: Mutex<Vec<SharedService>> = Mutex::new(Vec::new());
+
+struct SharedService {
+    /// The identity of its configuration.
+    identity: Arc<()>,
+    context: Weak<Context>,
+    /// The runtime of its connections. `None` if it depends on no runtime, or if that is not known yet.
+    runtime: Option<runtime::Id>,
+}
 
 /// Returns the lock service that the clones of this configuration share, and creates it if there is none. Layers that
 /// are made from these clones therefore have the same locks and connections, and are closed together.
@@ -34,27 +46,28 @@ impl From<Config> for Redlock {
     fn from(config: Config) -> Self {
         let needs_runtime = !config.memory && !config.settings.own_thread;
         let runtime = Handle::try_current().ok().filter(|_| needs_runtime).map(|now| now.id());
-        let services = Arc::clone(&config.shared);
         // Locked until the new service is in the list, so that two threads do not create one each.
-        let mut services = services.lock();
-        services.retain(|service| open(service).is_some());
+        let mut services = SERVICES.lock();
+        services.retain(|service| service.context.strong_count() > 0);
         for service in &mut *services {
-            if (runtime.is_none() || service.runtime.is_none() || service.runtime == runtime)
+            if Arc::ptr_eq(&service.identity, &config.identity)
+                && (runtime.is_none() || service.runtime.is_none() || service.runtime == runtime)
                 && let Some(context) = open(service)
             {
                 service.runtime = service.runtime.or(runtime);
                 return Self { context: ProcessContext::new(context) };
             }
         }
+        let identity = Arc::clone(&config.identity);
         let redlock = Self::new(config);
         let context = Arc::<Context>::downgrade(&redlock.context);
-        services.push(SharedService { context, runtime });
+        services.push(SharedService { identity, context, runtime });
         redlock
     }
 }
 
 /// Returns the service if it still grants locks in this process.
 fn open(service: &SharedService) -> Option<Arc<Context>> {
-    let context: Arc<Context> = service.context.upgrade()?.downcast().ok()?;
+    let context = service.context.upgrade()?;
     (context.check_process().is_ok() && context.check_not_closed().is_ok()).then_some(context)
 }

@@ -16,10 +16,11 @@ use tokio::time::{Instant, sleep};
 
 use super::route::{Hint, Route};
 use super::{CallError, Reply};
+use crate::cause::Cause;
+use crate::client::PrimaryConnection;
+use crate::client::resp::Frame;
 use crate::config::{CheckedServer, LONGEST_CONNECT_DEADLINE};
-use crate::node::lane::link::Cause;
-use crate::node::redis::connection::Connection;
-use crate::node::redis::resp::Frame;
+use crate::tasks::reporter;
 
 /// The most calls in the queue, and the most that one connection has not answered.
 pub(super) const MOST_CALLS: usize = 1024;
@@ -64,14 +65,14 @@ pub(super) struct Driver {
     current: Option<Line>,
     /// Earlier connections, for whose replies callers still wait.
     retired: Vec<Line>,
-    attempt: Option<BoxFuture<'static, (Route, Result<Connection, Cause>)>>,
+    attempt: Option<BoxFuture<'static, (Route, Result<PrimaryConnection, Cause>)>>,
     /// The start of the latest attempt.
     attempted_at: Option<Instant>,
 }
 
 /// A connection, and the callers that wait for its replies.
 struct Line {
-    connection: Connection,
+    connection: PrimaryConnection,
     awaited: VecDeque<Answer>,
     /// The time of the last reply, or of the first call after it.
     heard_at: Instant,
@@ -196,7 +197,7 @@ impl Driver {
         }
     }
 
-    fn finish_attempt(&mut self, opened: Result<Connection, Cause>) {
+    fn finish_attempt(&mut self, opened: Result<PrimaryConnection, Cause>) {
         let now = Instant::now();
         let begun_at = self.attempted_at.unwrap_or(now);
         match (opened, &mut self.current) {
@@ -219,7 +220,7 @@ impl Driver {
                 // An attempt that ends late, as after the process was suspended, gives the old connection no more time.
                 old.expires_at = Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + LEAD);
                 if !std::mem::replace(&mut old.has_warned, true) {
-                    tracing::warn!(
+                    reporter::warn!(
                         server = %self.route.server().address(), %error,
                         "the client can't open a new connection and keeps its old one, so it may miss a failover"
                     );

@@ -10,6 +10,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "bb8-redis")]
+use bb8_redis::redis::aio::MultiplexedConnection;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -17,8 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use self::driver::{CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
+use crate::client::resp::Frame;
 use crate::config::{CheckedServer, Config, ConfigError, Server};
-use crate::node::redis::resp::Frame;
 
 /// The deadline for a reply. It is long, because a caller has to learn the result of a late write.
 const REPLY_WAIT: Duration = Duration::from_secs(120);
@@ -100,9 +102,7 @@ impl SharedConnection {
     #[must_use]
     pub fn through<M>(pool: bb8_redis::bb8::Pool<M>) -> Self
     where
-        M: bb8_redis::bb8::ManageConnection<
-                Connection = bb8_redis::redis::aio::MultiplexedConnection,
-            >,
+        M: bb8_redis::bb8::ManageConnection<Connection = MultiplexedConnection>,
         M::Error: fmt::Display,
     {
         Self::new(CheckedServer::of_pool(pool))

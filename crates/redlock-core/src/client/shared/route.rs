@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
+use crate::cause::Cause;
+use crate::client::resp::Frame;
+use crate::client::{Client, PrimaryConnection};
 use crate::config::{CheckedServer, Endpoint, LONGEST_CONNECT_DEADLINE};
-use crate::node::lane::link::Cause;
-use crate::node::redis::connection::Connection;
-use crate::node::redis::resp::Frame;
+use crate::tasks::reporter;
 
 /// The deadline for one of several seeds, so that a silent one leaves time for the others.
 const SEED_DEADLINE: Duration = Duration::from_secs(1);
@@ -34,7 +35,7 @@ pub(super) enum Hint {
 
 #[derive(Clone)]
 pub(super) struct Route {
-    server: CheckedServer,
+    client: Client,
     /// The servers to try in turn. Empty while Sentinels or a cluster name the primary.
     seeds: Vec<CheckedServer>,
     /// The target of the last redirect.
@@ -48,23 +49,23 @@ impl Route {
             Endpoint::Tcp { .. } | Endpoint::Unix(_) => vec![server.clone()],
             Endpoint::Sentinel { .. } | Endpoint::Cluster { .. } => Vec::new(),
         };
-        Self { server, seeds, owner: None, has_connected: false }
+        Self { client: Client::new(server), seeds, owner: None, has_connected: false }
     }
 
     pub(super) fn server(&self) -> &CheckedServer {
-        &self.server
+        &self.client.server
     }
 
     /// For how long a connection may be used. `None` if it notices every failover.
     pub(super) fn max_age(&self) -> Option<Duration> {
         (!self.seeds.is_empty())
-            .then(|| if self.server.has_pool() { POOL_AGE } else { ADDRESS_AGE })
+            .then(|| if self.client.server.has_pool() { POOL_AGE } else { ADDRESS_AGE })
     }
 
     /// Changes the hint if this error of a server is one.
     pub(super) fn read_hint(&self, code: &str, message: &str, hint: &mut Hint) {
         match (code, message.rsplit_once(' ')) {
-            ("MOVED", Some((_, node))) if !self.server.has_pool() => {
+            ("MOVED", Some((_, node))) if !self.client.server.has_pool() => {
                 *hint = Hint::Redirect(node.into())
             }
             ("MOVED" | "READONLY" | "CLUSTERDOWN" | "MASTERDOWN", _) => *hint = Hint::Elsewhere,
@@ -74,9 +75,9 @@ impl Route {
         }
     }
 
-    pub(super) async fn open(&mut self, hint: Hint) -> Result<Connection, Cause> {
+    pub(super) async fn open(&mut self, hint: Hint) -> Result<PrimaryConnection, Cause> {
         if self.seeds.is_empty() {
-            let opened = open(&self.server, LONGEST_CONNECT_DEADLINE).await;
+            let opened = Box::pin(self.client.connect(LONGEST_CONNECT_DEADLINE)).await;
             self.has_connected |= opened.is_ok();
             if self.has_connected || !self.fall_back_to_seeds().await {
                 return opened;
@@ -109,9 +110,9 @@ impl Route {
 
     /// Follows redirects from now on if the first seed that answers refuses `CLUSTER NODES`. Returns whether it does.
     async fn fall_back_to_seeds(&mut self) -> bool {
-        let seeds = self.server.endpoint.seeds().iter();
+        let seeds = self.client.server.endpoint.seeds().iter();
         let seeds: Vec<_> =
-            seeds.map(|seed| self.server.located_at(seed.host.clone(), seed.port)).collect();
+            seeds.map(|seed| self.client.server.located_at(seed.host.clone(), seed.port)).collect();
         for seed in &seeds {
             let Ok(mut connection) = open(seed, SEED_DEADLINE).await else { continue };
             connection.requests().command(2).arg("CLUSTER").arg("NODES");
@@ -119,8 +120,8 @@ impl Route {
                 Ok(Ok(Frame::Error(error)))
                     if error.starts_with(b"NOPERM ") || error.starts_with(b"ERR ") =>
                 {
-                    tracing::warn!(
-                        server = %self.server.address(), error = %String::from_utf8_lossy(error),
+                    reporter::warn!(
+                        server = %self.client.server.address(), error = %String::from_utf8_lossy(error),
                         "the client can't ask the cluster for its primaries, so it notices a failover late; grant the \
                          user +cluster|nodes"
                     );
@@ -141,11 +142,11 @@ impl Route {
             ("" | "?", Endpoint::Tcp { host, .. }) => host.as_str(),
             _ => host.trim_matches(['[', ']']),
         };
-        Some(self.server.located_at(host.into(), port.parse().ok()?))
+        Some(self.client.server.located_at(host.into(), port.parse().ok()?))
     }
 }
 
-async fn open(server: &CheckedServer, deadline: Duration) -> Result<Connection, Cause> {
+async fn open(server: &CheckedServer, deadline: Duration) -> Result<PrimaryConnection, Cause> {
     // Boxed, because the future is large.
-    Box::pin(Connection::open(server, deadline)).await
+    Box::pin(Client::new(server.clone()).connect(deadline)).await
 }

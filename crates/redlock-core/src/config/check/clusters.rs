@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(one().build().unwrap().key_prefix(), b"{locks}:");
         let own = one().key_prefix("eu:{foo}:").build().unwrap();
         assert_eq!(own.key_prefix(), b"eu:{foo}:");
-        assert_eq!(own.groups[0].servers()[0].slot.number, 12_182);
+        assert_eq!(own.groups[0].servers()[0].slot, 12_182);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::config::error::ConfigError;
 #[cfg(feature = "bb8-redis")]
 use crate::config::server::ServerPool;
 use crate::config::server::file::read_password;
-use crate::config::server::{Endpoint, Fault, NodeAddress, Password, Server, Slot, Tls};
+use crate::config::server::{Endpoint, Fault, NodeAddress, Password, Server, Tls};
 
 /// A server whose settings were checked. No connection was made.
 #[derive(Clone)]
@@ -22,7 +22,7 @@ pub(crate) struct CheckedServer {
     /// Empty for a server with an address of its own.
     pub(crate) sentinels: Arc<[Self]>,
     /// Only a cluster uses it.
-    pub(crate) slot: Slot,
+    pub(crate) slot: u16,
     /// For a node of a cluster: the seeds of that cluster. Its certificate may have the name of a seed.
     pub(crate) seeds_of_cluster: Arc<[NodeAddress]>,
     /// Makes the connections, with an address, a login and a TLS setup of its own.
@@ -101,7 +101,7 @@ impl CheckedServer {
 
     /// The same server with the slot of this key.
     pub(crate) fn for_key(&self, key: &str) -> Self {
-        Self { slot: Slot::default(), ..self.clone() }.with_slot_of(key)
+        self.clone().with_slot_of(key)
     }
 
     /// The same server in reports about Sentinels, which have no databases.
@@ -165,7 +165,7 @@ impl Server {
             database: self.database,
             tls: tls.map(Arc::new),
             sentinels: sentinels.into(),
-            slot: Slot::default(),
+            slot: 0,
             seeds_of_cluster: Arc::default(),
             #[cfg(feature = "bb8-redis")]
             pool: None,

@@ -1,8 +1,6 @@
 //! A Redis Cluster as one server: its seeds, and the slot that has all keys.
 
-use std::any::Any;
 use std::fmt;
-use std::sync::{Arc, OnceLock};
 
 use crate::config::server::{CheckedServer, Endpoint, Server};
 
@@ -28,15 +26,6 @@ impl fmt::Display for NodeAddress {
     }
 }
 
-/// The slot of a cluster that has all keys of a configuration.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Slot {
-    pub(crate) number: u16,
-    /// The check of its owner, which all connections share. Without a type, because this module is below that of the
-    /// check.
-    pub(crate) check: Arc<OnceLock<Arc<dyn Any + Send + Sync>>>,
-}
-
 impl Server {
     pub(in crate::config) fn is_cluster(&self) -> bool {
         !self.endpoint.seeds().is_empty()
@@ -60,7 +49,7 @@ impl CheckedServer {
 
     /// The same server with the slot of the keys that have this prefix.
     pub(in crate::config) fn with_slot_of(mut self, key_prefix: &str) -> Self {
-        self.slot.number = hash_tag(key_prefix.as_bytes()).map_or(0, slot_of);
+        self.slot = hash_tag(key_prefix.as_bytes()).map_or(0, slot_of);
         self
     }
 }

@@ -110,6 +110,11 @@ impl CheckedServer {
         matches!(&self.password, Password::Provided(provider) if provider.is_waiting())
     }
 
+    /// Whether the next connection may have another password.
+    pub(crate) const fn has_rotating_login(&self) -> bool {
+        matches!(self.password, Password::File(_) | Password::Provided(_))
+    }
+
     /// How to correct a login that the server refused.
     pub(crate) fn login_fix(&self) -> String {
         match &self.password {

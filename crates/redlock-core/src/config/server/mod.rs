@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 pub(crate) use self::checked::CheckedServer;
 pub(in crate::config) use self::cluster::DEFAULT_PREFIX;
-use self::cluster::Slot;
 pub(crate) use self::cluster::{NodeAddress, hash_tag, with_hash_tag};
 pub use self::credentials::Credentials;
 use self::file::in_utf8;

@@ -10,6 +10,7 @@ use super::call::Call;
 use super::exchange::exchange;
 use super::link::{ConnectionId, Connector, Link, ScriptBy};
 use super::{Failure, Lane};
+use crate::cause::{Cause, CauseKind};
 use crate::panic::{caught, caught_now};
 use crate::telemetry::server_error;
 
@@ -87,7 +88,7 @@ impl<C: Connector> Driver<C> {
         }
         while let Err(panicked) = caught("the connection task", self.drive()).await {
             // Not logged, because the logger may have panicked.
-            lane.mailbox.open_breaker(&panicked);
+            lane.mailbox.open_breaker(&Cause::other(panicked));
             self.failures = self.failures.saturating_add(1);
             if !lane.pause(lane.reconnection.delay(self.failures)).await {
                 break;
@@ -126,7 +127,10 @@ impl<C: Connector> Driver<C> {
             }
             let cause = match failure {
                 Failure::Cut(cause) | Failure::Idle(cause) | Failure::Down(cause) => cause,
-                Failure::Hung => format!("no answer within {:?}", lane.deadline.get()).into(),
+                Failure::Hung => Cause::new(
+                    CauseKind::TimedOut,
+                    format!("no answer within {:?}", lane.deadline.get()),
+                ),
             };
             lane.open_breaker(&cause);
             self.failures = self.failures.saturating_add(1);

@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::decode::describe;
-use super::resp::{Frame, Requests};
-use super::server_info::ServerInfo;
+use crate::client::resp::{Frame, Requests};
+use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks, ServerCheck};
 use crate::quarantine::state::Incarnation;
 
@@ -114,7 +114,7 @@ impl EvictionWatch {
     ) -> Result<(), Arc<str>> {
         let count = match info {
             Frame::Bulk(text) => find_number(text, b"\nevicted_keys:", &mut self.count_at),
-            Frame::Error(error) => return Err(describe(error)),
+            Frame::Error(error) => return Err(describe(error).message),
             _ => None,
         };
         match count {

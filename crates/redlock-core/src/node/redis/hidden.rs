@@ -4,13 +4,15 @@
 //! id works only in the plain mode, and often fails other checks too. Its first error therefore names all settings at
 //! once.
 
-use super::cluster::mode::adapt_checks;
-use super::connection::Connection;
-use super::resp::Frame;
-use super::server_info::{SECTIONS, ServerInfo};
+use super::cluster_mode::adapt_checks;
+use super::server_checks::SECTIONS;
+use crate::cause::{Cause, CauseKind};
+use crate::client::PrimaryConnection;
+use crate::client::error::error_code;
+use crate::client::resp::Frame;
+use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, CheckedServer, Checks, ServerCheck, with_hash_tag};
 use crate::key::Key;
-use crate::node::lane::link::Cause;
 
 /// Returns 0 if scripts can't run `INFO`, and otherwise 1.
 const READS_INFO: &str = "return type(redis.pcall('INFO', 'replication')) == 'string' and 1 or 0";
@@ -27,7 +29,11 @@ pub(super) struct Diagnosis<'a> {
 
 impl Diagnosis<'_> {
     /// Returns the error for a server that hides its replication id. `None` for any other server. It writes nothing.
-    pub(super) async fn of(self, connection: &mut Connection, info: &ServerInfo) -> Option<Cause> {
+    pub(super) async fn of(
+        self,
+        connection: &mut PrimaryConnection,
+        info: &ServerInfo,
+    ) -> Option<Cause> {
         // These have a better fix than the plain mode.
         if info.is_refused() || info.is_replica() || info.field("redis_mode") == Some("sentinel") {
             return None;
@@ -44,14 +50,14 @@ impl Diagnosis<'_> {
             _ => return None,
         };
         let needs_tag = match connection.reply().await.ok()? {
-            Frame::Error(error) => error.starts_with(b"CROSSSLOT"),
+            Frame::Error(error) => error_code(error) == "CROSSSLOT",
             _ => false,
         };
-        Some(Cause(self.advice(hidden, info, needs_tag).into()))
+        Some(Cause::new(CauseKind::Unsuitable, self.advice(hidden, info, needs_tag)))
     }
 
     /// The same for a connection on which the server has not described itself yet.
-    pub(super) async fn of_new(self, mut connection: Connection) -> Option<Cause> {
+    pub(super) async fn of_new(self, mut connection: PrimaryConnection) -> Option<Cause> {
         for section in SECTIONS {
             connection.requests().command(2).arg("INFO").arg(section);
         }

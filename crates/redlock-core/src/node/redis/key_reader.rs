@@ -7,12 +7,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::cluster::{self, mode::check_reader};
-use super::connection::Connection;
+use super::cluster_mode::check_reader;
 use super::decode::describe;
-use super::resp::Frame;
+use crate::cause::Cause;
+use crate::client::primary::cluster::ClusterFacts;
+use crate::client::resp::Frame;
+use crate::client::{Client, PrimaryConnection};
 use crate::config::{CheckedServer, Config};
-use crate::node::lane::link::Cause;
+use crate::protocol::answer::Vote;
 use crate::protocol::votes::ServerAnswer;
 use crate::report::ServerReport;
 use crate::token::{Token, label_of};
@@ -34,9 +36,8 @@ const END_OF_TOKEN: usize = 128;
 pub struct KeyReader {
     pub(super) server: String,
     /// `None` after a call that was not completed. Its replies would answer the next call.
-    pub(super) connection: Option<Connection>,
-    /// Empty unless the server is a cluster.
-    pub(super) cluster_facts: Vec<(&'static str, String)>,
+    pub(super) connection: Option<PrimaryConnection>,
+    pub(super) cluster_facts: Option<ClusterFacts>,
 }
 
 impl KeyReader {
@@ -67,7 +68,7 @@ impl KeyReader {
         pattern: &[u8],
         cursor: u64,
     ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
-        let scan = async |connection: &mut Connection| {
+        let scan = async |connection: &mut PrimaryConnection| {
             let requests = connection.requests();
             requests
                 .command(8)
@@ -104,7 +105,7 @@ impl KeyReader {
     ///
     /// Dropping the future closes the connection.
     pub async fn holders(&mut self, names: &[Vec<u8>]) -> Result<Vec<ServerAnswer>, ServerReport> {
-        let holders = async |connection: &mut Connection| {
+        let holders = async |connection: &mut PrimaryConnection| {
             for name in names {
                 let requests = connection.requests();
                 requests.command(4).arg("GETRANGE").arg(name).arg("0").number(END_OF_TOKEN);
@@ -144,7 +145,7 @@ impl KeyReader {
     ///
     /// Dropping the future closes the connection.
     pub async fn token(&mut self, name: &[u8]) -> Result<Option<Token>, ServerReport> {
-        let token = async |connection: &mut Connection| {
+        let token = async |connection: &mut PrimaryConnection| {
             connection.requests().command(2).arg("GET").arg(name);
             match connection.reply().await? {
                 Frame::Bulk(value) => {
@@ -158,37 +159,36 @@ impl KeyReader {
     }
 
     async fn open(server: &CheckedServer, config: &Config) -> Result<Self, ServerReport> {
-        match Connection::open(server, config.connect_deadline()).await {
+        let client = Client::new(server.clone());
+        match client.connect(config.connect_deadline()).await {
             Ok(connection) => {
                 let mut reader = Self {
                     server: server.address().into(),
                     connection: Some(connection),
-                    cluster_facts: cluster::facts(server),
+                    cluster_facts: client.cluster_facts(),
                 };
-                let check = async |connection: &mut Connection| {
+                let check = async |connection: &mut PrimaryConnection| {
                     check_reader(connection, server, config).await
                 };
                 reader.call(check).await.map(|()| reader)
             }
-            Err(Cause(cause)) => {
-                Err(ServerReport::new(server.address(), ServerAnswer::Refused(cause)))
-            }
+            Err(cause) => Err(ServerReport::new(server.address(), Vote::refused(cause))),
         }
     }
 
     pub(super) async fn call<T>(
         &mut self,
-        call: impl AsyncFnOnce(&mut Connection) -> Result<T, Cause>,
+        call: impl AsyncFnOnce(&mut PrimaryConnection) -> Result<T, Cause>,
     ) -> Result<T, ServerReport> {
         let answer = match self.connection.take() {
-            None => ServerAnswer::Refused("the connection is closed after an earlier error".into()),
+            None => Vote::refused(Cause::other("the connection is closed after an earlier error")),
             Some(mut connection) => match timeout(ANSWER_DEADLINE, call(&mut connection)).await {
                 Ok(Ok(answer)) => {
                     self.connection = Some(connection);
                     return Ok(answer);
                 }
-                Ok(Err(Cause(cause))) => ServerAnswer::Refused(cause),
-                Err(_) => ServerAnswer::TimedOut,
+                Ok(Err(cause)) => Vote::refused(cause),
+                Err(_) => ServerAnswer::TimedOut.into(),
             },
         };
         Err(ServerReport::new(&self.server, answer))
@@ -198,7 +198,7 @@ impl KeyReader {
 /// An error of the server, or a reply that no such command has.
 pub(super) fn unexpected(reply: Frame<'_>) -> Cause {
     match reply {
-        Frame::Error(error) => Cause(describe(error)),
-        other => Cause(format!("unexpected reply {}", other.kind()).into()),
+        Frame::Error(error) => describe(error),
+        other => Cause::other(format!("unexpected reply {}", other.kind())),
     }
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::decode::describe;
-use super::resp::{Frame, Requests};
 use super::scripts::{QUARANTINE, invoke};
+use crate::cause::Cause;
+use crate::client::resp::{Frame, Requests};
 use crate::clock::millis;
 use crate::key::Key;
-use crate::node::lane::link::{Cause, ScriptBy};
+use crate::node::lane::link::ScriptBy;
 use crate::protocol::op::Op;
 use crate::protocol::stage::Stage;
 use crate::quarantine::memory_use::MemoryUse;
@@ -121,10 +122,10 @@ pub(crate) fn decode_report(
     let (server_time, state) = match reply {
         Frame::Error(error) => {
             let refusal = parameters.refusal(&String::from_utf8_lossy(error));
-            (0, State::Refused(refusal.ok_or_else(|| Cause(describe(error)))?))
+            (0, State::Refused(refusal.ok_or_else(|| describe(error))?))
         }
         reply => decode_state(reply)
-            .ok_or_else(|| Cause("its reply about its state can't be understood".into()))?,
+            .ok_or_else(|| Cause::other("its reply about its state can't be understood"))?,
     };
     parameters.observe(&state);
     Ok(parameters.check_clock(Report { observed: Observed::since(sent_at), server_time, state }))

@@ -8,12 +8,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::connection::Connection;
 use super::decode::describe;
-use super::resp::Frame;
+use crate::cause::{Cause, CauseKind};
+use crate::client::PrimaryConnection;
+use crate::client::error::error_code;
+use crate::client::resp::Frame;
 use crate::config::{Config, Safety};
 use crate::key::Key;
-use crate::node::lane::link::Cause;
 
 const SCRIPT: &str = include_str!("scripts/quoted_prefix.lua");
 
@@ -73,7 +74,7 @@ impl QuotedPrefix {
     }
 
     /// Runs before the handshake, because that writes the record of this process.
-    pub(super) async fn check(&self, connection: &mut Connection) -> Result<(), Cause> {
+    pub(super) async fn check(&self, connection: &mut PrimaryConnection) -> Result<(), Cause> {
         let [record, counters, own] = self.keys.each_ref().map(Key::as_bytes);
         connection
             .requests()
@@ -87,8 +88,8 @@ impl QuotedPrefix {
             .number(UNUSED_AFTER.as_secs());
         let records = match connection.reply().await? {
             // These can pass before the handshake.
-            Frame::Error(error) if error.starts_with(b"LOADING") || error.starts_with(b"BUSY") => {
-                return Err(Cause(describe(error)));
+            Frame::Error(error) if matches!(error_code(error), "LOADING" | "BUSY") => {
+                return Err(describe(error));
             }
             Frame::Integer(records) => records,
             // A user without permission for those keys can't have locked them. The handshake names all other errors.
@@ -103,8 +104,12 @@ impl QuotedPrefix {
         };
         match *seen {
             Seen::Never => Ok(()),
-            Seen::InUse if records == 2 => Err(Cause(self.refusal_of_both.as_str().into())),
-            Seen::InUse | Seen::Gone { .. } => Err(Cause(self.refusal.as_str().into())),
+            Seen::InUse if records == 2 => {
+                Err(Cause::new(CauseKind::QuotedPrefix, &*self.refusal_of_both))
+            }
+            Seen::InUse | Seen::Gone { .. } => {
+                Err(Cause::new(CauseKind::QuotedPrefix, &*self.refusal))
+            }
         }
     }
 }

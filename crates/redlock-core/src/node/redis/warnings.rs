@@ -1,12 +1,15 @@
 //! Warnings about a server that votes. The log has each of them once, and `redlock doctor` shows them.
 
-use super::connection::Connection;
 use super::hidden::variable;
-use super::server_info::ServerInfo;
+use crate::client::PrimaryConnection;
+use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks};
 
 /// Returns the warning if nothing would lead a connection away from a primary that is cut off.
-pub(super) fn cut_off_primary(connection: &Connection, info: &ServerInfo) -> Option<&'static str> {
+pub(super) fn cut_off_primary(
+    connection: &PrimaryConnection,
+    info: &ServerInfo,
+) -> Option<&'static str> {
     let is_protected = connection.follows_failovers() || info.needs_replicas_to_write();
     (info.lists_a_replica() && !is_protected).then_some(
         "If this primary is cut off and its replica is promoted, both can grant the same lock, because an IP address, \

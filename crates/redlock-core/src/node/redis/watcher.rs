@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, SetOnce, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use super::connection::Connection;
 use super::decode::describe;
-use super::resp::Frame;
-use crate::config::{Backoff, CheckedServer, Config};
+use crate::cause::Cause;
+use crate::client::resp::Frame;
+use crate::client::{Client, PrimaryConnection};
+use crate::config::{Backoff, Config};
 use crate::key::Key;
-use crate::node::lane::link::Cause;
 use crate::tasks::{TaskRuntime, reporter};
 
 /// Time before another `CLIENT TRACKING` after the server refused it.
@@ -39,7 +39,7 @@ type Watched = HashMap<Arc<[u8]>, Vec<Arc<Notify>>>;
 /// Watches the keys of one server.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    server: CheckedServer,
+    client: Client,
     /// For a new connection, and for each answer on it.
     deadline: Duration,
     reconnection: Backoff,
@@ -101,9 +101,9 @@ impl From<Cause> for Failure {
 
 impl Watcher {
     /// Does not connect before a key is watched.
-    pub(crate) fn new(server: CheckedServer, config: &Config, tasks: TaskRuntime) -> Self {
+    pub(crate) fn new(client: Client, config: &Config, tasks: TaskRuntime) -> Self {
         Self {
-            server,
+            client,
             deadline: config.connect_deadline(),
             reconnection: config.settings.reconnection_interval,
             tasks,
@@ -143,19 +143,19 @@ impl Watcher {
         }
     }
 
-    async fn connect(&self) -> Result<Connection, Failure> {
-        let mut connection = Connection::open(&self.server, self.deadline).await?;
+    async fn connect(&self) -> Result<PrimaryConnection, Failure> {
+        let mut connection = self.client.connect(self.deadline).await?;
         connection.requests().command(3).arg("CLIENT").arg("TRACKING").arg("ON");
         let Ok(tracks) = timeout(self.deadline, connection.reply()).await else {
             let cause = format!("no answer to CLIENT TRACKING within {:?}", self.deadline);
-            return Err(Failure::Down(Cause(cause.into())));
+            return Err(Failure::Down(Cause::other(cause)));
         };
         match tracks? {
             Frame::Simple(b"OK") => {}
-            Frame::Error(error) => return Err(Failure::Refused(Cause(describe(error)))),
+            Frame::Error(error) => return Err(Failure::Refused(describe(error))),
             _ => {
                 let strange = "its answer to CLIENT TRACKING is not OK";
-                return Err(Failure::Refused(Cause(strange.into())));
+                return Err(Failure::Refused(Cause::other(strange)));
             }
         }
         Ok(connection)
@@ -181,7 +181,7 @@ impl Watcher {
     }
 
     /// Reads keys and receives notifications, until the connection breaks or is idle.
-    async fn serve(&self, mut connection: Connection, link: &Link) {
+    async fn serve(&self, mut connection: PrimaryConnection, link: &Link) {
         let mut in_flight: VecDeque<Read> = VecDeque::new();
         let idle = async {
             loop {
@@ -227,7 +227,7 @@ impl Watcher {
             Failure::Refused(cause) => {
                 if !self.is_refused.swap(true, Ordering::Relaxed) {
                     reporter::info!(
-                        server = %self.server.address(), %cause,
+                        server = %self.client.server.address(), %cause,
                         "server does not support key notifications; falling back to polling"
                     );
                 }
@@ -235,7 +235,7 @@ impl Watcher {
             }
             Failure::Down(cause) => {
                 reporter::debug!(
-                    server = %self.server.address(), %cause,
+                    server = %self.client.server.address(), %cause,
                     "can't connect for key notifications"
                 );
                 self.reconnection.delay(failed)

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::cause::CauseKind;
 use crate::error::LockError;
-
-/// Appears in a server's answer while its host name is still being resolved.
-const RESOLVER: &str = "the resolver of this machine";
+use crate::report::ServerReport;
 
 /// The reason why a machine does not see the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +18,12 @@ pub(super) enum Obstacle {
 
 impl Obstacle {
     pub(super) fn of(error: &LockError) -> Self {
-        let mut answers = error.servers().iter().map(|server| server.answer.to_string());
-        if answers.any(|answer| answer.contains(RESOLVER)) { Self::Resolver } else { Self::Servers }
+        let mut causes = error.servers().iter().map(ServerReport::cause);
+        if causes.any(|cause| cause == Some(CauseKind::SlowResolver)) {
+            Self::Resolver
+        } else {
+            Self::Servers
+        }
     }
 }
 
@@ -64,7 +67,7 @@ impl Delay {
             format!("the lock servers were out of reach for {whole:.1?}, which is more than half")
         } else if whole > min_hold / 5 * 3 {
             format!(
-                "{RESOLVER} was slow, and the lock servers were out of reach for {whole:.1?}, which is more than three \
+                "the resolver of this machine was slow, and the lock servers were out of reach for {whole:.1?}, which is more than three \
                  fifths"
             )
         } else {
@@ -121,16 +124,29 @@ mod tests {
             let _dropped = end.lock().map(|end| end.recv());
             Err(io::ErrorKind::NotFound.into())
         });
-        let config = Config::servers(["redis://late.test"]).safety(Safety::Plain).build().unwrap();
         let obstacle =
             async |redlock: &Redlock| Obstacle::of(&redlock.try_lock("k").await.unwrap_err());
-        let redlock = Redlock::new(config);
-        let is_named = async {
+        let is_named = async |url: &str, after: Duration| {
+            let redlock =
+                Redlock::new(Config::servers([url]).safety(Safety::Plain).build().unwrap());
+            let began = Instant::now();
             while obstacle(&redlock).await != Obstacle::Resolver {
                 sleep(Duration::from_millis(10)).await;
             }
+            while began.elapsed() < after {
+                assert_eq!(obstacle(&redlock).await, Obstacle::Resolver, "{url}");
+                sleep(Duration::from_millis(100)).await;
+            }
         };
-        timeout(Duration::from_secs(60), is_named).await.expect("the resolver is the obstacle");
+        let all = async {
+            tokio::join!(
+                is_named("redis://late.test", Duration::ZERO),
+                // The first attempt of these to connect ends before the lookup does.
+                is_named("redis+sentinel://late.test/main", Duration::from_secs(2)),
+                is_named("redis+cluster://late.test", Duration::from_secs(5)),
+            )
+        };
+        timeout(Duration::from_secs(60), all).await.expect("the resolver is the obstacle");
         drop(ends_on_drop);
 
         let cluster = Cluster::new(1);

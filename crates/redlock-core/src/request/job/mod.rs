@@ -13,6 +13,7 @@ use self::delay::{Delay, Obstacle};
 use self::sightings::Sightings;
 use super::acquisition::or_closed;
 use super::{LockRequest, ReportOutage};
+use crate::cause::CauseKind;
 use crate::error::{ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::key::Key;
@@ -109,8 +110,7 @@ impl<'r> Job<'r> {
                 // If machines with the same label have each locked the key on one server, they look like one holder.
                 // They release these keys immediately, so only a second denial counts.
                 ErrorKind::Contended => error.has_holder() && replace(&mut was_denied, true),
-                ErrorKind::Unavailable | ErrorKind::Expired => false,
-                _ => true,
+                _ => !is_outage(&error),
             };
             if is_final || began.elapsed() >= PATIENCE {
                 break error;
@@ -156,7 +156,11 @@ impl<'r> Job<'r> {
 
 /// Whether too few servers vote, and another attempt may find more.
 fn is_outage(error: &LockError) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired) && !error.is_occupied()
+    let servers = error.servers();
+    let hopeless =
+        servers.iter().filter(|server| server.cause().is_some_and(CauseKind::is_permanent));
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired)
+        && hopeless.count() <= servers.len() / 2
 }
 
 /// Whether so many servers are in quarantine that no machine gets a majority.

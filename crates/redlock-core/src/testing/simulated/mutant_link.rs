@@ -10,8 +10,10 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::client::Client;
 use super::link::{SimulatedLink, commands_of};
 use super::mutant::Mutant;
+use crate::cause::Cause;
 use crate::node::lane::call::Call;
-use crate::node::lane::link::{Cause, ConnectionId, Dialect, Link, ScriptBy};
+use crate::node::lane::link::{ConnectionId, Dialect, Link, ScriptBy};
+use crate::protocol::answer::Vote;
 use crate::protocol::reply::Reply;
 use crate::protocol::votes::ServerAnswer;
 
@@ -73,7 +75,7 @@ impl Link for MutantLink {
         self.link.id().filter(|_| self.client.mutant() != Some(Mutant::ReleaseOvertakes))
     }
 
-    fn refusal(&self) -> Option<ServerAnswer> {
+    fn refusal(&self) -> Option<Vote> {
         self.link.refusal()
     }
 

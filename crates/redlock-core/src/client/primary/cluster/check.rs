@@ -1,4 +1,4 @@
-//! The check of the owner that all connections of a configuration share.
+//! The check of the owner that all connections of a [`Client`](crate::client::Client) share.
 //!
 //! The check has one connection to each primary, and runs on its own thread. The lock connections that depend on it
 //! belong to different runtimes, and a handler that blocks one runtime must not stop the renewals of the standby. The
@@ -21,11 +21,11 @@ use super::question::ask;
 use super::routes::{Answers, Target};
 use super::tally::{Confirmation, Owner, Tally};
 use super::view::Member;
-use crate::clock::{Clock, Moment, SystemClock};
+use crate::cause::{Cause, CauseKind};
+use crate::client::connection::Connection;
+use crate::client::primary::check::INTERVAL;
+use crate::clock::{Moment, system_now};
 use crate::config::CheckedServer;
-use crate::node::lane::link::Cause;
-use crate::node::redis::connection::Connection;
-use crate::node::redis::primary::INTERVAL;
 use crate::tasks::{reporter, run_on_thread};
 
 /// The age up to which answers are good enough for a new connection. It is also the shortest time from one question
@@ -39,16 +39,14 @@ const LINGER: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(super) struct Status {
     /// The error is the reason why no owner has a majority.
-    pub(super) confirmation: Result<Confirmation, String>,
+    pub(super) confirmation: Result<Confirmation, Cause>,
     /// Every node that the check wants to hear was asked at this moment or later, and has answered or failed.
     pub(super) complete_since: Option<Moment>,
 }
 
 /// The state that the thread shares with the connections. It outlives the thread.
 #[derive(Debug)]
-pub(super) struct SharedCheck {
-    /// Keeps running while the machine is suspended.
-    pub(super) clock: Arc<SystemClock>,
+pub(in crate::client) struct SharedCheck {
     /// Each connection has a receiver.
     status: watch::Sender<Status>,
     /// Nodes that were last asked before this moment are asked again.
@@ -62,16 +60,10 @@ pub(super) struct SharedCheck {
 }
 
 impl SharedCheck {
-    /// Returns the check of a cluster.
-    pub(super) fn of(cluster: &CheckedServer) -> Arc<Self> {
-        let shared = cluster.slot.check.get_or_init(|| Self::new());
-        Arc::clone(shared).downcast().unwrap_or_else(|_| Self::new())
-    }
-
-    fn new() -> Arc<Self> {
-        let confirmation = Err("no node of the cluster has answered so far".into());
+    pub(in crate::client) fn new() -> Arc<Self> {
+        let confirmation =
+            Err(Cause::new(CauseKind::TimedOut, "no node of the cluster has answered so far"));
         Arc::new(Self {
-            clock: Arc::default(),
             status: watch::Sender::new(Status { confirmation, complete_since: None }),
             due: Mutex::default(),
             is_due: Notify::new(),
@@ -100,7 +92,7 @@ impl SharedCheck {
         cluster: &CheckedServer,
     ) -> Result<(Moment, watch::Receiver<Status>), Cause> {
         let status = self.status.subscribe();
-        let since = self.clock.now().earlier_by(RECENT);
+        let since = system_now().earlier_by(RECENT);
         self.ask_again_before(since);
         self.is_due.notify_one();
         let mut thread = self.thread.lock();
@@ -109,7 +101,7 @@ impl SharedCheck {
             *thread = (process::id(), Arc::downgrade(&running));
             let run = move || async move { check.run(&cluster, running).await };
             run_on_thread("redlock-cluster", run).map_err(|error| {
-                Cause(format!("can't start the thread that checks the cluster ({error})").into())
+                Cause::other(format!("can't start the thread that checks the cluster ({error})"))
             })?;
         }
         Ok((since, status))
@@ -136,7 +128,7 @@ impl SharedCheck {
         let mut paused_until: HashMap<Target, Instant> = HashMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut needed_at = self.clock.now();
+        let mut needed_at = system_now();
         loop {
             // The next connection to a seed may lead to a node that knows more.
             idle.retain(|one, _| {
@@ -155,7 +147,7 @@ impl SharedCheck {
                         if let Some(until) = pause {
                             sleep_until(until).await;
                         }
-                        (ask(cluster, &target, connection, &self.clock).await, target)
+                        (ask(cluster, &target, connection).await, target)
                     });
                 }
             }
@@ -170,11 +162,11 @@ impl SharedCheck {
                     }
                     targets = survey.publish();
                 }
-                () = self.is_due.notified() => needed_at = self.clock.now(),
+                () = self.is_due.notified() => needed_at = system_now(),
                 _ = ticks.tick() => {
                     // Under the lock, so that a new connection either keeps this thread or starts another.
                     let _thread = self.thread.lock();
-                    let now = self.clock.now();
+                    let now = system_now();
                     if self.status.receiver_count() > 0 {
                         needed_at = now;
                     } else if now.since(needed_at) >= LINGER {
@@ -203,7 +195,7 @@ impl Survey<'_> {
     /// the others.
     fn publish(&mut self) -> HashSet<Target> {
         let tally = Tally::of(&self.answers);
-        let confirmation = tally.confirmation(self.cluster.slot.number);
+        let confirmation = tally.confirmation(self.cluster.slot);
         let mut targets = tally.voters();
         match &confirmation {
             Ok(confirmed) => *self.check.members.lock() = tally.members(&confirmed.owner),
@@ -230,7 +222,7 @@ impl Survey<'_> {
     }
 
     fn log_change(&mut self, owner: &Owner) {
-        let (server, slot) = (self.cluster.address(), self.cluster.slot.number);
+        let (server, slot) = (self.cluster.address(), self.cluster.slot);
         if let Some(previous) = self.owner.replace(owner.clone()).filter(|last| last != owner) {
             reporter::info!(
                 %server, slot, from = %previous.id, to = %owner.id, config_epoch = owner.epoch,

@@ -11,7 +11,7 @@ mod last_known;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::process;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,14 +19,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-pub(super) use self::last_known::Name;
-use crate::clock::{Clock, Moment, SystemClock};
+pub(crate) use self::last_known::Name;
+use crate::cause::{Cause, CauseKind};
+use crate::clock::{Moment, system_now};
 use crate::config::{CheckedServer, Endpoint};
-use crate::node::lane::link::Cause;
-
-/// Why there is no connection while a lookup runs.
-pub(super) const SLOW_RESOLVER: &str =
-    "the resolver of this machine has not answered for its host name";
 
 /// The longest wait of one caller.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -53,7 +49,7 @@ struct Lookup {
 
 #[derive(Clone, Debug)]
 struct Answer {
-    addresses: Result<Vec<SocketAddr>, (io::ErrorKind, String)>,
+    addresses: Result<Vec<SocketAddr>, Cause>,
     /// The resolver reached no name server, so the error says nothing about the name.
     is_missing: bool,
     at: Instant,
@@ -61,12 +57,12 @@ struct Answer {
 
 /// The addresses of a server, and how they were found.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Route {
-    pub(super) addresses: Vec<SocketAddr>,
+pub(crate) struct Route {
+    pub(crate) addresses: Vec<SocketAddr>,
     /// `None` if no lookup was needed.
-    pub(super) name: Option<Name>,
+    pub(crate) name: Option<Name>,
     /// The resolver gave no answer, and the addresses are those of an earlier one.
-    pub(super) is_last_known: bool,
+    pub(crate) is_last_known: bool,
 }
 
 impl Route {
@@ -74,26 +70,44 @@ impl Route {
     ///
     /// Another server may have got a last known address, and would grant locks that others hold. So only the run that
     /// the name has led to is accepted there, as if the connection to it had never broken.
-    pub(super) fn reached(&self, run_id: Option<&Arc<str>>) -> Result<(), Cause> {
+    pub(crate) fn reached(&self, run_id: Option<&Arc<str>>) -> Result<(), Cause> {
         let Some(name) = &self.name else { return Ok(()) };
         if !self.is_last_known {
             name.note_run(run_id);
         } else if run_id.is_none() || name.run_id().as_ref() != run_id {
             let doubt =
                 "the server at its last known address has restarted, or may be a different server";
-            return Err(Cause(format!("{SLOW_RESOLVER}, and {doubt}").into()));
+            let resolver = slow_resolver();
+            return Err(resolver.reworded(format!("{resolver}, and {doubt}")));
         }
         Ok(())
     }
 }
 
+/// Why there is no connection while a lookup runs.
+pub(crate) fn slow_resolver() -> Cause {
+    Cause::new(
+        CauseKind::SlowResolver,
+        "the resolver of this machine has not answered for its host name",
+    )
+}
+
+/// Names the resolver in the cause of a failure if the resolver has not answered yet for this server.
+pub(crate) fn blame_resolver(server: &CheckedServer, cause: Cause) -> Cause {
+    let resolver = slow_resolver();
+    match is_looking_up(server) && cause.kind != resolver.kind {
+        true => resolver.reworded(format!("{cause}: {resolver}")),
+        false => cause,
+    }
+}
+
 /// Returns the addresses of a server. None for a server without a host name, or behind a pool.
-pub(super) async fn addresses(server: &CheckedServer) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn addresses(server: &CheckedServer) -> Result<Vec<SocketAddr>, Cause> {
     Ok(route(server).await?.addresses)
 }
 
 /// Returns the current addresses of a server, or the last known ones while the resolver gives no answer.
-pub(super) async fn route(server: &CheckedServer) -> io::Result<Route> {
+pub(crate) async fn route(server: &CheckedServer) -> Result<Route, Cause> {
     if server.has_pool() {
         return Ok(Route::default());
     }
@@ -107,16 +121,11 @@ pub(super) async fn route(server: &CheckedServer) -> io::Result<Route> {
     Ok(route)
 }
 
-/// The time on the clock of [`refresh`], which keeps running while the machine is suspended.
-pub(super) fn now() -> Moment {
-    static CLOCK: LazyLock<SystemClock> = LazyLock::new(SystemClock::new);
-    CLOCK.now()
-}
-
 /// Returns the last answer for a name, and when its lookup began. If that is `max_age` ago or longer, asks again first, and
 /// waits briefly for the resolver. All callers share one lookup.
-pub(super) async fn refresh(name: &Name, max_age: Duration) -> Option<(Moment, Vec<IpAddr>)> {
-    let is_recent = name.last_answer().is_some_and(|(asked_at, _)| now().since(asked_at) < max_age);
+pub(crate) async fn refresh(name: &Name, max_age: Duration) -> Option<(Moment, Vec<IpAddr>)> {
+    let is_recent =
+        name.last_answer().is_some_and(|(asked_at, _)| system_now().since(asked_at) < max_age);
     if !is_recent && let Ok((mut answer, began)) = join_lookup(name) {
         let patience = SHORT_PATIENCE.saturating_sub(began.elapsed());
         drop(timeout(patience, answer.wait_for(Option::is_some)).await);
@@ -139,7 +148,7 @@ fn join_lookup(name: &Name) -> io::Result<(watch::Receiver<Option<Answer>>, Inst
 }
 
 /// Whether the resolver has not answered yet for this server.
-pub(super) fn is_looking_up(server: &CheckedServer) -> bool {
+pub(crate) fn is_looking_up(server: &CheckedServer) -> bool {
     let lookups = LOOKUPS.lock();
     lookups.iter().any(|lookup| lookup.name.server == server.address() && lookup.is_running())
 }
@@ -147,14 +156,15 @@ pub(super) fn is_looking_up(server: &CheckedServer) -> bool {
 impl Lookup {
     fn begin(name: &Name) -> io::Result<Self> {
         let (answered, answer) = watch::channel(None);
-        let (asked, began, moment) = (name.clone(), Instant::now(), now());
+        let (asked, began, moment) = (name.clone(), Instant::now(), system_now());
         thread::Builder::new().name("redlock-lookup".into()).spawn(move || {
             let addresses = resolve(&asked.host);
             let is_missing = addresses.as_ref().is_err_and(is_no_answer);
             if !is_missing {
                 asked.note_answer((began, moment), addresses.as_deref().unwrap_or_default());
             }
-            let addresses = addresses.map_err(|error| (error.kind(), error.to_string()));
+            let kind = if is_missing { CauseKind::SlowResolver } else { CauseKind::UnknownHost };
+            let addresses = addresses.map_err(|error| Cause::new(kind, error.to_string()));
             answered.send_replace(Some(Answer { addresses, is_missing, at: Instant::now() }));
         })?;
         Ok(Self { name: name.clone(), began, process: process::id(), is_awaited: true, answer })
@@ -204,7 +214,7 @@ impl Awaited {
         Ok(Self { answer, began, is_taken: false })
     }
 
-    async fn route(mut self, name: Name) -> io::Result<Route> {
+    async fn route(mut self, name: Name) -> Result<Route, Cause> {
         let mut answer = self.within(SHORT_PATIENCE.saturating_sub(self.began.elapsed())).await;
         if answer.is_none() && name.addresses().is_none() {
             answer = self.within(PATIENCE).await;
@@ -214,11 +224,8 @@ impl Awaited {
         {
             return Ok(Route { addresses, name: Some(name), is_last_known: true });
         }
-        match answer.map(|answer| answer.addresses) {
-            Some(Ok(addresses)) => Ok(Route { addresses, name: Some(name), is_last_known: false }),
-            Some(Err((kind, error))) => Err(io::Error::new(kind, error)),
-            None => Err(io::Error::new(io::ErrorKind::TimedOut, SLOW_RESOLVER)),
-        }
+        let addresses = answer.ok_or_else(slow_resolver)?.addresses?;
+        Ok(Route { addresses, name: Some(name), is_last_known: false })
     }
 
     /// Takes the result, unless the lookup still runs after this time.
@@ -226,7 +233,7 @@ impl Awaited {
         let answered = timeout(patience, self.answer.wait_for(Option::is_some)).await.ok()?;
         self.is_taken = true;
         answered.ok().and_then(|answer| answer.clone()).or_else(|| {
-            let failed = (io::ErrorKind::Other, "the lookup of its host name failed".into());
+            let failed = Cause::other("the lookup of its host name failed");
             Some(Answer { addresses: Err(failed), is_missing: true, at: Instant::now() })
         })
     }
@@ -285,7 +292,7 @@ pub(crate) mod replaced {
         RESOLVERS.lock().insert(host.to_owned(), Arc::new(resolver));
     }
 
-    pub(super) fn of(host: &str) -> Option<Resolver> {
+    pub(crate) fn of(host: &str) -> Option<Resolver> {
         RESOLVERS.lock().get(host).cloned()
     }
 }

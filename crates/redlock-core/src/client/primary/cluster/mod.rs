@@ -1,7 +1,7 @@
 //! A Redis Cluster as one server: the node that owns the slot of the key prefix.
 //!
 //! Following `MOVED` is not enough, because a primary that is cut off accepts writes for many seconds after its replica
-//! has taken over. So the rules of [Sentinels](super::primary) apply, with the primaries of the cluster in their place:
+//! has taken over. So the rules of [Sentinels](super::sentinel) apply, with the primaries of the cluster in their place:
 //!
 //! 1. A connection is used only while a majority of the primaries has named its node as the owner within
 //!    [`LEAVING_TIME`](crate::config::LEAVING_TIME). The quarantine is longer by that time (`model --mutant M62`).
@@ -15,10 +15,8 @@
 //!
 //! [`check`] puts a [`question`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
 //! [`routes`] finds the address of each node.
-//! [`mode`] handles a cluster node that was configured with the URL of a single server.
 
 mod check;
-pub(super) mod mode;
 mod question;
 mod routes;
 mod tally;
@@ -31,13 +29,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use self::check::{SharedCheck, Status};
+pub(in crate::client) use self::check::SharedCheck;
+use self::check::Status;
 use self::routes::Target;
 use self::tally::{Confirmation, Owner};
-use super::connection::Connection;
-use super::primary::{Confirmed, Primary, PrimaryCheck, Source};
+use super::check::{Confirmed, Primary, PrimaryCheck, Source};
+use crate::cause::{Cause, CauseKind};
+use crate::client::connection::Connection;
+use crate::client::lookup::blame_resolver;
 use crate::config::{CheckedServer, NodeAddress};
-use crate::node::lane::link::Cause;
 
 /// The longest wait of a new connection for the owner. It covers a seed and a primary that do not answer.
 const DEADLINE: Duration = Duration::from_secs(4);
@@ -50,8 +50,11 @@ const ONE_SHARD: &str = "The cluster has one shard, so nothing protects against 
 const FULL_COVERAGE: &str = "a dead one stops all locks unless cluster-require-full-coverage is no";
 
 /// Returns the owner of the slot, and the check for a connection to it.
-pub(super) async fn locate(cluster: &CheckedServer) -> Result<PrimaryCheck, Cause> {
-    let check = SharedCheck::of(cluster);
+pub(in crate::client) async fn locate(
+    check: &Arc<SharedCheck>,
+    cluster: &CheckedServer,
+) -> Result<(PrimaryCheck, OwnerNode), Cause> {
+    let check = Arc::clone(check);
     let (since, mut status) = check.subscribe(cluster)?;
     let is_decided = |status: &Status| {
         let is_usable = |one: &Confirmation| one.at >= since && one.address.is_ok();
@@ -60,40 +63,48 @@ pub(super) async fn locate(cluster: &CheckedServer) -> Result<PrimaryCheck, Caus
     // After the deadline, the last status has the reason.
     let _in_time = timeout(DEADLINE, status.wait_for(is_decided)).await.is_ok();
     let confirmation = status.borrow_and_update().confirmation.clone();
-    let confirmation = confirmation.map_err(|why| Cause(why.into()))?;
+    let confirmation = confirmation.map_err(|cause| blame_resolver(cluster, cause))?;
     check.warn_once(cluster.address(), &confirmation);
     let Confirmation { owner, at, address, .. } = confirmation;
     let NodeAddress { host, port } = address.map_err(|why| {
-        let slot = cluster.slot.number;
-        Cause(format!("the owner of slot {slot} in the cluster can't be reached ({why})").into())
+        let slot = cluster.slot;
+        blame_resolver(
+            cluster,
+            why.reworded(format!(
+                "the owner of slot {slot} in the cluster can't be reached ({why})"
+            )),
+        )
     })?;
     let address = NodeAddress { host: host.clone(), port };
     let node = OwnerNode(Target { address, id: Some(owner.id.clone()) });
     let primary = Primary { host, port, failover: owner.epoch };
-    let confirmed = Confirmed::new(Arc::clone(&check.clock), at);
+    let confirmed = Confirmed::new(Some(at));
     let (renewed, server) = (Arc::clone(&confirmed), cluster.address().to_owned());
     let watching = follow(status, owner, move |confirmation| {
         renewed.renew(confirmation.at);
         // A replica can be added at any time.
         check.warn_once(&server, confirmation);
     });
-    Ok(PrimaryCheck::new(Source::Cluster, primary, confirmed, watching).with_owner(node))
+    Ok((PrimaryCheck::new(Source::Cluster(primary), confirmed, watching), node))
 }
 
 /// The node to which a new connection has to lead.
 #[derive(Clone, Debug)]
-pub(super) struct OwnerNode(Target);
+pub(in crate::client) struct OwnerNode(Target);
 
 impl OwnerNode {
     /// Refuses a connection to another node. The address may lead to several nodes, and a previous owner that is cut off
     /// would grant locks under the confirmations of its successor.
-    pub(super) async fn check(
+    pub(in crate::client) async fn check(
         &self,
         node: &CheckedServer,
         connection: &mut Connection,
     ) -> Result<(), Cause> {
-        let explain = |cause| {
-            Cause(format!("{cause} (the owner of the slot was found at {})", self.0.address).into())
+        let explain = |cause: Cause| {
+            cause.reworded(format!(
+                "{cause} (the owner of the slot was found at {})",
+                self.0.address
+            ))
         };
         question::view_of(node, &self.0, connection).await.map(drop).map_err(explain)
     }
@@ -111,7 +122,10 @@ async fn follow(
         match confirmation {
             Ok(now) if now.owner == owner => on_confirmation(&now),
             Ok(_) => {
-                return Cause("the slot of the locks has another owner or config epoch".into());
+                return Cause::new(
+                    CauseKind::NotPrimary,
+                    "the slot of the locks has another owner or config epoch",
+                );
             }
             Err(_) => {}
         }
@@ -119,27 +133,34 @@ async fn follow(
     pending().await
 }
 
-/// The facts about a cluster for `redlock doctor`, as a connection to it has found them. Empty for other servers.
-pub(super) fn facts(server: &CheckedServer) -> Vec<(&'static str, String)> {
-    let confirmation = server.is_cluster().then(|| SharedCheck::of(server).confirmation());
-    let Some(confirmation) = confirmation.flatten() else { return Vec::new() };
-    let warning = confirmation.is_unprotected().then(|| ("one shard", ONE_SHARD.to_owned()));
-    let Confirmation { owner, address, shards, bare_shards, .. } = confirmation;
-    let mut facts = vec![("shards", shards.to_string()), ("slot", server.slot.number.to_string())];
-    facts.extend(address.ok().map(|address| ("owner", address.to_string())));
-    facts.push(("config epoch", owner.epoch.to_string()));
-    if shards > 1 && bare_shards > 0 {
-        facts.push(("shards without a replica", format!("{bare_shards} ({FULL_COVERAGE})")));
+/// The facts about a cluster for `redlock doctor`, as a connection to it has found them.
+#[derive(Clone, Debug)]
+pub(crate) struct ClusterFacts {
+    pub(crate) details: Vec<(&'static str, String)>,
+    pub(crate) warning: Option<(&'static str, String)>,
+}
+
+impl SharedCheck {
+    /// `None` unless a majority names an owner.
+    pub(in crate::client) fn facts(&self, cluster: &CheckedServer) -> Option<ClusterFacts> {
+        let confirmation = self.confirmation()?;
+        let warning = confirmation.is_unprotected().then(|| ("one shard", ONE_SHARD.to_owned()));
+        let Confirmation { owner, address, shards, bare_shards, .. } = confirmation;
+        let mut details = vec![("shards", shards.to_string()), ("slot", cluster.slot.to_string())];
+        details.extend(address.ok().map(|address| ("owner", address.to_string())));
+        details.push(("config epoch", owner.epoch.to_string()));
+        if shards > 1 && bare_shards > 0 {
+            details.push(("shards without a replica", format!("{bare_shards} ({FULL_COVERAGE})")));
+        }
+        Some(ClusterFacts { details, warning })
     }
-    facts.extend(warning);
-    facts
 }
 
 /// Counts these replies to `CLUSTER NODES`, each with whether it came from a seed. Returns the id of the confirmed owner.
 #[cfg(feature = "__verify")]
 pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) -> Option<String> {
     let answers = (1..=u16::MAX).zip(replies).map(|(port, (is_seed, text))| {
-        let view = view::View::parse(text, slot, has_tls).ok_or_else(String::new);
+        let view = view::View::parse(text, slot, has_tls).ok_or_else(|| Cause::other(""));
         let id = view.as_ref().ok().filter(|_| !is_seed).map(|view| view.myself.clone());
         let target = Target { address: NodeAddress { host: "host".into(), port }, id };
         (

@@ -7,13 +7,13 @@ use tokio::time::timeout;
 
 use super::routes::{Answer, Target};
 use super::view::View;
-use crate::clock::{Clock, Moment};
+use crate::cause::{Cause, CauseKind};
+use crate::client::connection::Connection;
+use crate::client::error::error_code;
+use crate::client::lookup::addresses;
+use crate::client::resp::Frame;
+use crate::clock::{Moment, system_now};
 use crate::config::{CheckedServer, NodeAddress};
-use crate::node::lane::link::Cause;
-use crate::node::redis::connection::Connection;
-use crate::node::redis::decode::describe;
-use crate::node::redis::lookup::addresses;
-use crate::node::redis::resp::Frame;
 
 /// The deadline for a connection to a node. The resolver and a credentials provider have their own.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
@@ -29,10 +29,9 @@ pub(super) async fn ask(
     cluster: &CheckedServer,
     target: &Target,
     connection: Option<Connection>,
-    clock: &impl Clock,
 ) -> (Answer, Option<Connection>) {
     let node = cluster.located_at(target.address.host.clone(), target.address.port);
-    let (begun_at, is_new_seed) = (clock.now(), target.id.is_none() && connection.is_none());
+    let (begun_at, is_new_seed) = (system_now(), target.id.is_none() && connection.is_none());
     let aliases = async { if is_new_seed { aliases_of(&node).await } else { Vec::new() } };
     let asking = async {
         let mut connection = match connection {
@@ -40,9 +39,10 @@ pub(super) async fn ask(
             // Boxed, because the future is large.
             None => Box::pin(Connection::open(&node, CONNECT_DEADLINE)).await?,
         };
-        let asked_at = clock.now();
+        let asked_at = system_now();
         let viewing = view_of(&node, target, &mut connection);
-        let late = |_| Cause(format!("no answer within {ANSWER_DEADLINE:?}").into());
+        let late =
+            |_| Cause::new(CauseKind::TimedOut, format!("no answer within {ANSWER_DEADLINE:?}"));
         let view = timeout(ANSWER_DEADLINE, viewing).await.map_err(late)??;
         Ok::<(Moment, View, Connection), Cause>((asked_at, view, connection))
     };
@@ -50,9 +50,7 @@ pub(super) async fn ask(
         (Ok((asked_at, view, connection)), aliases) => {
             (Answer { asked_at, view: Ok(view), aliases }, Some(connection))
         }
-        (Err(cause), aliases) => {
-            (Answer { asked_at: begun_at, view: Err(cause.to_string()), aliases }, None)
-        }
+        (Err(cause), aliases) => (Answer { asked_at: begun_at, view: Err(cause), aliases }, None),
     }
 }
 
@@ -72,10 +70,10 @@ pub(super) async fn view_of(
 ) -> Result<View, Cause> {
     connection.requests().command(2).arg("CLUSTER").arg("NODES");
     let reply = connection.reply().await?;
-    let view = decode_view(reply, node, address).map_err(|text| Cause(text.into()))?;
+    let view = decode_view(reply, node, address)?;
     // Another node may have got the address, even one of another cluster.
     if id.as_ref().is_some_and(|id| *id != view.myself) {
-        return Err(Cause("another node answers at this address".into()));
+        return Err(Cause::other("another node answers at this address"));
     }
     Ok(view)
 }
@@ -84,19 +82,25 @@ fn decode_view(
     reply: Frame<'_>,
     node: &CheckedServer,
     address: &NodeAddress,
-) -> Result<View, String> {
+) -> Result<View, Cause> {
     let has_tls = node.tls.is_some();
     let view = match reply {
-        Frame::Bulk(text) => View::parse(&String::from_utf8_lossy(text), node.slot.number, has_tls),
-        Frame::Error(error) if error.starts_with(b"NOPERM") => {
-            return Err("NOPERM the user may not run CLUSTER NODES; grant it +cluster|nodes".into());
+        Frame::Bulk(text) => View::parse(&String::from_utf8_lossy(text), node.slot, has_tls),
+        Frame::Error(error) if error_code(error) == "NOPERM" => {
+            return Err(Cause::new(
+                CauseKind::ClusterPermission,
+                "NOPERM the user may not run CLUSTER NODES; grant it +cluster|nodes",
+            ));
         }
         Frame::Error(error) if error.ends_with(b"cluster support disabled") => {
             let scheme = if has_tls { "rediss" } else { "redis" };
-            return Err(format!("it does not run in cluster mode; use {scheme}://{address}"));
+            return Err(Cause::new(
+                CauseKind::WrongUrl,
+                format!("it does not run in cluster mode; use {scheme}://{address}"),
+            ));
         }
-        Frame::Error(error) => return Err(describe(error).to_string()),
+        Frame::Error(error) => return Err(Cause::of_reply(error)),
         _ => None,
     };
-    view.ok_or_else(|| "its reply to CLUSTER NODES can't be understood".into())
+    view.ok_or_else(|| Cause::other("its reply to CLUSTER NODES can't be understood"))
 }

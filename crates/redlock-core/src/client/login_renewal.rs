@@ -11,12 +11,12 @@ use std::task::{Context, Poll};
 use tokio::time::{Instant, sleep_until};
 
 use super::resp::Requests;
+use crate::cause::Cause;
 use crate::config::{CheckedServer, Login, RenewalTime};
-use crate::node::lane::link::Cause;
 use crate::tasks::reporter;
 
 /// The renewal of the login of one connection.
-pub(super) struct LoginRenewal {
+pub(crate) struct LoginRenewal {
     server: CheckedServer,
     step: Step,
     /// The time of the current or the last renewal.
@@ -35,13 +35,13 @@ enum Step {
 }
 
 impl LoginRenewal {
-    pub(super) fn new(server: &CheckedServer, time: RenewalTime) -> Self {
+    pub(crate) fn new(server: &CheckedServer, time: RenewalTime) -> Self {
         let step = Step::login(server, time.at);
         Self { server: server.clone(), step, time, is_logged: false }
     }
 
     /// Writes `AUTH` if there is a new login.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, requests: &mut Requests) {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, requests: &mut Requests) {
         while let Step::Login(next) = &mut self.step {
             match next.as_mut().poll(cx) {
                 Poll::Pending => return,
@@ -57,15 +57,15 @@ impl LoginRenewal {
     }
 
     /// Whether the reply with this number is the one to `AUTH`.
-    pub(super) fn awaits(&self, reply: u64) -> bool {
+    pub(crate) fn awaits(&self, reply: u64) -> bool {
         matches!(self.step, Step::Sent { reply: awaited, .. } if awaited == reply)
     }
 
     /// Continues after the reply to `AUTH`, which may be an error.
-    pub(super) fn answered(&mut self, error: Option<&[u8]>) {
+    pub(crate) fn answered(&mut self, error: Option<&[u8]>) {
         let Step::Sent { next, .. } = self.step else { return };
         if let Some(error) = error {
-            return self.failed(&Cause::refused(error, &self.server).0);
+            return self.failed(&Cause::refused(error, &self.server).message);
         }
         self.is_logged = false;
         self.step = match next {

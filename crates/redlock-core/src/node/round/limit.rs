@@ -14,7 +14,7 @@ use slab::Slab;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::round::Round;
+use super::Round;
 
 /// Ends rounds whose callers wait for longer than a limit, and at most for half of it more.
 #[derive(Debug)]

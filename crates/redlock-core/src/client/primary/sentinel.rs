@@ -1,44 +1,29 @@
-//! The address of a primary that Sentinels name, and whether an open connection still leads to the primary.
-//!
-//! After a failover the previous primary can accept writes for 10 s, and for longer if it is cut off. A process that
-//! stays connected would acquire locks there, while others acquire them from the new primary. Two rules prevent that:
+//! Sentinels as the source. Two rules keep a process from staying on a previous primary:
 //!
 //! - Each connection begins with a [`Primary`] that a majority of the Sentinels named. A [`PrimaryCheck`] asks them
 //!   again once a second. It ends the connection if a majority names another primary, or if no majority has
-//!   confirmed this one for [`LEAVING_TIME`].
+//!   confirmed this one for `LEAVING_TIME`.
 //! - Two majorities share a Sentinel, which names the new primary only after the previous one. So every process has
-//!   left the previous primary within [`LEAVING_TIME`] after the first contact with the new one. That contact
+//!   left the previous primary within `LEAVING_TIME` after the first contact with the new one. That contact
 //!   begins a quarantine, which lasts for `max_ttl` and this time.
 //!
 //! Each failover has a new epoch, which is part of the primary. A former primary that the Sentinels choose again
 //! before it has become a replica lacks the locks in between, and only the epoch shows that.
-//!
-//! The primaries of a Redis Cluster name the owner of a slot by the same rules, see [`cluster`].
 
-use std::fmt;
-use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::{Fuse, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::cluster::{self, OwnerNode};
-use super::connection::Connection;
-use super::decode::describe;
-use super::lookup::{SLOW_RESOLVER, is_looking_up};
-use super::resp::Frame;
-use crate::clock::{Clock, Moment, SystemClock};
-use crate::config::{CheckedServer, Endpoint, LEAVING_TIME};
-use crate::node::lane::link::Cause;
+use super::check::{Confirmed, INTERVAL, Primary, PrimaryCheck, Source, kind_without_majority};
+use crate::cause::{Cause, CauseKind};
+use crate::client::connection::Connection;
+use crate::client::lookup::blame_resolver;
+use crate::client::resp::Frame;
+use crate::clock::system_now;
+use crate::config::CheckedServer;
 use crate::tasks::reporter;
-
-/// The time from one question to the next. A single one without a majority does not end a connection.
-pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The deadline for a connection to a Sentinel.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
@@ -46,165 +31,20 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// The deadline for the answer of a Sentinel.
 const ANSWER_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Returns the server at its present address. The check is for the connection to it. `None`: the server has an
-/// address of its own.
-pub(super) async fn locate(
+/// Returns the check for a connection to the primary that a majority of the Sentinels names.
+pub(in crate::client) async fn locate(
     server: &CheckedServer,
-) -> Result<(CheckedServer, Option<PrimaryCheck>), Cause> {
-    // Boxed, because the futures are large.
-    let check = match &server.endpoint {
-        Endpoint::Sentinel { primary, .. } => Box::pin(ask_sentinels(server, primary)).await?,
-        Endpoint::Cluster { .. } => Box::pin(cluster::locate(server)).await?,
-        Endpoint::Tcp { .. } | Endpoint::Unix(_) => return Ok((server.clone(), None)),
-    };
-    Ok((server.located_at(check.primary.host.clone(), check.primary.port), Some(check)))
-}
-
-async fn ask_sentinels(server: &CheckedServer, name: &str) -> Result<PrimaryCheck, Cause> {
-    let clock = Arc::new(SystemClock::new());
-    let asked_at = clock.now();
+    name: &str,
+) -> Result<PrimaryCheck, Cause> {
+    let asked_at = system_now();
     let mut sentinels = Sentinels::of(server, name);
     let answers = sentinels.ask(|answers| answers.majority().is_some()).await;
     let Some(primary) = answers.majority().cloned() else {
         return Err(answers.describe(name));
     };
-    let confirmed = Confirmed::new(clock, asked_at);
+    let confirmed = Confirmed::new(Some(asked_at));
     let watching = sentinels.watch(primary.clone(), Arc::clone(&confirmed));
-    Ok(PrimaryCheck::new(Source::Sentinels, primary, confirmed, watching))
-}
-
-/// Runs a step of connecting, and keeps asking the Sentinels meanwhile. The step can take longer than they may be
-/// silent.
-pub(super) async fn confirmed<T>(
-    primary: &mut Option<PrimaryCheck>,
-    step: impl Future<Output = Result<T, Cause>>,
-) -> Result<T, Cause> {
-    let mut step = pin!(step);
-    poll_fn(|cx| {
-        if let Some(primary) = primary {
-            primary.poll(cx)?;
-        }
-        step.as_mut().poll(cx)
-    })
-    .await
-}
-
-type Watching = Pin<Box<dyn Future<Output = Cause> + Send>>;
-
-/// Ends a connection that may lead to a previous primary.
-pub(super) struct PrimaryCheck {
-    source: Source,
-    primary: Primary,
-    confirmed: Arc<Confirmed>,
-    /// Ends when a majority names another primary.
-    watching: Fuse<Watching>,
-    /// Set in a cluster.
-    pub(super) owner: Option<Box<OwnerNode>>,
-}
-
-/// The servers that name a primary.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Source {
-    Sentinels,
-    /// The primaries of a cluster.
-    Cluster,
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Sentinels => "its Sentinels",
-            Self::Cluster => "the primaries of the cluster",
-        })
-    }
-}
-
-/// When a majority was last asked and confirmed the primary.
-pub(super) struct Confirmed {
-    /// Keeps running while the machine is suspended.
-    clock: Arc<SystemClock>,
-    at: Mutex<Moment>,
-}
-
-impl Confirmed {
-    pub(super) fn new(clock: Arc<SystemClock>, at: Moment) -> Arc<Self> {
-        Arc::new(Self { clock, at: Mutex::new(at) })
-    }
-
-    /// Notes a confirmation by a majority that was asked at this moment of the same clock.
-    pub(super) fn renew(&self, asked_at: Moment) {
-        let mut at = self.at.lock();
-        *at = asked_at.max(*at);
-    }
-}
-
-impl PrimaryCheck {
-    /// `watching` renews `confirmed`, and ends when a majority names another primary.
-    pub(super) fn new(
-        source: Source,
-        primary: Primary,
-        confirmed: Arc<Confirmed>,
-        watching: impl Future<Output = Cause> + Send + 'static,
-    ) -> Self {
-        let watching: Watching = Box::pin(watching);
-        Self { source, primary, confirmed, watching: watching.fuse(), owner: None }
-    }
-
-    pub(super) fn with_owner(self, owner: OwnerNode) -> Self {
-        Self { owner: Some(Box::new(owner)), ..self }
-    }
-
-    /// The epoch of the failover that made the server the primary.
-    pub(super) fn failover(&self) -> u64 {
-        self.primary.failover
-    }
-
-    /// Adds the address to the reason why there is no connection to it.
-    pub(super) fn explain(&self, cause: &Cause) -> Cause {
-        Cause(format!("{cause} ({} name the address {})", self.source, self.primary).into())
-    }
-
-    /// Returns the reason if the connection must not be used any longer. A reply counts only if this was called after
-    /// the reply had arrived, because the process may have been suspended in between.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Result<(), Cause> {
-        if let Poll::Ready(another) = self.watching.poll_unpin(cx) {
-            *self.confirmed.at.lock() = Moment::default();
-            return Err(another);
-        }
-        let confirmed_at = *self.confirmed.at.lock();
-        if self.confirmed.clock.now().since(confirmed_at) < LEAVING_TIME {
-            return Ok(());
-        }
-        let text = format!(
-            "no majority of {} has confirmed its address for {LEAVING_TIME:?}, and it may not be the primary any more",
-            self.source
-        );
-        Err(Cause(text.into()))
-    }
-}
-
-impl fmt::Debug for PrimaryCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PrimaryCheck").field("primary", &self.primary).finish_non_exhaustive()
-    }
-}
-
-/// A primary, as a majority names it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Primary {
-    pub(super) host: String,
-    pub(super) port: u16,
-    /// The epoch of the failover that made it the primary. In a cluster, its config epoch.
-    pub(super) failover: u64,
-}
-
-impl fmt::Display for Primary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{} since failover {}", self.host, self.port, self.failover),
-            false => write!(f, "{}:{} since failover {}", self.host, self.port, self.failover),
-        }
-    }
+    Ok(PrimaryCheck::new(Source::Sentinels(primary), confirmed, watching))
 }
 
 /// The Sentinels of a primary.
@@ -255,7 +95,7 @@ impl Sentinels {
         loop {
             sleep_until(next_round).await;
             next_round = Instant::now() + INTERVAL;
-            let asked_at = confirmed.clock.now();
+            let asked_at = system_now();
             let has_moved = |answers: &Answers| match answers.majority() {
                 Some(now) if *now == current => {
                     // At once, because a Sentinel that is down answers late.
@@ -270,7 +110,10 @@ impl Sentinels {
                     server = %self.server, from = %current, to = %now,
                     "the Sentinels name another primary; connecting to it"
                 );
-                return Cause(format!("its Sentinels name another primary, {now}").into());
+                return Cause::new(
+                    CauseKind::NotPrimary,
+                    format!("its Sentinels name another primary, {now}"),
+                );
             }
         }
     }
@@ -279,7 +122,7 @@ impl Sentinels {
 impl Sentinel {
     /// Returns the present primary. `None` if the Sentinel does not know its name. The error has the address of the
     /// Sentinel.
-    async fn primary(&mut self, name: &str) -> Result<Option<Primary>, String> {
+    async fn primary(&mut self, name: &str) -> Result<Option<Primary>, Cause> {
         let answer = async {
             let connection = match self.connection.take() {
                 Some(connection) => connection,
@@ -288,7 +131,13 @@ impl Sentinel {
             in_time(ANSWER_DEADLINE, "answer", self.request(connection, name)).await
         };
         let answer = answer.await;
-        answer.map_err(|cause| format!("{}: {cause}", self.server.address()))
+        answer.map_err(|cause| {
+            let kind = match cause.kind {
+                CauseKind::MissingLogin | CauseKind::WrongLogin => CauseKind::SentinelLogin,
+                kind => kind,
+            };
+            Cause::new(kind, format!("{}: {cause}", self.server.address()))
+        })
     }
 
     async fn request(
@@ -312,14 +161,11 @@ impl Sentinel {
 /// the next question uses its result.
 async fn connect(sentinel: &CheckedServer) -> Result<Connection, Cause> {
     let connecting = async {
-        let login = sentinel.login().await.map_err(|cause| Cause(cause.into()))?;
+        let login = sentinel.login().await.map_err(Cause::other)?;
         Connection::open_at(sentinel, None, login.as_ref()).await
     };
     let connected = in_time(CONNECT_DEADLINE, "connection", connecting).await;
-    connected.map_err(|cause| match is_looking_up(sentinel) {
-        true => Cause(format!("{cause}: {SLOW_RESOLVER}").into()),
-        false => cause,
-    })
+    connected.map_err(|cause| blame_resolver(sentinel, cause))
 }
 
 async fn in_time<T>(
@@ -327,7 +173,8 @@ async fn in_time<T>(
     what: &str,
     step: impl Future<Output = Result<T, Cause>>,
 ) -> Result<T, Cause> {
-    let missing = |_| Err(Cause(format!("no {what} within {deadline:?}").into()));
+    let missing =
+        |_| Err(Cause::new(CauseKind::TimedOut, format!("no {what} within {deadline:?}")));
     timeout(deadline, step).await.unwrap_or_else(missing)
 }
 
@@ -335,8 +182,8 @@ async fn in_time<T>(
 fn decode_failover(reply: Frame<'_>) -> Result<u64, Cause> {
     let mut fields = match reply {
         Frame::Map(fields) | Frame::Array(fields) => fields,
-        Frame::Error(error) => return Err(Cause(describe(error))),
-        _ => return Err(Cause("its description of the primary can't be understood".into())),
+        Frame::Error(error) => return Err(Cause::of_reply(error)),
+        _ => return Err(Cause::other("its description of the primary can't be understood")),
     };
     let _name = fields.find(|field| *field == Frame::Bulk(b"config-epoch"));
     let epoch = match fields.next() {
@@ -344,7 +191,7 @@ fn decode_failover(reply: Frame<'_>) -> Result<u64, Cause> {
         _ => None,
     };
     let epoch = epoch.and_then(|epoch| epoch.parse().ok());
-    epoch.ok_or_else(|| Cause("its description of the primary has no config-epoch".into()))
+    epoch.ok_or_else(|| Cause::other("its description of the primary has no config-epoch"))
 }
 
 fn decode_address(reply: Frame<'_>) -> Result<Option<(String, u16)>, Cause> {
@@ -352,11 +199,12 @@ fn decode_address(reply: Frame<'_>) -> Result<Option<(String, u16)>, Cause> {
         Frame::Nil => return Ok(None),
         Frame::Array(parts) => parts.exactly(),
         Frame::Error(error) if error.starts_with(b"ERR unknown command") => {
-            return Err(Cause(
-                "it is not a Sentinel; Sentinels usually listen on port 26379".into(),
+            return Err(Cause::new(
+                CauseKind::WrongUrl,
+                "it is not a Sentinel; Sentinels usually listen on port 26379",
             ));
         }
-        Frame::Error(error) => return Err(Cause(describe(error))),
+        Frame::Error(error) => return Err(Cause::of_reply(error)),
         _ => None,
     };
     if let Some([Frame::Bulk(host), Frame::Bulk(port)]) = parts
@@ -365,7 +213,7 @@ fn decode_address(reply: Frame<'_>) -> Result<Option<(String, u16)>, Cause> {
     {
         return Ok(Some((host.into(), port)));
     }
-    Err(Cause("its answer is not an address".into()))
+    Err(Cause::other("its answer is not an address"))
 }
 
 /// The answers of the Sentinels to one question.
@@ -375,7 +223,7 @@ struct Answers {
     named: Vec<Primary>,
     /// The number of Sentinels that do not know the name.
     unknown: usize,
-    failures: Vec<String>,
+    failures: Vec<Cause>,
 }
 
 impl Answers {
@@ -392,15 +240,24 @@ impl Answers {
                 "its Sentinels know no primary \"{primary}\": write the name that follows `sentinel monitor` in \
                  their configuration"
             );
-            return Cause(text.into());
+            return Cause::new(CauseKind::UnknownPrimary, text);
         }
         let named = self.named.iter().map(|address| format!("one names {address}"));
         let unknown = (self.unknown > 0).then(|| format!("{} do not know its name", self.unknown));
         let reasons: Vec<String> =
-            self.failures.iter().cloned().chain(named).chain(unknown).collect();
-        let text =
-            format!("no majority of its Sentinels names its address ({})", reasons.join("; "));
-        Cause(text.into())
+            self.failures.iter().map(Cause::to_string).chain(named).chain(unknown).collect();
+        let kind =
+            kind_without_majority(self.failures.iter(), self.asked, CauseKind::NoSentinelMajority);
+        let fix = match kind {
+            CauseKind::SentinelLogin => {
+                "; Sentinels have a login of their own: set sentinel_password in the URL"
+            }
+            _ => "",
+        };
+        Cause::new(
+            kind,
+            format!("no majority of its Sentinels names its address ({}){fix}", reasons.join("; ")),
+        )
     }
 }
 
@@ -455,7 +312,7 @@ mod tests {
     #[test]
     fn the_reason_without_a_majority_has_each_answer() {
         let mut answers = answers(3, &[1]);
-        answers.failures.push("s2:26379: no answer".into());
+        answers.failures.push(Cause::other("s2:26379: no answer"));
         answers.unknown = 1;
         let reason = answers.describe("mymaster").to_string();
         assert!(

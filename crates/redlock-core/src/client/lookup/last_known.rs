@@ -17,7 +17,7 @@ static KNOWN: Mutex<VecDeque<Known>> = Mutex::new(VecDeque::new());
 
 /// The host name of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::node::redis) struct Name {
+pub(crate) struct Name {
     /// The server as reports name it.
     pub(super) server: String,
     pub(super) host: String,
@@ -80,7 +80,7 @@ impl Name {
     }
 
     /// The last run that an answer has led to.
-    pub(in crate::node::redis) fn run_id(&self) -> Option<Arc<str>> {
+    pub(crate) fn run_id(&self) -> Option<Arc<str>> {
         self.with(|known| known.run_id.clone()).flatten()
     }
 

@@ -6,6 +6,8 @@ use std::fmt;
 
 use super::routes::{Answers, Routes, Target};
 use super::view::{Member, View};
+use crate::cause::{Cause, CauseKind};
+use crate::client::primary::check::kind_without_majority;
 use crate::clock::Moment;
 use crate::config::NodeAddress;
 
@@ -27,7 +29,7 @@ pub(super) struct Confirmation {
     /// Each primary of that majority was asked at this moment or later.
     pub(super) at: Moment,
     /// The address at which the owner itself has answered, or the reason why it has not.
-    pub(super) address: Result<NodeAddress, String>,
+    pub(super) address: Result<NodeAddress, Cause>,
     pub(super) shards: usize,
     /// The number of shards that have no replica.
     pub(super) bare_shards: usize,
@@ -82,11 +84,11 @@ impl<'a> Tally<'a> {
 
     /// Returns the owner, or the reason why there is none. If each side of a partition has a majority by its own list
     /// of primaries, the larger epoch wins, as it does in the cluster.
-    pub(super) fn confirmation(&self, slot: u16) -> Result<Confirmation, String> {
+    pub(super) fn confirmation(&self, slot: u16) -> Result<Confirmation, Cause> {
         if self.has_several_clusters() {
-            return Err(
-                "its seeds belong to different clusters: name only nodes of one cluster".into()
-            );
+            return Err(Cause::other(
+                "its seeds belong to different clusters: name only nodes of one cluster",
+            ));
         }
         let confirmed = self.candidates.iter().filter_map(|one| Some((one, one.confirmed_at()?)));
         let newest = confirmed.max_by_key(|(one, _)| (one.owner.epoch, &one.owner.id));
@@ -125,7 +127,7 @@ impl<'a> Tally<'a> {
     }
 
     /// The reason why no owner has a majority.
-    fn doubt(&self, slot: u16) -> String {
+    fn doubt(&self, slot: u16) -> Cause {
         let mut reasons: Vec<(bool, String)> = Vec::new();
         for (Target { address, .. }, answer) in self.answers {
             let reason = match answer.view.as_ref().map(|view| &view.owner) {
@@ -142,19 +144,26 @@ impl<'a> Tally<'a> {
         reasons.sort_unstable();
         reasons.dedup();
         let more = if reasons.len() > MOST_REASONS { "; and more" } else { "" };
-        let fact = match reasons.iter().any(|(has_answered, _)| *has_answered) {
-            false => {
-                "no node of the cluster names its primaries; list several nodes in the URL".into()
-            }
-            true if self.candidates.is_empty() => {
-                format!("no node of the cluster serves slot {slot}, which has the locks")
-            }
-            true => {
-                format!("no majority of the primaries of the cluster names an owner of slot {slot}")
-            }
+        let (kind, fact) = match reasons.iter().any(|(has_answered, _)| *has_answered) {
+            false => (
+                CauseKind::NoClusterMajority,
+                "no node of the cluster names its primaries; list several nodes in the URL".into(),
+            ),
+            true if self.candidates.is_empty() => (
+                CauseKind::UnassignedSlot,
+                format!("no node of the cluster serves slot {slot}, which has the locks"),
+            ),
+            true => (
+                CauseKind::NoClusterMajority,
+                format!(
+                    "no majority of the primaries of the cluster names an owner of slot {slot}"
+                ),
+            ),
         };
+        let failures = self.answers.values().filter_map(|answer| answer.view.as_ref().err());
+        let kind = kind_without_majority(failures, self.answers.len(), kind);
         let reasons = reasons.into_iter().take(MOST_REASONS).map(|(_, reason)| reason);
-        format!("{fact} ({}{more})", reasons.collect::<Vec<_>>().join("; "))
+        Cause::new(kind, format!("{fact} ({}{more})", reasons.collect::<Vec<_>>().join("; ")))
     }
 }
 
@@ -222,7 +231,7 @@ mod tests {
         View::parse(&text, 0, false).unwrap()
     }
 
-    fn answer(second: u64, view: Result<View, String>) -> Answer {
+    fn answer(second: u64, view: Result<View, Cause>) -> Answer {
         Answer { asked_at: at(second), view, aliases: Vec::new() }
     }
 
@@ -234,7 +243,7 @@ mod tests {
         (1..).zip(views).map(answer).collect()
     }
 
-    fn confirmed(views: &[(&str, &str)]) -> Result<(String, Moment), String> {
+    fn confirmed(views: &[(&str, &str)]) -> Result<(String, Moment), Cause> {
         let Confirmation { owner, at, .. } = Tally::of(&answers(views)).confirmation(0)?;
         Ok((owner.id, at))
     }
@@ -265,8 +274,8 @@ mod tests {
             &[("a", BEFORE), ("b", "a:1 b c d e")],
         ] {
             let reason = confirmed(views).unwrap_err();
-            assert!(reason.starts_with("no majority of the primaries"), "{reason}");
-            assert!(reason.contains("a:1 names a:1 with config epoch 1"), "{reason}");
+            assert!(reason.message.starts_with("no majority of the primaries"), "{reason}");
+            assert!(reason.message.contains("a:1 names a:1 with config epoch 1"), "{reason}");
         }
     }
 
@@ -281,7 +290,10 @@ mod tests {
     #[test]
     fn a_primary_that_may_have_voted_for_a_replica_does_not_confirm_the_owner() {
         let reason = confirmed(&[("a", BEFORE), ("b", "!a:1 b c")]).unwrap_err();
-        assert!(reason.contains("b:1 reports that a:1 with config epoch 1 is down"), "{reason}");
+        assert!(
+            reason.message.contains("b:1 reports that a:1 with config epoch 1 is down"),
+            "{reason}"
+        );
     }
 
     #[test]
@@ -293,7 +305,7 @@ mod tests {
     #[test]
     fn seeds_of_different_clusters_are_refused() {
         let reason = confirmed(&[("a", "a:1"), ("x", "x:2")]).unwrap_err();
-        assert!(reason.contains("different clusters"), "{reason}");
+        assert!(reason.message.contains("different clusters"), "{reason}");
     }
 
     #[test]
@@ -318,9 +330,9 @@ mod tests {
     fn the_second_address_of_a_node_is_used_if_the_first_one_fails() {
         let mut answers = answers(&[("b", BEFORE), ("c", BEFORE)]);
         let address = |answers: &Answers| Tally::of(answers).confirmation(0).unwrap().address;
-        answers.insert(target("a"), answer(1, Err("no route".into())));
+        answers.insert(target("a"), answer(1, Err(Cause::other("no route"))));
         assert_eq!(hosts(Tally::of(&answers).voters()), "a a.test b c");
-        assert!(address(&answers).unwrap_err().starts_with("a:1: no route"));
+        assert!(address(&answers).unwrap_err().message.starts_with("a:1: no route"));
         let by_name = Target { id: Some("a".into()), ..target("a.test") };
         answers.insert(by_name, answer(1, Ok(view("a", BEFORE))));
         assert_eq!(hosts(Tally::of(&answers).voters()), "a.test b c");

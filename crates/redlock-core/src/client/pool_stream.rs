@@ -50,7 +50,7 @@ pub(crate) struct PoolStream {
 }
 
 impl PoolStream {
-    pub(super) async fn open(server: &CheckedServer, pool: &ServerPool) -> io::Result<Self> {
+    pub(crate) async fn open(server: &CheckedServer, pool: &ServerPool) -> io::Result<Self> {
         let mut connection = pool.connect().await.map_err(io::Error::other)?;
         connection.set_response_timeout(LONGEST_RESPONSE);
         pool_database::settle(&mut connection, server, pool).await?;
@@ -249,7 +249,7 @@ fn line(to: &mut Vec<u8>, kind: u8, text: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::redis::resp::Requests;
+    use crate::client::resp::Requests;
 
     #[test]
     fn requests_become_the_same_commands() {

@@ -1,7 +1,7 @@
-//! A connection to a server: a stream, a buffer for requests and one for replies.
+//! A connection to one address: a stream, the login, a buffer for requests and one for replies. It knows nothing of failovers.
 
 use std::future::poll_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -9,26 +9,19 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, timeout};
 
-use super::cluster::mode::wrong_url;
-use super::io_error::{LATE, PROXY};
 use super::login_renewal::LoginRenewal;
-use super::lookup::{Route, addresses, route};
-use super::name_check::NameCheck;
-use super::primary::{PrimaryCheck, confirmed, locate};
+use super::lookup::addresses;
+use super::opening::OpenedStream;
 use super::resp::{Frame, Requests, Scan};
-use super::server_info::ServerInfo;
 use super::stream::Stream;
-use crate::config::{CheckedServer, LONGEST_CONNECT_DEADLINE, Login};
-use crate::node::lane::link::Cause;
+use crate::cause::{Cause, CauseKind};
+use crate::config::{CheckedServer, Login};
 
 /// The size of the buffer for replies. It grows for a longer reply.
 const READ_SIZE: usize = 16 << 10;
 
 /// The time for finding out whether a server that ended a connection without a reply is a proxy.
 const PROXY_CHECK: Duration = Duration::from_millis(500);
-
-/// Part of the cause if the server refuses `SELECT`.
-pub(super) const NOT_SELECTED: &str = "can't be selected";
 
 /// A connection on which the user is logged in.
 #[derive(Debug)]
@@ -48,90 +41,20 @@ pub(crate) struct Connection<S = Stream> {
     answered: u64,
     /// Set if the login expires.
     renewal: Option<LoginRenewal>,
-    /// Set if Sentinels name the server.
-    primary: Option<PrimaryCheck>,
-    /// Set if only a host name leads to the server.
-    name_check: Option<Box<NameCheck>>,
     /// The time until the server answered the login.
     round_trip: Duration,
-}
-
-/// A stream to a server, and the login for it.
-pub(super) struct OpenedStream {
-    /// The server at its present address.
-    pub(super) server: CheckedServer,
-    pub(super) login: Option<Login>,
-    stream: Stream,
-    pub(super) route: Route,
-    /// The address of the route that has accepted the connection.
-    peer: Option<IpAddr>,
-    primary: Option<PrimaryCheck>,
-    pub(super) time: ConnectTime,
-}
-
-impl OpenedStream {
-    /// Connects first, so that no credentials are needed while the server is down.
-    pub(super) async fn begin(server: &CheckedServer, deadline: Duration) -> Result<Self, Cause> {
-        let (server, mut primary) = locate(server).await?;
-        let mut time = ConnectTime { whole: deadline, spent: Duration::ZERO };
-        let stream = async {
-            let route = route(&server).await?;
-            let connecting = async { Ok(Stream::connect(&server, &route.addresses).await?) };
-            let stream = time.limit(connecting).await?;
-            let peer = stream.peer()?;
-            let beginning_tls = async { Ok(stream.with_tls(&server).await?) };
-            let stream = time.limit(beginning_tls).await.map_err(Cause::without_tls)?;
-            Ok((stream, route, peer))
-        };
-        let (stream, route, peer) =
-            confirmed(&mut primary, stream).await.map_err(|cause| match &primary {
-                Some(primary) => primary.explain(&cause),
-                None => cause,
-            })?;
-        let login = async { server.login().await.map_err(|cause| Cause(cause.into())) };
-        let login = confirmed(&mut primary, login).await?;
-        Ok(Self { server, login, stream, route, peer, primary, time })
-    }
-}
-
-/// The time for a new connection. Sentinels, the resolver and a credentials provider have their own.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectTime {
-    whole: Duration,
-    spent: Duration,
-}
-
-impl ConnectTime {
-    /// The round trips that may follow a step, with some in reserve.
-    const FURTHER_ROUND_TRIPS: u32 = 8;
-
-    /// Ends a step of connecting that takes longer than the time that is left. A step that took long shows that the
-    /// server is there and far away, so the further steps get more time.
-    pub(super) async fn limit<T>(
-        &mut self,
-        step: impl Future<Output = Result<T, Cause>>,
-    ) -> Result<T, Cause> {
-        let begun = Instant::now();
-        let done = timeout(self.whole.saturating_sub(self.spent), step).await;
-        let took = begun.elapsed();
-        let done = done.map_err(|_| Cause(format!("{LATE} {:?}", self.whole).into()));
-        self.spent += took;
-        let needed = self.spent + Self::FURTHER_ROUND_TRIPS * took;
-        self.whole = self.whole.max(needed.min(LONGEST_CONNECT_DEADLINE));
-        done?
-    }
 }
 
 impl Connection {
     /// Connects, logs in and selects the database.
     pub(crate) async fn open(server: &CheckedServer, deadline: Duration) -> Result<Self, Cause> {
-        let opened = OpenedStream::begin(server, deadline).await?;
+        let opened = OpenedStream::begin(server.clone(), deadline).await?;
         let mut time = opened.time;
         time.limit(Self::log_in_over(opened)).await
     }
 
-    /// Connects to one of the addresses of the host name. The login is not renewed, and Sentinels are not asked.
-    pub(super) async fn open_at(
+    /// Connects to one of the addresses of the host name. The login is not renewed.
+    pub(crate) async fn open_at(
         server: &CheckedServer,
         at: Option<SocketAddr>,
         login: Option<&Login>,
@@ -146,23 +69,16 @@ impl Connection {
     }
 
     /// Logs in, and logs in again before the credentials expire.
-    pub(super) async fn log_in_over(opened: OpenedStream) -> Result<Self, Cause> {
-        let OpenedStream { server, login, stream, route, peer, primary, .. } = opened;
-        let by_name = peer.filter(|_| primary.is_none());
-        let name_check =
-            by_name.and_then(|peer| NameCheck::of(&server, &route, peer)).map(Box::new);
-        let mut connection = Self { primary, ..Self::over(stream) };
+    pub(crate) async fn log_in_over(opened: OpenedStream) -> Result<Self, Cause> {
+        let OpenedStream { server, login, stream, .. } = opened;
+        let mut connection = Self::over(stream);
         if let Err(cause) = connection.log_in(&server, login.as_ref()).await {
             let may_be_proxy = connection.answered == 0 && !server.has_pool();
             // Boxed, because the future is large.
             let is_proxy = may_be_proxy
                 && timeout(PROXY_CHECK, Box::pin(Self::is_proxy(&server))).await == Ok(true);
-            return Err(if is_proxy { Cause(PROXY.into()) } else { cause });
+            return Err(if is_proxy { Cause::proxy() } else { cause });
         }
-        if let Some(owner) = connection.primary.as_mut().and_then(|check| check.owner.take()) {
-            owner.check(&server, &mut connection).await?;
-        }
-        connection.name_check = name_check;
         let renewal = login.and_then(|login| login.renewal);
         connection.renewal = renewal.map(|renewal| LoginRenewal::new(&server, renewal));
         Ok(connection)
@@ -195,8 +111,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             complete: None,
             answered: 0,
             renewal: None,
-            primary: None,
-            name_check: None,
             round_trip: Duration::ZERO,
         }
     }
@@ -227,35 +141,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if database > 0
             && let Frame::Error(error) = self.reply().await?
         {
-            let mut text = String::from_utf8_lossy(error);
-            if text.ends_with("in cluster mode") {
-                text = wrong_url(server).into();
-            }
-            return Err(Cause(format!("database {database} {NOT_SELECTED} ({text})").into()));
+            return Err(Cause::not_selected(error, server));
         }
         Ok(())
     }
 
-    /// The epoch of the failover after which Sentinels name the server. `None` without Sentinels.
-    pub(super) fn failover(&self) -> Option<u64> {
-        self.primary.as_ref().map(PrimaryCheck::failover)
-    }
-
-    /// Whether the connection ends when another server has become the primary.
-    pub(super) fn follows_failovers(&self) -> bool {
-        self.primary.is_some() || self.name_check.is_some()
-    }
-
-    /// Takes the description of the server from the handshake. Returns the address of the server if only a host name leads
-    /// to it.
-    pub(super) fn introduce(&mut self, info: &ServerInfo) -> Option<IpAddr> {
-        let name_check = self.name_check.as_mut()?;
-        name_check.introduce(info);
-        Some(name_check.address())
-    }
-
     /// The time until the server answered the login.
-    pub(super) fn round_trip(&self) -> Duration {
+    pub(crate) fn round_trip(&self) -> Duration {
         self.round_trip
     }
 
@@ -272,27 +164,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Waits for the next reply. Skips pushes.
     pub(crate) async fn reply(&mut self) -> Result<Frame<'_>, Cause> {
         poll_fn(|cx| self.poll_reply(cx)).await?;
-        while self.is_push() {
-            self.take_reply();
+        while self.skip_push() {
             poll_fn(|cx| self.poll_reply(cx)).await?;
         }
         Ok(self.take_reply())
     }
 
-    /// Sends the requests. Ready when a complete reply can be [taken](Self::take_reply).
-    pub(crate) fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
-        let received = self.poll_received(cx)?;
-        // After the reply was read, because it counts only if the server was the primary until now.
-        if let Some(primary) = &mut self.primary {
-            primary.poll(cx)?;
+    /// Drops the complete message if it is a push. Returns whether it was one.
+    pub(super) fn skip_push(&mut self) -> bool {
+        let is_push = self.is_push();
+        if is_push {
+            self.take_reply();
         }
-        if let Some(name_check) = &mut self.name_check {
-            ready!(name_check.poll(cx))?;
-        }
-        received.map(Ok)
+        is_push
     }
 
-    fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
+    /// Sends the requests. Ready when a complete reply can be [taken](Self::take_reply).
+    pub(crate) fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         if self.complete.is_some() {
             return Poll::Ready(Ok(()));
         }
@@ -307,7 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             if self.complete.is_some() {
                 if self.take_reply_to_login() {
                     // Registers the timer of the next renewal.
-                    return self.poll_received(cx);
+                    return self.poll_reply(cx);
                 }
                 return Poll::Ready(Ok(()));
             }
@@ -403,7 +291,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 }
 
 fn closed() -> Cause {
-    Cause("the server closed the connection".into())
+    Cause::new(CauseKind::Closed, "the server closed the connection")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::config::{CheckedServer, ServerPool};
 use crate::tasks::reporter;
 
 /// Finds the database of the locks, and tells the pool. Fails if it contradicts the one that is set.
-pub(super) async fn settle(
+pub(crate) async fn settle(
     connection: &mut MultiplexedConnection,
     server: &CheckedServer,
     pool: &ServerPool,

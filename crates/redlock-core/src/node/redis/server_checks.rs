@@ -1,87 +1,17 @@
-//! The description of a server in its reply to `INFO`, and the checks of it.
+//! The checks of a server by its `INFO`. A check passes if its field is missing, and a warning lists these checks.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use super::resp::Frame;
+use crate::client::server_info::ServerInfo;
 use crate::config::ServerCheck;
 
 /// The sections of `INFO` that the checks need.
 pub(crate) const SECTIONS: [&str; 5] = ["server", "replication", "memory", "persistence", "stats"];
 
-/// The number of hexadecimal digits in the random ids of Redis.
-const RANDOM_ID_LENGTH: usize = 40;
-
 /// The oldest version that is tested.
 const OLDEST: (u32, u32) = (6, 2);
 
-/// The reply of a server to `INFO`. A check passes if its field is missing, because the user may not be
-/// allowed to read it. [`skipped_checks`](Self::skipped_checks) lists these checks for a warning.
-#[derive(Debug, Default)]
-pub(crate) struct ServerInfo {
-    lines: String,
-    /// The user lacks the permission for a section, or the server refuses all commands for now.
-    is_refused: bool,
-}
-
 impl ServerInfo {
-    /// Adds a section.
-    pub(crate) fn add(&mut self, section: &Frame<'_>) {
-        match section {
-            Frame::Bulk(text) => {
-                self.lines.push_str(&String::from_utf8_lossy(text));
-                self.lines.push('\n');
-            }
-            // `ERR` is the code of a command that the server does not have.
-            Frame::Error(error) => self.is_refused |= !error.starts_with(b"ERR"),
-            _ => {}
-        }
-    }
-
-    /// Whether a section is missing although the server has it.
-    pub(super) fn is_refused(&self) -> bool {
-        self.is_refused
-    }
-
-    /// A random id that changes when the server is restarted.
-    pub(crate) fn run_id(&self) -> Option<Arc<str>> {
-        self.field("run_id").map(Arc::from)
-    }
-
-    /// An id that is certain to change when client ids begin again. `None` for a server that hides its replication id,
-    /// because its run id may be that of a database behind a proxy, and never change.
-    pub(super) fn scope_of_client_ids(&self) -> Option<Arc<str>> {
-        let is_random = |id: &&str| id.len() == RANDOM_ID_LENGTH && id.bytes().any(|c| c != b'0');
-        let replication_id = self.field("master_replid").filter(is_random)?;
-        Some(format!("{} {replication_id}", self.field("run_id")?).into())
-    }
-
-    pub(super) fn has_replication_id(&self) -> bool {
-        self.field("master_replid").is_some_and(|id| id.bytes().any(|c| c != b'0'))
-    }
-
-    pub(super) fn is_replica(&self) -> bool {
-        self.role().is_some()
-    }
-
-    /// Whether the server was a replica before it became a primary.
-    pub(super) fn was_promoted(&self) -> bool {
-        self.field("second_repl_offset").is_some_and(|offset| offset != "-1")
-    }
-
-    /// Whether a replica is connected. A backup such as `redis-cli --rdb` is listed too, but has no port.
-    pub(super) fn lists_a_replica(&self) -> bool {
-        let mut replicas = (0..).map_while(|number: u32| self.field(&format!("slave{number}")));
-        replicas.any(|replica| !replica.contains(",port=0,"))
-    }
-
-    /// Whether `min-replicas-to-write` is set, so that the server refuses locks when it is cut off.
-    pub(super) fn needs_replicas_to_write(&self) -> bool {
-        self.field("min_slaves_good_slaves").is_some()
-    }
-
     /// The checks that pass only because their fields are missing, each with what it would confirm.
-    pub(super) fn skipped_checks(&self) -> Vec<(ServerCheck, &'static str)> {
+    pub(crate) fn skipped_checks(&self) -> Vec<(ServerCheck, &'static str)> {
         let has_any = |names: &[&str]| names.iter().any(|name| self.field(name).is_some());
         let shows_eviction = match (self.field("maxmemory"), self.field("maxmemory_policy")) {
             (Some("0"), _) | (_, Some("noeviction")) | (Some(_), Some(_)) => true,
@@ -101,12 +31,6 @@ impl ServerInfo {
         ];
         let skipped = all.into_iter().filter(|(_, is_shown, _)| !is_shown);
         skipped.map(|(check, _, condition)| (check, condition)).collect()
-    }
-
-    /// For how long the server has run, in whole seconds.
-    pub(crate) fn uptime(&self) -> Duration {
-        let seconds = self.field("uptime_in_seconds").and_then(|seconds| seconds.parse().ok());
-        Duration::from_secs(seconds.unwrap_or_default())
     }
 
     /// The failed checks, each with a text for the operator. [`ServerCheck::Identity`] is not among them,
@@ -160,16 +84,12 @@ impl ServerInfo {
         self.field("aof_enabled").filter(|enabled| *enabled == "0")?;
         Some("it writes no append-only file; set appendonly yes".into())
     }
-
-    pub(super) fn field(&self, name: &str) -> Option<&str> {
-        let mut fields = self.lines.lines().filter_map(|line| line.split_once(':'));
-        fields.find(|(field, _)| *field == name).map(|(_, value)| value.trim())
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::resp::Frame;
 
     fn server_info(text: &str) -> ServerInfo {
         let mut server_info = ServerInfo::default();

@@ -15,10 +15,10 @@ use tokio::spawn;
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
-use super::Node;
-use super::lane::Lane;
-use super::lane::driver::Driver;
-use super::lane::link::Connector;
+use super::Lane;
+use super::driver::Driver;
+use super::link::Connector;
+use crate::node::Node;
 use crate::tasks::{TaskRuntime, reporter, run_on_thread};
 
 /// The time for the last releases, for all lanes of a [`Redlock`](crate::Redlock) together.

@@ -42,7 +42,7 @@ impl Stream {
     }
 
     /// Connects without TLS. Tries all `addresses` of the host name.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         server: &CheckedServer,
         addresses: &[SocketAddr],
     ) -> io::Result<Self> {
@@ -62,7 +62,7 @@ impl Stream {
     }
 
     /// The address of the server, for a TCP stream on which TLS has not begun.
-    pub(super) fn peer(&self) -> io::Result<Option<IpAddr>> {
+    pub(crate) fn peer(&self) -> io::Result<Option<IpAddr>> {
         let Self::Tcp(tcp) = self else { return Ok(None) };
         Ok(Some(tcp.peer_addr()?.ip()))
     }
@@ -71,7 +71,7 @@ impl Stream {
     ///
     /// A node of a cluster that announces only an IP address often has a certificate for the name of the whole cluster. So
     /// if the certificate lacks that address, the host names of the seeds are tried, each on a new connection.
-    pub(super) async fn with_tls(self, server: &CheckedServer) -> io::Result<Self> {
+    pub(crate) async fn with_tls(self, server: &CheckedServer) -> io::Result<Self> {
         match (self, &server.endpoint, &server.tls) {
             (Self::Tcp(first), Endpoint::Tcp { host, .. }, Some(tls)) => {
                 let connector = TlsConnector::from(tls.config().await.map_err(io::Error::other)?);

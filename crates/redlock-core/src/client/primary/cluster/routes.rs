@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use super::view::{Member, View};
+use crate::cause::{Cause, CauseKind};
 use crate::clock::Moment;
 use crate::config::NodeAddress;
 
@@ -24,7 +25,7 @@ pub(super) struct Target {
 pub(super) struct Answer {
     /// The node had this view at that moment or later.
     pub(super) asked_at: Moment,
-    pub(super) view: Result<View, String>,
+    pub(super) view: Result<View, Cause>,
     /// The addresses of a seed whose host name has several. Each may lead to another node.
     pub(super) aliases: Vec<NodeAddress>,
 }
@@ -61,7 +62,7 @@ impl<'a> Routes<'a> {
     }
 
     /// The address for connections to a member, or the reason why it has none. A seed is the last resort.
-    pub(super) fn address_of(&self, member: &Member) -> Result<NodeAddress, String> {
+    pub(super) fn address_of(&self, member: &Member) -> Result<NodeAddress, Cause> {
         if let Some(reached) = self.reached.get(&*member.id) {
             return Ok(reached.address.clone());
         }
@@ -75,10 +76,17 @@ impl<'a> Routes<'a> {
         }
         let failures = targets.iter().map(|target| {
             let failure = self.answers.get(target).and_then(|answer| answer.view.as_ref().err());
-            format!("{}: {}", target.address, failure.map_or("no answer so far", |why| why))
+            let failure = failure
+                .cloned()
+                .unwrap_or_else(|| Cause::new(CauseKind::TimedOut, "no answer so far"));
+            failure.reworded(format!("{}: {failure}", target.address))
         });
-        let failures = failures.reduce(|all, next| format!("{all}; {next}"));
-        Err(failures.unwrap_or_else(|| "it announces no address".into()))
+        let failures = failures.reduce(|all, next| {
+            // Another address may work at the next attempt.
+            let kind = if all.kind.is_permanent() { next.kind } else { all.kind };
+            Cause::new(kind, format!("{all}; {next}"))
+        });
+        Err(failures.unwrap_or_else(|| Cause::other("it announces no address")))
     }
 
     /// The member with the address at which it has answered as its first one.
@@ -161,19 +169,20 @@ mod tests {
         View::parse(&text, 0, false).unwrap()
     }
 
-    fn answer(view: Result<View, String>) -> Answer {
+    fn answer(view: Result<View, Cause>) -> Answer {
         Answer { asked_at: Moment::default(), view, aliases: Vec::new() }
     }
 
     fn fail(answers: &mut Answers, address: &str) {
-        answers.insert(target(address, Some("a")), answer(Err("no route".into())));
+        answers.insert(target(address, Some("a")), answer(Err(Cause::other("no route"))));
     }
 
     /// The addresses at which `a` is asked, and after the arrow the one for connections.
     fn plan(answers: &Answers) -> String {
         let (routes, a) = (Routes::of(answers), &view("a", BEFORE).members[0]);
         let asked = routes.targets_of(a).into_iter().map(|one| one.address.to_string());
-        let used = routes.address_of(a).map_or_else(|why| why, |address| address.to_string());
+        let used =
+            routes.address_of(a).map_or_else(|why| why.to_string(), |address| address.to_string());
         format!("{} -> {used}", asked.collect::<Vec<_>>().join(" "))
     }
 

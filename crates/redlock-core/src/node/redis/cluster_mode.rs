@@ -1,15 +1,15 @@
 //! Refuses a cluster node that was configured with the URL of a single server. The error names the URL to use instead.
 
-use crate::config::{CheckPolicy, CheckedServer, Config, Endpoint, NodeAddress};
-use crate::config::{ServerCheck, hash_tag};
+use crate::cause::{Cause, CauseKind};
+use crate::client::PrimaryConnection;
+use crate::client::error::wrong_url;
+use crate::client::resp::Frame;
+use crate::client::server_info::ServerInfo;
+use crate::config::{CheckPolicy, CheckedServer, Config, ServerCheck, hash_tag};
 use crate::key::Key;
-use crate::node::lane::link::Cause;
-use crate::node::redis::connection::Connection;
-use crate::node::redis::resp::Frame;
-use crate::node::redis::server_info::ServerInfo;
 
 /// Adapts the failed checks of a node of a cluster to the way in which the configuration names it.
-pub(in crate::node::redis) fn adapt_checks(
+pub(super) fn adapt_checks(
     mut failed: Vec<(ServerCheck, String)>,
     info: &ServerInfo,
     server: &CheckedServer,
@@ -34,8 +34,8 @@ pub(in crate::node::redis) fn adapt_checks(
 
 /// Refuses a connection that only reads, if it leads to a node of a cluster that does not have all keys. A list of its
 /// keys would silently lack locks.
-pub(in crate::node::redis) async fn check_reader(
-    connection: &mut Connection,
+pub(super) async fn check_reader(
+    connection: &mut PrimaryConnection,
     server: &CheckedServer,
     config: &Config,
 ) -> Result<(), Cause> {
@@ -57,22 +57,7 @@ pub(in crate::node::redis) async fn check_reader(
             return Ok(());
         }
     }
-    Err(Cause(wrong_url(server).into()))
-}
-
-/// The reason for a server that runs in cluster mode. It has neither the user nor the password.
-pub(in crate::node::redis) fn wrong_url(server: &CheckedServer) -> String {
-    let scheme = if server.tls.is_some() { "rediss" } else { "redis" };
-    let (address, same) = match &server.endpoint {
-        _ if server.has_pool() => ("HOST:PORT".into(), ", instead of the pool"),
-        Endpoint::Tcp { host, port, .. } => {
-            let address = NodeAddress { host: host.clone(), port: *port }.to_string();
-            let has_more = server.has_login() || server.tls.is_some();
-            (address, if has_more { ", with the same login and parameters" } else { "" })
-        }
-        _ => ("HOST:PORT".into(), ""),
-    };
-    format!("it runs in cluster mode; use {scheme}+cluster://{address} as the only server{same}")
+    Err(Cause::new(CauseKind::WrongUrl, wrong_url(server)))
 }
 
 #[cfg(test)]

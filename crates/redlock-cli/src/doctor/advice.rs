@@ -1,0 +1,150 @@
+//! The next step of an operator for a server that does not vote.
+
+use std::time::Duration;
+
+use redlock_core::{CauseKind, Config, ServerAnswer, ServerFacts, ServerReport};
+
+/// Advises a longer server deadline if a round trip takes more than half of the deadline.
+pub(super) fn advice_on_distance(round_trip: Duration, config: &Config) -> Option<String> {
+    let deadline = config.server_deadline();
+    // Leave a margin, because some answers take longer than the measured round trip.
+    (2 * round_trip > deadline).then(|| {
+        format!(
+            "A round trip takes {} ms, and the server has {} ms to answer. Set a longer --server-deadline. In your \
+             services, raise the deadline too, or remove the setting: their default adapts to the round-trip time.",
+            round_trip.as_millis(),
+            deadline.as_millis()
+        )
+    })
+}
+
+/// Advice for an epoch that is higher than the server's. A higher epoch would start a quarantine, but this command is
+/// read-only, so the reported quarantine would never end.
+pub(super) fn advice_on_epoch(facts: &ServerFacts, ours: u32) -> Option<String> {
+    let theirs = facts.epoch.filter(|theirs| ours > *theirs)?;
+    Some(format!(
+        "This command has epoch {ours}. Set --epoch to {theirs}, the epoch that your services use."
+    ))
+}
+
+/// Returns the operator's next step. Returns `None` if the server votes, or if its reason already includes the step.
+pub(super) fn advice(server: &ServerReport, may_be_new: bool) -> Option<String> {
+    let advice = match &server.answer {
+        ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld => return None,
+        ServerAnswer::Quarantined { ready_in } if ready_in.is_zero() => {
+            "Start the other servers, because this server is restored from a majority of them. If keys are moving \
+             to other groups, start a process that has REDLOCK_PREVIOUS."
+        }
+        ServerAnswer::Quarantined { .. } => {
+            let wait = "The server votes again once a service or job has been connected to it for that time. If none is \
+                        running, run `redlock doctor --wait`.";
+            let skip = " If the servers have never been used, `redlock provision` skips the wait. Never run it after a \
+                        restart or a flush.";
+            return Some([wait, if may_be_new { skip } else { "" }].concat());
+        }
+        ServerAnswer::Skewed { .. } => "Correct the clock of the server or of this machine.",
+        ServerAnswer::Refused(_) | ServerAnswer::Failed(_) => advice_on(server.cause()?)?,
+        _ => "Check the server's load and the network, or set a longer --server-deadline.",
+    };
+    Some(advice.into())
+}
+
+/// Returns the fix for a cause. The messages of the other kinds end with their fix.
+const fn advice_on(cause: CauseKind) -> Option<&'static str> {
+    Some(match cause {
+        CauseKind::SlowResolver => {
+            "Check the name servers of this machine. A name server may be down, or may drop queries for IPv6 addresses."
+        }
+        CauseKind::UnknownHost => "Correct the host name, or the name servers of this machine.",
+        CauseKind::Unreachable => {
+            "Check the network of this machine, and the address of the server."
+        }
+        CauseKind::ConnectionRefused => "Start the server, or correct its address.",
+        CauseKind::TimedOut => {
+            "Check that the server runs, and that no firewall blocks this machine."
+        }
+        CauseKind::TlsTimedOut => {
+            "If the port does not use TLS, use redis://. Otherwise, check the server's load."
+        }
+        CauseKind::Closed => {
+            "Check that the server runs, and whether its port expects TLS (rediss://)."
+        }
+        CauseKind::NotRedis => "Correct the port: a program other than Redis listens on this port.",
+        CauseKind::MissingLogin => {
+            "Add a user and password to the server's URL, as in redis://user:password@host."
+        }
+        CauseKind::WrongLogin => "Correct the user and password in the server's URL.",
+        CauseKind::SentinelLogin => {
+            "Add the password of the Sentinels to the URL, as in redis+sentinel://s1,s2,s3/NAME?sentinel_password=PASSWORD."
+        }
+        CauseKind::ProtectedMode => "Set a password on the server, and add it to its URL.",
+        CauseKind::Permission => {
+            "Grant the user this permission, or set REDLOCK_KEY_PREFIX as in your services."
+        }
+        CauseKind::ClusterPermission => {
+            "Add +cluster|nodes to the permissions of the user on every node."
+        }
+        CauseKind::Loading => {
+            "Wait until the server has loaded its data. `redis-cli INFO persistence` shows the progress."
+        }
+        CauseKind::OutOfMemory => "Free memory on the server, or raise its `maxmemory`.",
+        CauseKind::DiskError => {
+            "The server can't write its files. Free disk space, or correct the permissions of its `dir`."
+        }
+        CauseKind::TooFewReplicas => {
+            "Start the server's replicas, or lower its `min-replicas-to-write`."
+        }
+        CauseKind::NoSentinelMajority => "Start the Sentinels, or correct their addresses.",
+        CauseKind::UnknownPrimary => {
+            "Correct the name in the URL, as in redis+sentinel://s1,s2,s3/NAME."
+        }
+        CauseKind::NoClusterMajority => {
+            "More than half of the primaries have to run, agree, and be reachable from this machine. \
+             `redis-cli --cluster check` shows their state."
+        }
+        CauseKind::UnassignedSlot => {
+            "Assign all slots, for example with `redis-cli --cluster fix`."
+        }
+        CauseKind::Migrating => {
+            "If no migration is running, finish the interrupted migration with `redis-cli --cluster fix`. Do not \
+             cancel it with SETSLOT STABLE, because locks that have moved would be lost."
+        }
+        CauseKind::OtherSettings => {
+            "Use the same servers and settings as the other processes that use this server. If you share no locks \
+             with them, use another key prefix. If they have all been stopped, raise your epoch."
+        }
+        CauseKind::OldEpoch => "Set --epoch to the epoch that your services use.",
+        CauseKind::Resharding => "Set REDLOCK_PREVIOUS as in your services.",
+        CauseKind::QuotedPrefix => {
+            "Keep the quotes in the prefix until you can stop all processes together. The error shows how to keep them."
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+    use std::sync::mpsc::channel;
+
+    use redlock_core::internals::resolve_by;
+    use redlock_core::{ErrorKind, Redlock, Safety};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_resolver_that_does_not_answer_is_named_and_no_firewall() {
+        let (ends_on_drop, end) = channel::<()>();
+        let end = std::sync::Mutex::new(end);
+        resolve_by("slow.test", move || {
+            let _dropped = end.lock().map(|end| end.recv());
+            Err(io::ErrorKind::NotFound.into())
+        });
+        let config = Config::servers(["redis://slow.test"]).safety(Safety::Plain).build().unwrap();
+        let error = Redlock::new(config).try_lock("k").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
+        let advice = advice(&error.servers()[0], false).unwrap();
+        assert!(advice.starts_with("Check the name servers"), "{error}: {advice}");
+        drop(ends_on_drop);
+    }
+}

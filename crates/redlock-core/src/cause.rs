@@ -1,0 +1,151 @@
+//! Why a server has refused a command, or why its connection has failed.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// The kind of reason in [`ServerAnswer::Refused`](crate::ServerAnswer::Refused) or
+/// [`ServerAnswer::Failed`](crate::ServerAnswer::Failed). Match on it instead of searching the message, whose words may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum CauseKind {
+    /// The resolver of this machine has not answered for a host name.
+    SlowResolver,
+    /// The host name has no address.
+    UnknownHost,
+    /// The network has no route to the address.
+    Unreachable,
+    /// Nothing listens at the address.
+    ConnectionRefused,
+    /// The server has not accepted a connection, or has not answered, in time.
+    TimedOut,
+    /// The server has accepted a connection, and has not begun TLS in time.
+    TlsTimedOut,
+    /// The connection has ended.
+    Closed,
+    /// Another program than Redis answers.
+    NotRedis,
+    /// One side does not accept the certificate of the other side.
+    Certificate,
+
+    /// The server needs a login, and the URL has none.
+    MissingLogin,
+    /// The server rejects the user or the password.
+    WrongLogin,
+    /// The server rejects a login from a file or a provider, which may have a newer one soon.
+    OutdatedLogin,
+    /// The Sentinels need a login of their own, or reject it.
+    SentinelLogin,
+    /// The server has no password, and therefore accepts only connections from its own machine.
+    ProtectedMode,
+    /// The user lacks the permission for a command or a key.
+    Permission,
+    /// The user lacks the permission `cluster|nodes`.
+    ClusterPermission,
+    /// The database of the URL can't be selected.
+    Database,
+    /// The URL is for another kind of server, such as `redis://` for a cluster.
+    WrongUrl,
+    /// The version or a setting of the server rules it out. The message names the fix.
+    Unsuitable,
+
+    /// The server is still loading its data.
+    Loading,
+    /// A script of another program blocks the server.
+    Busy,
+    /// The server is at its memory limit.
+    OutOfMemory,
+    /// The server can't write its files.
+    DiskError,
+    /// The server has fewer replicas than its `min-replicas-to-write`.
+    TooFewReplicas,
+    /// Another program keeps data of another type under the key.
+    WrongType,
+
+    /// The server is not the primary, or may not be the primary any more.
+    NotPrimary,
+    /// No majority of the Sentinels names a primary.
+    NoSentinelMajority,
+    /// The Sentinels know no primary of the name in the URL.
+    UnknownPrimary,
+    /// No majority of the primaries of a cluster names an owner of the slot.
+    NoClusterMajority,
+    /// No node of the cluster serves the slot.
+    UnassignedSlot,
+    /// The slot is moving to another node of the cluster.
+    Migrating,
+
+    /// Processes with other settings use the server.
+    OtherSettings,
+    /// The server has a larger [`epoch`](crate::ConfigBuilder::epoch) than this process.
+    OldEpoch,
+    /// Keys still move to other groups, and this process lacks [`previous`](crate::ConfigBuilder::previous).
+    Resharding,
+    /// Processes of version 0.2.0 use the key prefix with its quotes.
+    QuotedPrefix,
+
+    /// Any other reason. A later version may give it a kind of its own.
+    Other,
+}
+
+impl CauseKind {
+    /// Returns whether no retry succeeds until somebody changes a setting of this process or of the server.
+    ///
+    /// ```
+    /// use redlock_core::CauseKind;
+    ///
+    /// assert!(CauseKind::WrongUrl.is_permanent());
+    /// assert!(!CauseKind::ConnectionRefused.is_permanent());
+    /// ```
+    #[must_use]
+    pub const fn is_permanent(self) -> bool {
+        matches!(
+            self,
+            Self::NotRedis
+                | Self::Certificate
+                | Self::MissingLogin
+                | Self::WrongLogin
+                | Self::SentinelLogin
+                | Self::ProtectedMode
+                | Self::Permission
+                | Self::ClusterPermission
+                | Self::Database
+                | Self::WrongUrl
+                | Self::Unsuitable
+                | Self::WrongType
+                | Self::UnknownPrimary
+                | Self::OtherSettings
+                | Self::OldEpoch
+        )
+    }
+}
+
+/// A failure: its kind for code, and its message for operators. The place where the failure happens decides the kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cause {
+    pub(crate) kind: CauseKind,
+    pub(crate) message: Arc<str>,
+}
+
+impl Cause {
+    pub(crate) fn new(kind: CauseKind, message: impl Into<Arc<str>>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    /// A failure on which no decision depends.
+    pub(crate) fn other(message: impl Into<Arc<str>>) -> Self {
+        Self::new(CauseKind::Other, message)
+    }
+
+    /// The same kind of failure with a longer message.
+    pub(crate) fn reworded(&self, message: impl Into<Arc<str>>) -> Self {
+        Self::new(self.kind, message)
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Cause {}

@@ -1,0 +1,201 @@
+//! Ends a connection that may lead to a previous primary.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::cause::{Cause, CauseKind};
+use crate::clock::{Moment, system_now};
+use crate::config::LEAVING_TIME;
+
+/// The time from one question of a source to the next. A single question without an answer does not end a connection.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+
+/// For how long after the start of a lookup the replies of a server behind a host name count.
+const LOOKUP_LIFETIME: Duration = Duration::from_secs(2);
+
+/// The check of one connection.
+pub(in crate::client) struct PrimaryCheck {
+    source: Source,
+    confirmed: Arc<Confirmed>,
+    /// The questions of the source, until it reports that the primary has moved.
+    watching: Result<Pin<Box<dyn Future<Output = Cause> + Send>>, Cause>,
+}
+
+/// The third party, and what it has said when the connection was opened.
+#[derive(Debug)]
+pub(super) enum Source {
+    Sentinels(Primary),
+    /// The primaries of a cluster.
+    Cluster(Primary),
+    HostName(IpAddr),
+}
+
+/// A primary, as a majority names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::client) struct Primary {
+    pub(in crate::client) host: String,
+    pub(in crate::client) port: u16,
+    /// The epoch of the failover that made it the primary. In a cluster, its config epoch.
+    pub(in crate::client) failover: u64,
+}
+
+/// When the source was last asked and confirmed the primary, by [`system_now`].
+pub(super) struct Confirmed(Mutex<Option<Moment>>);
+
+impl Confirmed {
+    pub(super) fn new(asked_at: Option<Moment>) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(asked_at)))
+    }
+
+    /// Records a confirmation by a source that was asked at this moment.
+    pub(super) fn renew(&self, asked_at: Moment) {
+        let mut at = self.0.lock();
+        *at = Some(asked_at).max(*at);
+    }
+
+    fn age(&self) -> Duration {
+        self.0.lock().map_or(Duration::MAX, |at| system_now().since(at))
+    }
+}
+
+impl PrimaryCheck {
+    /// `watching` renews `confirmed`, and ends when the source names another primary.
+    pub(super) fn new(
+        source: Source,
+        confirmed: Arc<Confirmed>,
+        watching: impl Future<Output = Cause> + Send + 'static,
+    ) -> Self {
+        Self { source, confirmed, watching: Ok(Box::pin(watching)) }
+    }
+
+    /// The primary that Sentinels or a cluster have named.
+    pub(in crate::client) const fn primary(&self) -> Option<&Primary> {
+        match &self.source {
+            Source::Sentinels(primary) | Source::Cluster(primary) => Some(primary),
+            Source::HostName(_) => None,
+        }
+    }
+
+    /// The address to which a host name has led.
+    pub(in crate::client) const fn address_of_name(&self) -> Option<IpAddr> {
+        match self.source {
+            Source::HostName(address) => Some(address),
+            Source::Sentinels(_) | Source::Cluster(_) => None,
+        }
+    }
+
+    /// Adds the address to the reason why there is no connection to it.
+    pub(in crate::client) fn explain(&self, cause: &Cause) -> Cause {
+        let Some(primary) = self.primary() else { return cause.clone() };
+        cause.reworded(format!("{cause} ({} name the address {primary})", self.source))
+    }
+
+    /// Ready if a reply that has arrived by now counts. Fails if the connection must not be used any longer. Call it after
+    /// the reply has arrived, because the process may have been suspended in between.
+    ///
+    /// Without a recent confirmation, a connection by Sentinels or to a cluster ends. Behind a host name its replies only
+    /// wait for the next lookup, because an outage of the resolver must not end connections.
+    pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
+        let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;
+        if let Poll::Ready(moved) = watching.as_mut().poll(cx) {
+            self.watching = Err(moved.clone());
+            return Poll::Ready(Err(moved));
+        }
+        let age = self.confirmed.age();
+        match &self.source {
+            // `watching` wakes the task when its next lookup is complete.
+            Source::HostName(_) if age > LOOKUP_LIFETIME => Poll::Pending,
+            source if age >= LEAVING_TIME => Poll::Ready(Err(Cause::new(
+                CauseKind::NotPrimary,
+                format!(
+                    "no majority of {source} has confirmed its address for {LEAVING_TIME:?}, and it may not be the primary any more"
+                ),
+            ))),
+            _ => Poll::Ready(Ok(())),
+        }
+    }
+}
+
+/// Runs a step of connecting, and keeps asking the source meanwhile. The step can take longer than a confirmation lasts.
+pub(in crate::client) async fn while_checking<T>(
+    check: &mut Option<PrimaryCheck>,
+    step: impl Future<Output = Result<T, Cause>>,
+) -> Result<T, Cause> {
+    let mut step = pin!(step);
+    poll_fn(|cx| {
+        if let Some(check) = check {
+            let _confirmed = check.poll(cx)?;
+        }
+        step.as_mut().poll(cx)
+    })
+    .await
+}
+
+/// The kind for a source without a majority, of which `asked` servers were asked. The kind of their `failures` is kept if it says
+/// more than `otherwise`: the resolver is slow, or half of the servers or more fail for one reason that is not an outage.
+pub(super) fn kind_without_majority<'a>(
+    failures: impl Iterator<Item = &'a Cause> + Clone,
+    asked: usize,
+    otherwise: CauseKind,
+) -> CauseKind {
+    let kinds = failures.map(|failure| failure.kind);
+    let explains = |kind: &CauseKind| match kind {
+        CauseKind::SlowResolver => true,
+        _ if 2 * kinds.clone().filter(|other| other == kind).count() < asked => false,
+        CauseKind::UnknownHost | CauseKind::OutdatedLogin => true,
+        _ => kind.is_permanent(),
+    };
+    kinds.clone().find(explains).unwrap_or(otherwise)
+}
+
+impl fmt::Debug for PrimaryCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PrimaryCheck").field("source", &self.source).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Sentinels(_) => "its Sentinels",
+            Self::Cluster(_) => "the primaries of the cluster",
+            Self::HostName(_) => "its host name",
+        })
+    }
+}
+
+impl fmt::Display for Primary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{} since failover {}", self.host, self.port, self.failover),
+            false => write!(f, "{}:{} since failover {}", self.host, self.port, self.failover),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_permanent_failure_decides_the_kind_only_if_it_rules_out_a_majority() {
+        use CauseKind::{ConnectionRefused, NoSentinelMajority, SlowResolver, WrongLogin};
+        for (failures, kind) in [
+            (&[WrongLogin, WrongLogin][..], WrongLogin),
+            (&[WrongLogin, ConnectionRefused], NoSentinelMajority),
+            (&[ConnectionRefused, ConnectionRefused], NoSentinelMajority),
+            (&[ConnectionRefused, SlowResolver], SlowResolver),
+            (&[], NoSentinelMajority),
+        ] {
+            let causes: Vec<Cause> = failures.iter().map(|kind| Cause::new(*kind, "")).collect();
+            assert_eq!(kind_without_majority(causes.iter(), 3, NoSentinelMajority), kind);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! A host name as the source: it has to keep leading to the server of an open connection.
+//!
+//! A server without replicas is checked too, because a previous primary forgets its replica after `repl-timeout` or a restart
+//! (`model --mutant M66`, `M69`).
+//!
+//! A connection stays open while the resolver gives no answer, or answers that the name has no address. So an outage of
+//! the resolver has the same effect as an outdated answer.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::check::{Confirmed, INTERVAL, PrimaryCheck, Source};
+use crate::cause::{Cause, CauseKind};
+use crate::client::lookup::{Name, Route, refresh};
+use crate::client::probe::{MAX_ADDRESSES, info_at};
+use crate::clock::system_now;
+use crate::config::{CheckedServer, Endpoint};
+use crate::tasks::reporter;
+
+/// The largest number of addresses that a connection remembers for its server.
+const MOST_ALIASES: usize = 32;
+
+/// Returns the check of a connection to `address`. `None` if the server has no name that could move.
+pub(in crate::client) fn check(
+    server: &CheckedServer,
+    route: Route,
+    address: IpAddr,
+) -> Option<PrimaryCheck> {
+    let Endpoint::Tcp { host, .. } = &server.endpoint else { return None };
+    let name = route.name.filter(|_| !is_localhost(host))?;
+    let (address, confirmed) = (address.to_canonical(), Confirmed::new(None));
+    let target = Target { server: server.clone(), address, aliases: Vec::new() };
+    let watching = target.watch(name, Arc::clone(&confirmed));
+    Some(PrimaryCheck::new(Source::HostName(address), confirmed, watching))
+}
+
+/// The other end of a connection.
+struct Target {
+    server: CheckedServer,
+    address: IpAddr,
+    /// Other addresses of the same server.
+    aliases: Vec<IpAddr>,
+}
+
+impl Target {
+    /// Checks the name until it leads to another server, and returns that as the reason to end the connection.
+    async fn watch(mut self, name: Name, confirmed: Arc<Confirmed>) -> Cause {
+        loop {
+            let mut begun = system_now();
+            if let Some((asked_at, addresses)) = refresh(&name, INTERVAL).await {
+                if !self.is_behind(&addresses).await {
+                    return self.leave(&addresses);
+                }
+                if begun.since(asked_at) < INTERVAL {
+                    begun = begun.min(asked_at);
+                }
+            }
+            confirmed.renew(begun);
+            sleep(INTERVAL.saturating_sub(system_now().since(begun))).await;
+        }
+    }
+
+    /// Whether an answer of the resolver still leads to this server.
+    ///
+    /// A server can have several addresses, of which each answer may have only some. So the run id decides.
+    async fn is_behind(&mut self, addresses: &[IpAddr]) -> bool {
+        let is_known =
+            |address: &IpAddr| *address == self.address || self.aliases.contains(address);
+        if addresses.is_empty() || addresses.iter().any(is_known) {
+            return true;
+        }
+        let asked = addresses.iter().take(MAX_ADDRESSES);
+        let others = join_all(asked.map(|address| self.run_at(*address)));
+        let (own, others) = tokio::join!(self.run_at(self.address), others);
+        let Some((_, own)) = own else { return false };
+        let others: Vec<_> = others.into_iter().flatten().collect();
+        if others.is_empty() || others.iter().any(|(_, run)| *run != own) {
+            return false;
+        }
+        self.aliases.splice(..0, others.into_iter().map(|(alias, _)| alias));
+        self.aliases.truncate(MOST_ALIASES);
+        true
+    }
+
+    /// Asks the server at an address for its run id. `None` if it does not answer.
+    async fn run_at(&self, address: IpAddr) -> Option<(IpAddr, Arc<str>)> {
+        Some((address, info_at(&self.server, address, "server").await?.run_id()?))
+    }
+
+    fn leave(&self, addresses: &[IpAddr]) -> Cause {
+        reporter::info!(
+            server = %self.server.address(), from = %self.address, to = ?addresses,
+            "the host name leads to another server; connecting to it"
+        );
+        Cause::new(
+            CauseKind::NotPrimary,
+            format!("its host name no longer leads to {}", self.address),
+        )
+    }
+}
+
+/// Whether the name always means this machine (RFC 6761).
+fn is_localhost(host: &str) -> bool {
+    let last_label = host.trim_end_matches('.').rsplit('.').next();
+    last_label.is_some_and(|label| label.eq_ignore_ascii_case("localhost"))
+}

@@ -1,0 +1,10 @@
+//! Which server is the primary, and whether an open connection still leads to it.
+//!
+//! After a failover the previous primary can accept writes for 10 s, and for longer if it is cut off. It can't tell a promoted
+//! replica from a dead one, so only a third party shows the failover. There are three sources: [`sentinel`], [`cluster`] and
+//! [`host_name`]. Each source asks once a second, and tells the [`check`] of a connection "confirmed at this time" or "moved".
+
+pub(super) mod check;
+pub(crate) mod cluster;
+pub(super) mod host_name;
+pub(super) mod sentinel;

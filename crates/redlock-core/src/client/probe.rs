@@ -1,0 +1,61 @@
+//! Short connections that ask the servers behind a host name who they are.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use super::connection::Connection;
+use super::lookup::addresses;
+use super::server_info::ServerInfo;
+use crate::cause::Cause;
+use crate::config::{CheckedServer, Endpoint, Login};
+
+/// The largest number of addresses of one host name that are compared.
+pub(super) const MAX_ADDRESSES: usize = 4;
+
+/// Connections to a host name with one address, which may be that of a load balancer.
+const TRIES: usize = 2;
+
+/// The deadline for asking the server at one address.
+const PROBE_DEADLINE: Duration = Duration::from_secs(1);
+
+/// The run ids of the servers behind further connections to the same address. Failed connections are
+/// ignored.
+pub(crate) async fn runs_behind(server: &CheckedServer, login: Option<&Login>) -> Vec<Arc<str>> {
+    let addresses = addresses(server).await.unwrap_or_default();
+    let tried: Vec<Option<SocketAddr>> = match addresses.len() {
+        0 | 1 => vec![None; TRIES],
+        _ => addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect(),
+    };
+    let infos = tried.into_iter().map(|address| read_info(server, address, login, "server"));
+    join_all(infos).await.into_iter().filter_map(|info| info.ok()?.run_id()).collect()
+}
+
+/// A section of the `INFO` of the server at an address that its host name has or had. `None` if it does not answer in time.
+pub(crate) async fn info_at(
+    server: &CheckedServer,
+    address: IpAddr,
+    section: &str,
+) -> Option<ServerInfo> {
+    let Endpoint::Tcp { port, .. } = server.endpoint else { return None };
+    let asking = async {
+        let login = server.login().await.ok()?;
+        read_info(server, Some(SocketAddr::new(address, port)), login.as_ref(), section).await.ok()
+    };
+    timeout(PROBE_DEADLINE, asking).await.ok()?
+}
+
+/// Asks the server at one address, or at any address of its name.
+async fn read_info(
+    server: &CheckedServer,
+    address: Option<SocketAddr>,
+    login: Option<&Login>,
+    section: &str,
+) -> Result<ServerInfo, Cause> {
+    let mut connection = Connection::open_at(server, address, login).await?;
+    connection.requests().command(2).arg("INFO").arg(section);
+    Ok(ServerInfo::of(&connection.reply().await?))
+}

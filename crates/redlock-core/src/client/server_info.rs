@@ -1,0 +1,93 @@
+//! The description of a server in its reply to `INFO`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::error::error_code;
+use super::resp::Frame;
+
+/// The number of hexadecimal digits in the random ids of Redis.
+const RANDOM_ID_LENGTH: usize = 40;
+
+/// The reply of a server to `INFO`. Any field may be missing, because the user may not be allowed to read it.
+#[derive(Debug, Default)]
+pub(crate) struct ServerInfo {
+    lines: String,
+    /// The user lacks the permission for a section, or the server refuses all commands for now.
+    is_refused: bool,
+}
+
+impl ServerInfo {
+    /// The description in one section.
+    pub(crate) fn of(section: &Frame<'_>) -> Self {
+        let mut info = Self::default();
+        info.add(section);
+        info
+    }
+
+    /// Adds a section.
+    pub(crate) fn add(&mut self, section: &Frame<'_>) {
+        match section {
+            Frame::Bulk(text) => {
+                self.lines.push_str(&String::from_utf8_lossy(text));
+                self.lines.push('\n');
+            }
+            // `ERR` is the code of a command that the server does not have.
+            Frame::Error(error) => self.is_refused |= error_code(error) != "ERR",
+            _ => {}
+        }
+    }
+
+    /// Whether a section is missing although the server has it.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_refused
+    }
+
+    /// A random id that changes when the server is restarted.
+    pub(crate) fn run_id(&self) -> Option<Arc<str>> {
+        self.field("run_id").map(Arc::from)
+    }
+
+    /// An id that is certain to change when client ids begin again. `None` for a server that hides its replication id,
+    /// because its run id may be that of a database behind a proxy, and never change.
+    pub(crate) fn scope_of_client_ids(&self) -> Option<Arc<str>> {
+        let is_random = |id: &&str| id.len() == RANDOM_ID_LENGTH && id.bytes().any(|c| c != b'0');
+        let replication_id = self.field("master_replid").filter(is_random)?;
+        Some(format!("{} {replication_id}", self.field("run_id")?).into())
+    }
+
+    pub(crate) fn has_replication_id(&self) -> bool {
+        self.field("master_replid").is_some_and(|id| id.bytes().any(|c| c != b'0'))
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        self.field("role").is_some_and(|role| role != "master")
+    }
+
+    /// Whether the server was a replica before it became a primary.
+    pub(crate) fn was_promoted(&self) -> bool {
+        self.field("second_repl_offset").is_some_and(|offset| offset != "-1")
+    }
+
+    /// Whether a replica is connected. A backup such as `redis-cli --rdb` is listed too, but has no port.
+    pub(crate) fn lists_a_replica(&self) -> bool {
+        let mut replicas = (0..).map_while(|number: u32| self.field(&format!("slave{number}")));
+        replicas.any(|replica| !replica.contains(",port=0,"))
+    }
+
+    /// Whether `min-replicas-to-write` is set, so that the server refuses locks when it is cut off.
+    pub(crate) fn needs_replicas_to_write(&self) -> bool {
+        self.field("min_slaves_good_slaves").is_some()
+    }
+
+    /// For how long the server has run, in whole seconds.
+    pub(crate) fn uptime(&self) -> Duration {
+        let seconds = self.field("uptime_in_seconds").and_then(|seconds| seconds.parse().ok());
+        Duration::from_secs(seconds.unwrap_or_default())
+    }
+
+    pub(crate) fn field(&self, name: &str) -> Option<&str> {
+        let mut fields = self.lines.lines().filter_map(|line| line.split_once(':'));
+        fields.find(|(field, _)| *field == name).map(|(_, value)| value.trim())
+    }
+}

@@ -1,0 +1,175 @@
+//! Connections to the current primary of a server.
+
+use std::future::poll_fn;
+use std::iter::once;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use super::connection::Connection;
+use super::lookup::{is_looking_up, slow_resolver};
+use super::opening::OpenedStream;
+use super::primary::check::{PrimaryCheck, while_checking};
+use super::primary::cluster::{self, ClusterFacts, OwnerNode, SharedCheck};
+use super::primary::{host_name, sentinel};
+use super::resp::{Frame, Requests};
+use super::server_info::ServerInfo;
+use crate::cause::Cause;
+use crate::config::{CheckedServer, Endpoint};
+
+/// Connects to one configured server, wherever its primary is. Its clones share the check of a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    pub(crate) server: CheckedServer,
+    /// Set for a cluster.
+    cluster: Option<Arc<SharedCheck>>,
+}
+
+/// A stream to the primary on which the user has not logged in yet.
+pub(crate) struct Connecting {
+    pub(crate) opened: OpenedStream,
+    /// Set if Sentinels or a cluster have named the primary.
+    check: Option<PrimaryCheck>,
+    /// Set in a cluster.
+    owner: Option<OwnerNode>,
+}
+
+/// A connection that ends when its server may no longer be the primary.
+#[derive(Debug)]
+pub(crate) struct PrimaryConnection {
+    connection: Connection,
+    /// `None` if nothing shows a failover, as with an IP address.
+    check: Option<PrimaryCheck>,
+}
+
+impl Client {
+    pub(crate) fn new(server: CheckedServer) -> Self {
+        Self { cluster: server.is_cluster().then(SharedCheck::new), server }
+    }
+
+    /// Finds the primary, connects, logs in and selects the database.
+    pub(crate) async fn connect(&self, deadline: Duration) -> Result<PrimaryConnection, Cause> {
+        let connecting = self.begin(deadline).await?;
+        let (mut time, route) = (connecting.opened.time, connecting.opened.route.clone());
+        let mut connection = time.limit(connecting.log_in()).await?;
+        if connection.address_of_name().is_some() {
+            connection.requests().command(2).arg("INFO").arg("server");
+            let info = time.limit(async { Ok(ServerInfo::of(&connection.reply().await?)) }).await?;
+            route.reached(info.run_id().as_ref())?;
+        }
+        Ok(connection)
+    }
+
+    /// Finds the primary, and opens a stream to it. The caller has to pass the run id of the server to the route.
+    pub(crate) async fn begin(&self, deadline: Duration) -> Result<Connecting, Cause> {
+        // Boxed, because the futures are large.
+        let (mut check, owner) = match (&self.cluster, &self.server.endpoint) {
+            (Some(shared), _) => {
+                let (check, owner) = Box::pin(cluster::locate(shared, &self.server)).await?;
+                (Some(check), Some(owner))
+            }
+            (None, Endpoint::Sentinel { primary, .. }) => {
+                (Some(Box::pin(sentinel::locate(&self.server, primary)).await?), None)
+            }
+            (None, _) => (None, None),
+        };
+        let server = match check.as_ref().and_then(PrimaryCheck::primary) {
+            Some(primary) => self.server.located_at(primary.host.clone(), primary.port),
+            None => self.server.clone(),
+        };
+        let opened = while_checking(&mut check, OpenedStream::begin(server, deadline)).await;
+        let opened = opened.map_err(|cause| match &check {
+            Some(check) => check.explain(&cause),
+            None => cause,
+        })?;
+        Ok(Connecting { opened, check, owner })
+    }
+
+    /// The reason why connecting takes long, if it is known.
+    pub(crate) fn waits_for(&self) -> Option<Cause> {
+        if self.server.waits_for_credentials() {
+            return Some(Cause::other("the credentials provider has not answered"));
+        }
+        once(&self.server).chain(&*self.server.sentinels).any(is_looking_up).then(slow_resolver)
+    }
+
+    /// What the connections have learned about a cluster. `None` for other servers.
+    pub(crate) fn cluster_facts(&self) -> Option<ClusterFacts> {
+        self.cluster.as_ref()?.facts(&self.server)
+    }
+}
+
+impl Connecting {
+    /// Logs in and selects the database.
+    pub(crate) async fn log_in(self) -> Result<PrimaryConnection, Cause> {
+        let Self { opened, mut check, owner } = self;
+        let (server, route, peer) = (opened.server.clone(), opened.route.clone(), opened.peer);
+        let logging_in = async {
+            let mut connection = Connection::log_in_over(opened).await?;
+            if let Some(owner) = owner {
+                owner.check(&server, &mut connection).await?;
+            }
+            Ok(connection)
+        };
+        let connection = while_checking(&mut check, logging_in).await?;
+        let check = check.or_else(|| host_name::check(&server, route, peer?));
+        Ok(PrimaryConnection { connection, check })
+    }
+}
+
+impl PrimaryConnection {
+    /// The epoch of the failover after which Sentinels or a cluster name the server.
+    pub(crate) fn failover(&self) -> Option<u64> {
+        Some(self.check.as_ref()?.primary()?.failover)
+    }
+
+    /// Whether the connection ends when another server has become the primary.
+    pub(crate) fn follows_failovers(&self) -> bool {
+        self.check.is_some()
+    }
+
+    /// The address of the server if only a host name leads to it.
+    pub(crate) fn address_of_name(&self) -> Option<IpAddr> {
+        self.check.as_ref()?.address_of_name()
+    }
+
+    /// The time until the server answered the login.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.connection.round_trip()
+    }
+
+    /// Accepts replies with the longest string that Redis stores.
+    pub(super) fn allow_long_replies(&mut self) {
+        self.connection.allow_long_replies();
+    }
+
+    /// The buffer for requests. The next poll sends them.
+    pub(crate) fn requests(&mut self) -> &mut Requests {
+        self.connection.requests()
+    }
+
+    /// Waits for the next reply. Skips pushes.
+    pub(crate) async fn reply(&mut self) -> Result<Frame<'_>, Cause> {
+        poll_fn(|cx| self.poll_reply(cx)).await?;
+        while self.connection.skip_push() {
+            poll_fn(|cx| self.poll_reply(cx)).await?;
+        }
+        Ok(self.take_reply())
+    }
+
+    /// Sends the requests. Ready when a complete reply can be [taken](Self::take_reply).
+    pub(crate) fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
+        let received = self.connection.poll_reply(cx)?;
+        // After the reply was read, because it counts only if the server was the primary until now.
+        if let Some(check) = &mut self.check {
+            ready!(check.poll(cx))?;
+        }
+        received.map(Ok)
+    }
+
+    /// Takes the reply for which [`poll_reply`](Self::poll_reply) was ready.
+    pub(crate) fn take_reply(&mut self) -> Frame<'_> {
+        self.connection.take_reply()
+    }
+}
