@@ -1,4 +1,4 @@
-//! A run on a Redis Cluster, whose faults all hit the owner of the slot of the locks.
+//! A run on a Redis Cluster, whose faults aim at the owner of the slot of the locks.
 //!
 //! The cluster has one fault at a time, and has all its nodes again before the next one. It may still be in
 //! quarantine then. The faults stay within the limits of the guarantee: a primary is cut off alone, and each migration
@@ -41,7 +41,7 @@ const BEYOND_QUARANTINE: Duration = Duration::from_secs(5);
 /// Runs the clients and injects the faults for the configured time, and checks the outcome.
 pub(crate) async fn run(options: &Options, program: &Path) -> Report {
     let cluster = RedisCluster::options().shards(SHARDS).replicas(1).node_timeout(NODE_TIMEOUT);
-    let cluster = cluster.relays().start().await;
+    let cluster = cluster.relays().full_coverage().start().await;
     let temporary = TempDir::new().expect("a temporary directory");
     let folder = options.keep.as_deref().unwrap_or_else(|| temporary.path());
     let histories = archive::histories(folder);
@@ -134,6 +134,11 @@ async fn inject(cluster: &RedisCluster, fault: &Fault, ttl: Duration) {
             cluster.heal();
         }
         Kind::Migrate => migrate(cluster, owner, fault).await,
+        Kind::NewAddress => {
+            let mut random = random_of(fault);
+            let node = if random.bool() { owner } else { random.usize(..cluster.len()) };
+            cluster.restart_at_new_address(node).await;
+        }
         other => unreachable!("{other:?} is no fault of a cluster"),
     }
 }
@@ -150,9 +155,14 @@ async fn promoted(cluster: &RedisCluster, replica: usize) {
         .await;
 }
 
+/// The choices within a fault, which the seed of the run decides.
+fn random_of(fault: &Fault) -> fastrand::Rng {
+    fastrand::Rng::with_seed(fault.delay.subsec_nanos().into())
+}
+
 /// Moves the keys in a random order, with pauses between them.
 async fn migrate(cluster: &RedisCluster, owner: usize, fault: &Fault) {
-    let mut random = fastrand::Rng::with_seed(fault.delay.subsec_nanos().into());
+    let mut random = random_of(fault);
     let mut others = cluster.primaries().await;
     others.retain(|primary| *primary != owner);
     let target = random.choice(others).expect("another primary");

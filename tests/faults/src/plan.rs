@@ -86,6 +86,9 @@ pub enum Kind {
     Takeover,
     /// With `--cluster`: the slot moves to another primary, key by key.
     Migrate,
+    /// With `--cluster`: a node comes back at another IP address, without its data. At least half of the time it is the
+    /// owner of the slot.
+    NewAddress,
 }
 
 impl Kind {
@@ -122,7 +125,10 @@ impl Kind {
     }
 
     pub(crate) fn needs_a_cluster(self) -> bool {
-        matches!(self, Self::Crash | Self::Failover | Self::Takeover | Self::Migrate)
+        matches!(
+            self,
+            Self::Crash | Self::Failover | Self::Takeover | Self::Migrate | Self::NewAddress
+        )
     }
 
     /// Whether only servers have the fault, and vote again shortly after it.
