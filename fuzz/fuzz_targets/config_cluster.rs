@@ -18,6 +18,10 @@ fuzz_target!(|parts: (&str, &str, &str, &str)| {
     let (seeds, key_prefix, before, after) = parts;
     texts_about(&format!("redis+cluster://{seeds}"), key_prefix);
     let password = format!("{before}s3cr3t{after}");
+    // `host?ca=/a@b` is a valid URL without a login, because the path of a file may have an `@`.
+    if password.split_once('?').is_some_and(|(_, query)| query.contains('=')) {
+        return;
+    }
     for login in [format!("bob:{password}"), format!(":{password}"), password] {
         let url = format!("redis+cluster://{login}@a,b:7000,[::1]");
         let texts = texts_about(&url, "{app}:");
