@@ -1,25 +1,15 @@
 //! A run on a Redis Cluster, whose faults aim at the owner of the slot of the locks.
 //!
-//! The cluster has one fault at a time, and has all its nodes again before the next one. It may still be in
-//! quarantine then. The faults stay within the limits of the guarantee: a primary is cut off alone, and each migration
-//! is completed.
-//!
-//! A cluster counts as one server, so clocks order the tokens after each loss of data. The clocks of the clients are
-//! right, and the check excuses no token. The run does not look for keys that are left behind, because a failover may
-//! lose a release. All keys have to expire.
+//! The faults stay within the limits of the guarantee: a primary is cut off alone, and each migration is completed.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use redlock_tests::{CounterResets, History, RedisCluster, Stamp, check, check_tokens};
-use tempfile::TempDir;
-use tokio::time::{Instant, sleep, sleep_until};
+use redlock_tests::RedisCluster;
+use tokio::time::sleep;
 
-use super::injector::InjectedFault;
-use super::plan::Plan;
 use super::processes::Processes;
-use super::{Fault, Kind, Options, Report, archive, growth, orphans, report, setup};
+use super::{Fault, Kind, Options, Report, setup, single_server};
 
 /// The prefix of all keys, and so the name of their slot.
 pub(crate) const PREFIX: &str = "{faults}:";
@@ -38,70 +28,39 @@ const ELECTION: Duration = Duration::from_secs(60);
 /// The time by which a quarantine after a failover exceeds the time to live, and some time for locks after it.
 const BEYOND_QUARANTINE: Duration = Duration::from_secs(5);
 
+struct Cluster {
+    nodes: RedisCluster,
+    ttl: Duration,
+}
+
 /// Runs the clients and injects the faults for the configured time, and checks the outcome.
 pub(crate) async fn run(options: &Options, program: &Path) -> Report {
-    let cluster = RedisCluster::options().shards(SHARDS).replicas(1).node_timeout(NODE_TIMEOUT);
-    let cluster = cluster.relays().full_coverage().start().await;
-    let temporary = TempDir::new().expect("a temporary directory");
-    let folder = options.keep.as_deref().unwrap_or_else(|| temporary.path());
-    let histories = archive::histories(folder);
-    setup::provision_cluster(options, &cluster).await;
-    // During a partition, every second client reaches only the primary that is cut off.
-    let urls = |client: usize| match client % 2 {
-        0 => vec![cluster.url()],
-        _ => vec![cluster.url_on_cut_off_side()],
-    };
-    let load = Processes::start(options, urls, program, folder).await;
+    single_server::run(options, program, async |_| {
+        let nodes = RedisCluster::options().shards(SHARDS).replicas(1).node_timeout(NODE_TIMEOUT);
+        let nodes = nodes.relays().full_coverage().start().await;
+        setup::provision_cluster(options, &nodes).await;
+        Cluster { nodes, ttl: options.ttl }
+    })
+    .await
+}
 
-    let (began, first) = (Instant::now(), Stamp::now());
-    let end = began + Duration::from_secs(options.seconds);
-    let mut injected = Vec::new();
-    for fault in Plan::of_a_cluster(options).0 {
-        sleep_until(began + fault.at).await;
-        if Instant::now() >= end {
-            break;
+impl single_server::Service for Cluster {
+    /// During a partition, every second client reaches only the primary that is cut off.
+    fn urls(&self, client: usize) -> Vec<String> {
+        match client % 2 {
+            0 => vec![self.nodes.url()],
+            _ => vec![self.nodes.url_on_cut_off_side()],
         }
-        let from = Stamp::now();
-        Box::pin(inject(&cluster, &fault, options.ttl)).await;
-        cluster.settle().await;
-        injected.push(InjectedFault { from, to: Stamp::now(), fault, ineffective: None });
     }
-    sleep_until(end).await;
-    let last = Stamp::now();
-    let finished = load.finish().await;
-    let seconds = began.elapsed().as_secs_f64();
-    let owner = &cluster[cluster.owner(PREFIX).await];
-    let immortal = match options.may_leave_locks() {
-        true => orphans::outlive(async || owner.keys().await.len(), options.ttl).await,
-        false => 0,
-    };
 
-    let history = History::read_all(&histories).expect("the histories of the clients");
-    let mut faults = BTreeMap::new();
-    injected.iter().for_each(|done| *faults.entry(done.fault.kind).or_default() += 1);
-    let report = Report {
-        options: options.clone(),
-        seconds,
-        resharded: None,
-        faults,
-        ineffective_faults: 0,
-        exclusion: check(&history),
-        available_percent: report::available_percent(&history, first..last, options.ttl),
-        tokens: check_tokens(&history, &CounterResets::default()),
-        strict_regressions: Vec::new(),
-        unexplained: Vec::new(),
-        charges: None,
-        tally: finished.tally,
-        clients_failed: finished.failed,
-        orphans: Vec::new(),
-        immortal,
-        samples: finished.samples,
-        latencies: growth::latencies(&history),
-    };
-    if options.keep.is_some() {
-        archive::write(folder, &injected, &[], &report);
+    async fn inject(&mut self, fault: &Fault, _: &Processes) {
+        inject(&self.nodes, fault, self.ttl).await;
+        self.nodes.settle().await;
     }
-    report
+
+    async fn keys(&self) -> usize {
+        self.nodes[self.nodes.owner(PREFIX).await].keys().await.len()
+    }
 }
 
 async fn inject(cluster: &RedisCluster, fault: &Fault, ttl: Duration) {

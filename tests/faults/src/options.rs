@@ -31,7 +31,8 @@ pub struct Options {
     #[arg(long, default_value_t = 3)]
     pub servers: usize,
     /// Lock on a Redis Cluster of three shards with one replica each, instead of independent servers. Its faults are
-    /// `crash`, `failover`, `takeover`, `failback`, `kill` and `migrate`. The clocks of the clients are right.
+    /// `crash`, `failover`, `takeover`, `failback`, `kill`, `migrate` and `new-address`. The clocks of the clients are
+    /// right.
     #[arg(long, conflicts_with_all = ["client", "growth", "monitor", "reshard", "servers", "skew", "spacing"])]
     pub cluster: bool,
     /// Lock on a primary with a replica, behind a host name that every second client sees move late. Its faults are `kill`,

@@ -1,7 +1,7 @@
 //! Relays on the ports that the nodes announce, which can hold the traffic between some nodes back.
 //!
 //! Each node opens its connections from a loopback address of its own. So a relay knows both ends of a connection.
-//! The relay passes the connection on from the IP address of the caller, which is how the other nodes learn that address.
+//! It passes those of the cluster bus on from the IP address of the caller, which is how the other nodes learn that address.
 
 use std::collections::HashMap;
 use std::io;
@@ -155,7 +155,8 @@ async fn carry(
     faults: watch::Receiver<Faults>,
 ) -> io::Result<()> {
     let far = TcpSocket::new_v4()?;
-    if let Some(node) = calling_node(&near)? {
+    // In protected mode, the data port accepts only 127.0.0.1.
+    if let Some(node) = calling_node(&near)?.filter(|_| callee.is_bus) {
         far.bind((faults.borrow().ip(node), 0).into())?;
     }
     let mut far = far.connect((Ipv4Addr::LOCALHOST, callee.port).into()).await?;

@@ -162,8 +162,10 @@ impl RedisCluster {
             let primary = own.and_then(|own| self.number(&own.primary));
             if primary.is_some_and(|primary| self[primary].is_running()) {
                 let replication = self[node].try_run::<String>("INFO replication").await;
-                if !replication.is_ok_and(|info| info.contains("master_link_status:up")) {
-                    return Err(format!("node {node} has not copied its primary"));
+                if !replication.as_ref().is_ok_and(|info| info.contains("master_link_status:up")) {
+                    return Err(format!(
+                        "node {node} has not copied its primary: {replication:?}\n{lines}"
+                    ));
                 }
             }
         }
