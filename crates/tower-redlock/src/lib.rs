@@ -219,7 +219,8 @@
 //!
 //! Send a retry with the original credentials, or look up the outcome of the first attempt. For a new operation, use a
 //! random UUID as the key. A service avoids this error by returning the user from
-//! [`IdempotencyLayer::caller`](idempotency::IdempotencyLayer::caller).
+//! [`IdempotencyLayer::caller`](idempotency::IdempotencyLayer::caller). A running service adds that call together with
+//! [`previously_without_caller`](idempotency::IdempotencyLayer::previously_without_caller).
 //!
 //! ## bad-body
 //! The request body is too large, took too long, or ended with an error. The request was not handled.
@@ -322,7 +323,9 @@
 //! | WARN | a key function returned a 5xx other than 500 |
 //! | WARN | a response could not be stored |
 //! | WARN | a handler continued after its lock was refused, and then returned an error |
-//! | WARN, once | an `IdempotencyLayer` identifies callers by their credentials, has no effect, or ignores the key of a `PUT` or `DELETE`; a `MemoryRecords` is full |
+//! | WARN, once | an `IdempotencyLayer` has [no caller](guide::without_caller), has no effect, or ignores the key of a `PUT` or `DELETE`; a `MemoryRecords` is full |
+//! | WARN, once for each route | a handler has waited for something before its first lock was refused |
+//! | WARN, once for each cause | the delivery of a [webhook](guide::webhooks) is refused, or has a known id and other content |
 //! | INFO | the end of an outage |
 //! | DEBUG | further requests that an outage affects, and all rejections while the service is closing |
 //! | DEBUG | 423, 429 and other 4xx |
@@ -354,6 +357,7 @@
 //! | `outcome` | the request |
 //! |---|---|
 //! | `handled`, `replayed` | was passed to the handler, or got a stored response |
+//! | `replayed_to_other_content` | is the delivery of a webhook that got a stored response, although it differs from the first delivery |
 //! | `without_key` | was handled without a record, because the key is optional |
 //! | `in_progress` | is the duplicate of a request that is running |
 //! | `outcome_unknown`, `key_reused`, `other_credentials`, `response_not_stored` | got the [error](#error-responses) of that name |

@@ -27,6 +27,7 @@ pub mod client {}
 pub mod keys {}
 
 /// [recovery]: crate::idempotency::Recovery
+/// [without caller]: crate::guide::without_caller
 /// [save_in]: crate::idempotency::PendingRecord
 #[doc = include_str!("interrupted_requests.md")]
 ///
@@ -35,6 +36,23 @@ pub mod keys {}
 /// [`Unfinished`](crate::idempotency::Unfinished), [`PendingRecord`](crate::idempotency::PendingRecord),
 /// [`Recovery`](crate::idempotency::Recovery).
 pub mod interrupted_requests {}
+
+/// [without caller]: crate::guide::without_caller#adding-a-caller-later
+#[doc = include_str!("webhooks.md")]
+///
+/// ## In the API
+///
+/// [`IdempotencyLayer::webhooks`](crate::idempotency::IdempotencyLayer::webhooks),
+/// [`EventId`](crate::idempotency::EventId).
+pub mod webhooks {}
+
+#[doc = include_str!("without_caller.md")]
+///
+/// ## In the API
+///
+/// [`IdempotencyLayer::caller`](crate::idempotency::IdempotencyLayer::caller),
+/// [`IdempotencyLayer::previously_without_caller`](crate::idempotency::IdempotencyLayer::previously_without_caller).
+pub mod without_caller {}
 
 /// See [`client`].
 #[deprecated(note = "read `tower_redlock::guide::client`")]

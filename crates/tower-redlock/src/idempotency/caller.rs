@@ -1,27 +1,19 @@
 //! Identifies the caller of a request, so that a stored response is replayed only to its caller.
 
 use std::iter;
-use std::sync::Once;
 
-use http::header::AUTHORIZATION;
+use http::HeaderMap;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::fingerprint::hash;
-use super::subject;
 use crate::key::{KeyFn, KeyRejection};
-
-const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
-
-/// The headers whose values identify a caller that the application does not name.
-pub(super) static CALLER_HEADERS: [HeaderName; 2] = [AUTHORIZATION, API_KEY];
 
 /// The way the layer distinguishes callers.
 #[derive(Clone)]
 pub(super) enum Callers {
     /// By the name that the application returns, or by the credentials if it returns `None`.
     Named(KeyFn),
-    /// By the headers `Authorization` and `X-Api-Key`.
+    /// By the [credentials](super::credentials), because the application has not said whose request it is.
     Credentials,
     /// All requests have the same caller.
     Shared,
@@ -50,32 +42,7 @@ impl Callers {
 }
 
 impl Caller {
-    pub(super) fn with_credentials(headers: &HeaderMap) -> Self {
-        let values = |name: HeaderName| headers.get_all(name).iter().map(HeaderValue::as_bytes);
-        if !headers.contains_key(API_KEY) {
-            return Self::of(b"credentials", values(AUTHORIZATION));
-        }
-        // One hash for all API keys, so that no value of `Authorization` counts as one.
-        let api_keys = hash(values(API_KEY));
-        Self::of(b"API key", iter::once(&api_keys[..]).chain(values(AUTHORIZATION)))
-    }
-
-    /// Returns the caller with the subjects in place of the credentials that change, or `None` if there are no such
-    /// credentials. `headers` have the usual spelling.
-    pub(super) fn with_subject(headers: &HeaderMap) -> Option<Self> {
-        let (mut credentials, mut changes) = (Vec::new(), false);
-        for name in &CALLER_HEADERS {
-            for value in headers.get_all(name) {
-                let subject = subject::of(value.as_bytes());
-                changes |= subject.is_some();
-                let value = subject.as_ref().map_or(value.as_bytes(), |subject| &subject[..]);
-                credentials.push(hash([name.as_str().as_bytes(), value]));
-            }
-        }
-        changes.then(|| Self::of(b"subject", credentials.iter().map(|hash| &hash[..])))
-    }
-
-    fn of<'a>(kind: &'a [u8], name: impl IntoIterator<Item = &'a [u8]>) -> Self {
+    pub(super) fn of<'a>(kind: &'a [u8], name: impl IntoIterator<Item = &'a [u8]>) -> Self {
         Self(hash(iter::once(kind).chain(name)))
     }
 
@@ -90,32 +57,12 @@ impl Caller {
     }
 }
 
-/// Warns, once for each kind of credentials, that the application has not named the caller, and what follows from that.
-pub(super) fn warn_about_callers(headers: &HeaderMap, has_subject: bool, has_owner: bool) {
-    static CHANGING: Once = Once::new();
-    static OPAQUE: Once = Once::new();
-    static OTHER: Once = Once::new();
-    if has_subject {
-        CHANGING.call_once(|| {
-            tracing::warn!("requests have a JWT or a signature, and the layer does not know their user. A retry with a new JWT or signature is refused instead of replayed, and may be handled again if the JWT has no user claim such as `sub`: return the user from `IdempotencyLayer::caller`");
-        });
-    } else if CALLER_HEADERS.iter().any(|name| headers.contains_key(name)) {
-        OPAQUE.call_once(|| {
-            tracing::warn!("callers are told apart by the value of `Authorization` and `X-Api-Key`, so a retry with a new token is handled again: if tokens change, return the user from `IdempotencyLayer::caller`");
-        });
-    }
-    if has_owner {
-        OTHER.call_once(|| {
-            tracing::warn!("requests have cookies or other credentials, and the layer does not know their user. All users therefore share one set of idempotency keys, and a key that is not random is refused when it comes again with different credentials: return the user from `IdempotencyLayer::caller`");
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
     use http::Request;
+    use http::header::AUTHORIZATION;
     use redlock_core::Key;
 
     use super::*;

@@ -6,14 +6,13 @@ use http::request::Parts;
 use sha2::{Digest, Sha256};
 
 use super::multipart;
-use super::owner::Owner;
 use crate::key::normalized_path;
 
 /// A hash of the method, the path, the query, selected headers and the body of a request. The boundary of a multipart
 /// body is excluded. The layer compares fingerprints to detect a key that is reused for a different request.
 ///
 /// If a response may be replayed only to requests with the [same cookies or other
-/// credentials](crate::idempotency#callers), the hash also includes those credentials.
+/// credentials](crate::guide::without_caller), the hash also includes those credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fingerprint([u8; 32]);
 
@@ -57,8 +56,8 @@ impl Fingerprint {
     /// Returns the fingerprint of this payload from this owner. Its first half is unchanged, and shows whether the
     /// payload or the owner differs. Versions 0.2.0 and 0.2.1 see a different payload in this fingerprint, and refuse
     /// the request.
-    pub(super) fn owned_by(self, owner: Owner) -> Self {
-        let mut owned = hash([&self.0[..], owner.as_bytes()]);
+    pub(super) fn owned_by(self, owner: &[u8]) -> Self {
+        let mut owned = hash([&self.0[..], owner]);
         owned[..16].copy_from_slice(&self.0[..16]);
         Self(owned)
     }

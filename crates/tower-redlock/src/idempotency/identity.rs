@@ -3,17 +3,15 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::HeaderName;
 use http::request::Parts;
 use redlock_core::Key;
 
-use super::alias::Alias;
-use super::caller::{CALLER_HEADERS, Caller, warn_about_callers};
+use super::caller::{Caller, Callers};
+use super::credentials::{Alias, Owner};
 use super::fingerprint::Fingerprint;
-use super::owner::{Owner, is_random};
 use super::record::Record;
 use super::record_id::RecordId;
-use super::settings::Settings;
+use super::settings::{Settings, Unfinished};
 use super::store::{Entry, RecordStore};
 use crate::BoxError;
 use crate::key::KeyRejection;
@@ -29,32 +27,42 @@ pub(super) struct Ids {
     as_sent: Option<RecordId>,
     /// `None` unless the credentials identify the caller, and are known to change.
     alias: Option<Alias>,
-    /// `None` if each request with the id may get the response.
+    /// `None` unless the credentials identify the caller.
     owner: Option<Owner>,
 }
 
 impl Ids {
-    pub(super) fn new(settings: &Settings, parts: &Parts, key: &str) -> Result<Self, KeyRejection> {
+    pub(super) fn new(
+        settings: &Settings,
+        callers: &Callers,
+        parts: &Parts,
+        key: &str,
+    ) -> Result<Self, KeyRejection> {
         let id = |caller| RecordId::new(&settings.service, parts, caller, key);
         let usual = spelling::usual(parts);
         let is_usual = matches!(usual, Cow::Borrowed(_));
-        if let Some(caller) = settings.callers.known(parts)? {
+        if let Some(caller) = callers.known(parts)? {
             let usual = id(caller);
             let as_sent = (!is_usual).then_some(usual);
             return Ok(Self { usual, as_sent, alias: None, owner: None });
         }
         let headers = &usual.headers;
-        let in_id =
-            |name: &HeaderName| CALLER_HEADERS.contains(name) || settings.source.is_header(name);
-        let (subject, owner) = (Caller::with_subject(headers), Owner::of(headers, in_id));
-        warn_about_callers(headers, subject.is_some(), owner.is_some());
         Ok(Self {
             usual: id(Caller::with_credentials(headers)),
             as_sent: (!is_usual).then(|| id(Caller::with_credentials(&parts.headers))),
-            alias: subject.map(|subject| Alias(id(subject))),
-            // A random key proves that its sender has sent the first request.
-            owner: owner.filter(|_| !is_random(key)),
+            alias: Caller::with_subject(headers).map(|subject| Alias(id(subject))),
+            owner: Some(Owner::of(headers, &settings.source, key)),
         })
+    }
+
+    /// Returns whether the layer has guessed the caller.
+    pub(super) fn is_guessed(&self) -> bool {
+        self.owner.is_some()
+    }
+
+    /// Returns the ids under other rules, unless they are the same.
+    pub(super) fn unless_same_as(self, other: &Self) -> Option<Self> {
+        (self.usual != other.usual).then_some(self)
     }
 
     pub(super) fn contains(&self, id: &RecordId) -> bool {
@@ -70,13 +78,13 @@ pub(super) struct Identity {
     pub(super) fingerprint: Fingerprint,
     /// The fingerprint without an owner.
     pub(super) payload: Fingerprint,
+    pub(super) owner: Option<Owner>,
 }
 
 impl Identity {
-    /// Returns whether a stored entry is that of this request. An entry without an owner, such as one of a released
-    /// version, fits all credentials.
-    pub(super) fn fits(&self, stored: Fingerprint) -> bool {
-        stored == self.fingerprint || stored == self.payload
+    /// Returns whether a stored entry is that of this request. `record` is `None` for an attempt.
+    pub(super) fn fits(&self, stored: Fingerprint, record: Option<&Record>) -> bool {
+        self.owner.map_or(stored == self.payload, |owner| owner.fits(self.payload, stored, record))
     }
 }
 
@@ -96,12 +104,17 @@ impl Identities {
     pub(super) fn new(ids: Ids, settings: &Settings, parts: &Parts, body: &Bytes) -> Self {
         let identity = |id, spelled: &Parts| {
             let payload = settings.fingerprint(parts, spelled, body);
-            let fingerprint = ids.owner.map_or(payload, |owner| payload.owned_by(owner));
-            Identity { id, fingerprint, payload }
+            let fingerprint = ids.owner.map_or(payload, |owner| owner.fingerprint(payload));
+            Identity { id, fingerprint, payload, owner: ids.owner }
         };
         let usual = identity(ids.usual, &spelling::usual(parts));
         let as_sent = ids.as_sent.map(|id| identity(id, parts));
         Self { usual, as_sent: as_sent.filter(|as_sent| *as_sent != usual), alias: ids.alias }
+    }
+
+    /// Returns the id in the usual spelling. A caller that the application names has no other.
+    pub(super) fn id(&self) -> RecordId {
+        self.usual.id
     }
 
     pub(super) fn lock_keys(&self) -> Vec<Key> {
@@ -140,15 +153,30 @@ impl Identities {
         Ok(self.other().unwrap_or(self.usual))
     }
 
+    /// Brings the other entries of the request up to date, after its handler.
+    pub(super) async fn end(
+        &self,
+        store: &impl RecordStore,
+        policy: Unfinished,
+        scope: &LockScope,
+    ) {
+        self.copy(store, scope).await;
+        if let Some(alias) = self.alias {
+            alias.end(store, scope, policy).await;
+        }
+    }
+
     /// Copies the stored response from one identity to the other, under the locks of both.
-    pub(super) async fn copy(&self, store: &impl RecordStore, scope: &LockScope) {
+    async fn copy(&self, store: &impl RecordStore, scope: &LockScope) {
         let Some(as_sent) = self.other() else { return };
         let copied = async {
             // A full Redis returns an error for the identity that it does not have, and still stores the copy.
             let mut looked_up = Ok(());
             for (from, to) in [(self.usual, as_sent), (as_sent, self.usual)] {
                 match store.find(&from.id).await {
-                    Ok(Some(Entry::Finished(record))) if from.fits(record.fingerprint) => {
+                    Ok(Some(Entry::Finished(record)))
+                        if from.fits(record.fingerprint, Some(&record)) =>
+                    {
                         let record = Record { fingerprint: to.fingerprint, ..record };
                         let token = scope.token(&to.id.lock_key());
                         return store.save(&to.id, record, token).await.map(drop);

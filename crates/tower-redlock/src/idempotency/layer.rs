@@ -56,14 +56,15 @@ use crate::rejection::{Rejection, RejectionResponse};
 /// | setting | default |
 /// |---|---|
 /// | [`service`](Self::service) | none; set it if several services share a store |
-/// | [`caller`](Self::caller) | none; the [credentials](crate::idempotency#callers) identify the caller |
+/// | [`caller`](Self::caller) | none; set it or one of the next two, or the layer [guesses](crate::guide::without_caller) and warns |
 /// | [`webhooks`](Self::webhooks) | off; sets the key, the caller, the expiry and the handling of errors at once |
 /// | [`shared_between_callers`](Self::shared_between_callers) | off |
+/// | [`previously_without_caller`](Self::previously_without_caller) | off |
 /// | [`methods`](Self::methods) | `POST` and `PATCH` |
 /// | [`key_header`](Self::key_header), [`key_field`](Self::key_field), [`key_from`](Self::key_from) | the key is in the header `Idempotency-Key` |
 /// | [`optional`](Self::optional) | off; a request without a key is answered with 400 |
 /// | [`min_key_len`](Self::min_key_len) | 1 character |
-/// | [`in_progress`](Self::in_progress) | 423 |
+/// | [`in_progress`](Self::in_progress) | 423; 503 for webhooks |
 /// | [`on_unfinished`](Self::on_unfinished) | [`Unfinished::Refuse`]; a retry of an interrupted request gets 409 |
 /// | [`keep_for`](Self::keep_for) | 24 hours |
 /// | [`record_if`](Self::record_if) | all responses of the handler |
@@ -167,13 +168,15 @@ impl<T> IdempotencyLayer<T> {
     /// Derive the caller from the authentication, not from data that the client can choose. Do not pass the same
     /// function to [`RedlockLayer::tenant`]: each user would have separate locks, so two users could buy the same seat.
     ///
-    /// Default: none. The layer then identifies the caller by the [credentials](crate::idempotency#callers), and
-    /// refuses a request if it can't tell who has sent it. The layer does the same if the function returns `None`. So
-    /// if a request needs a user and has none, return an error.
+    /// Default: none. The layer then [guesses the caller](crate::guide::without_caller) from the credentials, and logs
+    /// one warning. It does the same if the function returns `None`. So if a request needs a user and has none, return
+    /// an error.
     ///
-    /// After this setting is added or changed, the layer does not find earlier requests, and handles their retries
-    /// again. To change it safely, use the new setting for a new path such as `/v2/payments`. Keep the old
-    /// setting for the old path until its clients have moved.
+    /// The caller is a part of each record's id. If the layer has handled requests before, add this setting together
+    /// with [`previously_without_caller`](Self::previously_without_caller). After a change of the names that the
+    /// function returns, the layer does not find earlier requests, and handles their retries again. To change them
+    /// safely, use the new function for a new path such as `/v2/payments`. Keep the old function for the old path until
+    /// its clients have moved.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -227,10 +230,44 @@ impl<T> IdempotencyLayer<T> {
     /// other's responses, such as workers that share a queue. By default, a response is replayed only to [the same
     /// caller](Self::caller).
     ///
-    /// After a change of this setting, retries of earlier requests are handled again. Change it together with
-    /// the path, as described for the [`caller`](Self::caller).
+    /// If the layer has handled requests before, add this setting together with
+    /// [`previously_without_caller`](Self::previously_without_caller).
     pub fn shared_between_callers(self) -> Self {
         self.set(|settings| settings.callers = Callers::Shared)
+    }
+
+    /// Makes it safe to add [`caller`](Self::caller), [`shared_between_callers`](Self::shared_between_callers) or
+    /// [`webhooks`](Self::webhooks) to a layer that has handled requests. These settings change the ids of records and
+    /// locks, so without this call, the retry of an earlier request is handled again. Default: off.
+    ///
+    /// The layer also locks and looks up the id that a request had without the setting. Instances with and without the
+    /// setting may run side by side. Each new request takes several more calls of the store, and a second record. The
+    /// [guide](crate::guide::without_caller#adding-a-caller-later) says when to remove the call.
+    ///
+    /// ```
+    /// use axum::{Router, body::Body, routing::post};
+    /// use http::Request;
+    /// use redlock_core::Redlock;
+    /// use tower::ServiceExt;
+    /// use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn pay() {}
+    /// # fn user(_: &http::request::Parts) -> &'static str { "alice" }
+    /// let before = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    /// let after = before.clone().caller(user).previously_without_caller();
+    ///
+    /// for (layer, is_replayed) in [(before, false), (after, true)] {
+    ///     let app: Router = Router::new().route("/payments", post(pay).layer(layer));
+    ///     let request = Request::post("/payments").header("idempotency-key", "order-1");
+    ///     let response = app.oneshot(request.body(Body::empty())?).await?;
+    ///     assert_eq!(response.headers().contains_key("idempotent-replayed"), is_replayed);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn previously_without_caller(self) -> Self {
+        self.set(|settings| settings.has_earlier_rules = true)
     }
 
     /// Sets the headers and trailers that are neither stored nor replayed. Only the first response has them.
@@ -430,7 +467,8 @@ impl<T> IdempotencyLayer<T> {
     /// and the [application's own error](Rejection#errors-of-the-application) when the handler's first lock is refused.
     /// A 503 from the handler, or a 504 from a timeout below the layer, is stored like any other response.
     ///
-    /// A 404 is not stored if the axum router has no route for the path, or only a fallback.
+    /// A 404 is not stored if the axum router has no route for the path, or only a fallback. A layer without a
+    /// [caller](crate::guide::without_caller) does not store a 401 to a request that may get a session later.
     ///
     /// A status rarely shows whether any work was done. So if the handler knows that it did no work, let it
     /// [discard](super::PendingRecord::discard) the response. Use this setting for responses that come from other

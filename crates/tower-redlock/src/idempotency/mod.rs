@@ -49,8 +49,6 @@
 //! work may be done. By default, retries then get a 409 until a person or a recovery task has found out what happened. The
 //! [guide to interrupted requests](crate::guide::interrupted_requests) explains this and the other [policies](Unfinished).
 //!
-//! To receive webhooks, call [`IdempotencyLayer::webhooks`], which chooses the right settings for them.
-//!
 //! # Stores
 //!
 //! All instances of a service need the same store, because a retry may reach any of them.
@@ -66,49 +64,19 @@
 //! # Callers
 //!
 //! Two users may choose the same key, and neither may get the other's response. So the layer has to know who has sent a
-//! request: its *caller*. Place the layer after the authentication, and return the signed-in user from
-//! [`caller`](IdempotencyLayer::caller). Each user then has separate keys, and a retry gets its response even if the user's
-//! token or cookies have changed. If you set `caller`, you can skip the rest of this section.
+//! request: its *caller*.
 //!
-//! If all clients may see each other's responses, call
-//! [`shared_between_callers`](IdempotencyLayer::shared_between_callers) instead.
+//! **A layer says whose request this is,** with one of three calls:
 //!
-//! ## Without `caller`
+//! | call | use it if |
+//! |---|---|
+//! | [`caller`](IdempotencyLayer::caller) | requests have users. Place the layer after the authentication, and return the signed-in user. Each user then has separate keys, and a retry gets its response even if the user's token or cookies have changed. |
+//! | [`shared_between_callers`](IdempotencyLayer::shared_between_callers) | all clients may see each other's responses |
+//! | [`webhooks`](IdempotencyLayer::webhooks) | the requests are the deliveries of a [webhook](crate::guide::webhooks) |
 //!
-//! The layer then identifies the caller by the credentials in the request, and stores only their hashes. Credentials can
-//! change between a request and its retry, so the layer can't always tell a retry from another user's request. When it is in
-//! doubt, it neither runs the handler nor replays a response. It *refuses* the request with the 422
-//! [`other-credentials`](crate#other-credentials). The log has one warning for each kind of credentials.
-//!
-//! | credentials | another user with the same key | a retry whose credentials have changed |
-//! |---|---|---|
-//! | a JWT in `Authorization` or `X-Api-Key`, or a signature (AWS, Digest, Hawk, OAuth 1) | is handled | is refused |
-//! | any other value in `Authorization` or `X-Api-Key` | is handled | **is handled again** |
-//! | cookies or other headers, with a key such as `order-1` | is refused | is refused |
-//! | cookies or other headers, with a random key | gets the response, so clients must keep their keys secret | gets the response |
-//!
-//! - **Other headers** count as credentials if their names suggest it, such as `Api-Key`, `X-Auth-Token` or
-//!   `X-Forwarded-User`.
-//! - **A random key** is a UUID of version 4 or 7, a ULID, or 32 hexadecimal digits. The layer checks only the form. It can't
-//!   see that a client has derived such a key from data that other users know, such as the id of a product or the MD5 of a
-//!   cart.
-//! - **The user of a JWT** is read from claims such as `iss` and `sub`. The layer does not verify the token, so it uses the
-//!   claims only to refuse a request, and never to replay a response. For each request, the store has a second entry, by
-//!   which a retry with a new token finds the first request.
-//! - **A retry with a new JWT** is handled if the first request was answered with 401 or 403, because no work was done. If
-//!   the first request was interrupted, the retry gets a 409, unless the policy is [`Unfinished::Rerun`].
-//! - **A JWT without `sub`, `uid`, `userId` or `user_id`** is identified by its other claims. If one of your custom claims
-//!   changes, the new token counts as another user's.
-//!
-//! Set `caller` in these cases, because the credentials are not enough:
-//!
-//! - Tokens change, and the layer can't read them. This is the second row of the table.
-//! - Users differ only in something that the layer does not compare, such as a client certificate or a host name. The
-//!   response to a request without credentials is replayed to all of these users.
-//! - Clients send passwords (`Basic`). The [`RecordId`] includes a hash of the header, and a weak password can be guessed from
-//!   its hash.
-//! - Clients change the spelling of credentials, such as `bearer` and `Bearer`. A retry in another spelling gets the stored
-//!   response. But the retry of an interrupted request is recognized only if it has the spelling of the first request.
+//! A layer that does not say it [guesses from the credentials](crate::guide::without_caller), as in version 0.2.2, and says
+//! so once in the log. Adding `caller` later is safe, together with
+//! [`previously_without_caller`](IdempotencyLayer::previously_without_caller).
 //!
 //! With or without `caller`, the [`CREDENTIAL_HEADERS`] of a response, such as `Set-Cookie`, are sent once and never stored.
 //!
@@ -146,10 +114,10 @@
 //! | 3 | 2.1: the syntax of the key | 400 if the key is invalid, empty or longer than 255 characters. [`min_key_len`](IdempotencyLayer::min_key_len) raises the minimum length. |
 //! | 4 | 2.7: 409 while the first request is in progress | 423 with `Retry-After`, as [members of the working group](https://github.com/ietf-wg-httpapi/idempotency/issues/42) suggest. [`in_progress`](IdempotencyLayer::in_progress) can change it to 409. If the lock has a [`wait`](IdempotencyLayer::lock), the duplicate waits and gets the response of the first request. |
 //! | 5 | 2.7: 422 if the key was used with another payload | 422. The layer compares a [`Fingerprint`] of the method, path, query, body and [`fingerprint_headers`](IdempotencyLayer::fingerprint_headers), or a [custom fingerprint](IdempotencyLayer::fingerprint). |
-//! | 6 | 2.6: a retry gets the first response, a success or an error | Every status is replayed, unless [`record_if`](IdempotencyLayer::record_if) excludes the response or the handler [discards](PendingRecord::discard) it. |
+//! | 6 | 2.6: a retry gets the first response, a success or an error | Every status is replayed, unless [`record_if`](IdempotencyLayer::record_if) excludes the response or the handler [discards](PendingRecord::discard) it. Without a [caller](#callers), a 401 may not be stored. |
 //! | 7 | 2.3: the expiry of keys is published | A response is kept for 24 hours, or for [`keep_for`](IdempotencyLayer::keep_for). Its header `Idempotency-Expires-In` has the remaining seconds. |
 //! | 8 | 2.3: keys may expire | After the expiry, the request is handled again. |
-//! | 9 | 5: keys of different clients don't collide | The key is combined with the method, the path and the caller. The application names the [`caller`](IdempotencyLayer::caller), or the layer uses the [credentials](#callers). |
+//! | 9 | 5: keys of different clients don't collide | The key is combined with the method, the path and the caller. The application names the [`caller`](IdempotencyLayer::caller), or the layer [guesses](crate::guide::without_caller). |
 //! | 10 | 1: for methods that are not idempotent | The layer applies to `POST` and `PATCH`, or to the [`methods`](IdempotencyLayer::methods) that you set. |
 //!
 //! The draft does not cover the following cases. A layer *below* this one is closer to the handler, and a layer *above* it
@@ -177,11 +145,11 @@
 //! | 28 | A request passes two `IdempotencyLayer`s, and has the same [`RecordId`] in both. | The outer layer records the request with its own settings. The inner layer only passes the request on. |
 //! | 29 | The service has no route for the path, for example on an old instance during a deployment. | The 404 is not stored, so another instance can handle the retry. A 404 from a handler below `Router::nest_service` is not stored either. A 405 is stored, so deploy a new method before clients use it. |
 
-mod alias;
 mod body;
 mod caller;
 #[cfg(any(feature = "bb8-redis", feature = "sql"))]
 mod cleanup;
+mod credentials;
 mod fingerprint;
 #[cfg(any(feature = "bb8-redis", feature = "sql"))]
 mod header_lines;
@@ -192,7 +160,6 @@ mod layer;
 mod memory;
 mod multipart;
 mod outcome;
-mod owner;
 mod pending;
 mod record;
 mod record_id;
@@ -205,7 +172,7 @@ mod settings;
 #[cfg(feature = "sql")]
 mod sql;
 mod store;
-mod subject;
+mod warnings;
 mod webhooks;
 mod writes;
 

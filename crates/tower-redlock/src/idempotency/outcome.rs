@@ -7,6 +7,8 @@ use crate::rejection::RejectionKind;
 pub(super) enum Outcome {
     Handled,
     Replayed,
+    /// The response was replayed to a delivery that differs from the first one.
+    ReplayedToOtherContent,
     WithoutKey,
     Rejected(RejectionKind),
 }
@@ -33,6 +35,7 @@ impl Outcome {
         match self {
             Self::Handled => "handled",
             Self::Replayed => "replayed",
+            Self::ReplayedToOtherContent => "replayed_to_other_content",
             Self::WithoutKey => "without_key",
             Self::Rejected(kind) => match kind {
                 RejectionKind::Locked => "in_progress",

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::{HeaderMap, Response, response};
+use http::{HeaderMap, HeaderValue, Response, response};
 use redlock_core::FencingToken;
 
+use super::credentials::NOTE;
 use super::fingerprint::Fingerprint;
 use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
@@ -36,6 +37,8 @@ pub struct PendingRecord {
     pub(super) token: Option<FencingToken>,
     /// The attempt whose outcome is unknown, if this request repeats one.
     pub(super) earlier: Option<Attempt>,
+    /// The note to store with the response.
+    pub(super) note: Option<HeaderValue>,
     pub(super) settings: Arc<Settings>,
 }
 
@@ -186,6 +189,9 @@ impl PendingRecord {
         whole: Option<(Bytes, HeaderMap)>,
     ) -> Record {
         let mut record = self.settings.record(self.fingerprint, response, whole);
+        if let Some(note) = &self.note {
+            record.headers.insert(NOTE, note.clone());
+        }
         let earlier = self.earlier.map_or(0, |earlier| earlier.expires_at);
         record.expires_at = record.expires_at.max(earlier);
         record

@@ -11,8 +11,8 @@ use http_body::Body;
 use redlock_core::LostReason;
 use tower_service::Service;
 
-use super::alias::{Alias, Earlier};
 use super::body::BufferedBody;
+use super::credentials::{Alias, Earlier, EarlierRules, Owner};
 use super::identity::{Identities, Identity};
 use super::outcome::Outcome;
 use super::pending::PendingRecord;
@@ -32,16 +32,21 @@ use crate::{BoxError, BoxFuture};
 /// run unrecorded because a layer in between lost them.
 pub(super) struct Recorder<S, T> {
     pub(super) inner: S,
-    pub(super) recording: Arc<Recording<T>>,
+    pub(super) store: Arc<T>,
+    pub(super) recording: Recording,
 }
 
 /// One request that has its lock.
-pub(super) struct Recording<T> {
+#[derive(Clone)]
+pub(super) struct Recording {
     pub(super) settings: Arc<Settings>,
-    pub(super) store: Arc<T>,
     pub(super) identities: Identities,
+    /// `None` unless the request needs a stand-in for instances that do not name its caller.
+    pub(super) earlier: Option<EarlierRules>,
     /// The store had no entry before the lock was acquired.
     pub(super) is_new: bool,
+    /// The handler has begun, and its attempt was not removed.
+    pub(super) may_have_worked: bool,
     pub(super) work: Work,
     pub(super) scope: LockScope,
 }
@@ -70,39 +75,58 @@ where
         // Calls the instance that was polled ready, because its clone may not be ready.
         let unready = self.inner.clone();
         let ready = mem::replace(&mut self.inner, unready);
-        let recording = Arc::clone(&self.recording);
+        let (store, mut recording) = (Arc::clone(&self.store), self.recording.clone());
         Box::pin(async move {
-            let response = match recording.admit().await {
-                ControlFlow::Continue(admitted) => recording.handle(admitted, ready, request).await,
+            let response = match recording.admit(&store).await {
+                ControlFlow::Continue(admitted) => {
+                    recording.handle(&store, admitted, ready, request).await
+                }
                 ControlFlow::Break(response) => Ok(response),
             };
-            let Recording { settings, store, identities, scope, .. } = &*recording;
-            identities.copy(&**store, scope).await;
-            if let Some(alias) = identities.alias {
-                alias.end(&**store, scope, settings.on_unfinished).await;
+            let Recording { settings, identities, earlier, may_have_worked, scope, .. } = recording;
+            let policy = settings.on_unfinished;
+            identities.end(&*store, policy, &scope).await;
+            if let Some(earlier) = earlier {
+                // This policy stores no attempt, so a slow store may still be saving the response.
+                let may_be_saving = may_have_worked && policy == Unfinished::Rerun;
+                earlier.end(&*store, identities.id(), may_be_saving, policy, &scope).await;
             }
             response
         })
     }
 }
 
-impl<T: RecordStore> Recording<T> {
+impl Recording {
     /// Decides whether the handler runs, and stores its attempt.
-    async fn admit<B>(&self) -> Step<B, (Identity, PendingRecord)> {
-        let Self { settings, store, identities, scope, .. } = self;
-        let identity = available(settings, identities.stored(&**store).await)?;
-        let Identity { id, fingerprint, .. } = identity;
+    async fn admit<T: RecordStore, B>(
+        &mut self,
+        store: &Arc<T>,
+    ) -> Step<B, (Identity, PendingRecord)> {
+        // Before the rules are chosen, because the first lookup may have chosen the others.
+        let is_new = self.is_new && self.has_one_entry();
+        let identified = identify(&**store, self.identities, self.earlier).await;
+        let identity;
+        (identity, self.identities, self.earlier) = available(&self.settings, identified)?;
+        let Self { settings, identities, earlier, scope, .. } = &*self;
+        let Identity { id, fingerprint, owner, .. } = identity;
         let token = scope.token(&id.lock_key());
         let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
-        let mut record =
-            PendingRecord { id, fingerprint, token, earlier: None, settings: Arc::clone(settings) };
+        let note = owner.and_then(Owner::note);
+        let mut record = PendingRecord {
+            id,
+            fingerprint,
+            token,
+            earlier: None,
+            note,
+            settings: Arc::clone(settings),
+        };
         // Looks the entry up again, because a duplicate may have come before the lock was acquired. That is rare, so a
         // new request begins in the same call.
-        let found = if self.is_new && stores_attempts && token.is_some() && identities.is_one() {
+        let found = if is_new && stores_attempts && token.is_some() {
             match available(settings, begin_in_time(store, &record, false, scope).await)? {
                 Begun::Stored => return ControlFlow::Continue((identity, record)),
                 Begun::Found(entry) => Some(entry),
-                Begun::Superseded => return self.superseded(&identity, &record).await,
+                Begun::Superseded => return self.superseded(&**store, &identity, &record).await,
             }
         } else {
             available(settings, in_time(store.find(&id)).await)?
@@ -120,14 +144,20 @@ impl<T: RecordStore> Recording<T> {
             Ok(alias) => alias,
             Err(refusal) => return refuse(settings, refusal),
         };
+        if let Some(earlier) = earlier
+            && let Err(rejection) = earlier.begin(&**store, &record, scope).await
+        {
+            return refuse(settings, rejection);
+        }
         if stores_attempts {
             let begun = available(settings, begin_in_time(store, &record, true, scope).await)?;
             if !matches!(begun, Begun::Stored) {
-                return self.superseded(&identity, &record).await;
+                return self.superseded(&**store, &identity, &record).await;
             }
         }
+        // After the attempt, so that a request that finds the alias finds the attempt too.
         if let Some((alias, existing)) = alias
-            && let Err(rejection) = alias.begin(&**store, &record, existing, scope).await
+            && let Err(rejection) = alias.begin(&**store, id, &record, existing, scope).await
         {
             abort(store, &record, scope).await;
             return refuse(settings, rejection);
@@ -136,8 +166,13 @@ impl<T: RecordStore> Recording<T> {
     }
 
     /// Answers a request whose attempt the store has not accepted.
-    async fn superseded<B, C>(&self, identity: &Identity, record: &PendingRecord) -> Step<B, C> {
-        let found = find(&*self.store, &self.settings, identity).await?;
+    async fn superseded<B, C>(
+        &self,
+        store: &impl RecordStore,
+        identity: &Identity,
+        record: &PendingRecord,
+    ) -> Step<B, C> {
+        let found = find(store, &self.settings, identity).await?;
         let is_older = record.earlier.is_some() && record.token.is_none();
         if found.is_some() && is_older {
             tracing::warn!(id = %record.id, "a retry is refused: {NEEDS_TOKEN}");
@@ -147,17 +182,22 @@ impl<T: RecordStore> Recording<T> {
         refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
     }
 
+    fn has_one_entry(&self) -> bool {
+        self.identities.is_one() && self.earlier.is_none()
+    }
+
     /// Notes that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
     fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
         publish_expiry(expires_at, response);
-        if self.identities.is_one() {
+        if self.has_one_entry() {
             self.scope.release_in_background();
         }
     }
 
     /// Calls the handler, and stores its response.
-    async fn handle<S, ReqBody, ResBody>(
-        &self,
+    async fn handle<T: RecordStore, S, ReqBody, ResBody>(
+        &mut self,
+        store: &Arc<T>,
         (identity, record): (Identity, PendingRecord),
         mut inner: S,
         mut request: Request<ReqBody>,
@@ -166,19 +206,26 @@ impl<T: RecordStore> Recording<T> {
         S: Service<Request<ReqBody>, Response = Response<ResBody>>,
         ResBody: Body<Data = Bytes, Error: Into<BoxError>>,
     {
-        let Self { settings, store, work, scope, .. } = self;
+        self.may_have_worked = true;
+        let Self { settings, work, scope, .. } = &*self;
         let id = record.id;
         Outcome::Handled.count();
         request.extensions_mut().insert(id);
         request.extensions_mut().insert(record.clone());
 
-        let has_route = has_route(request.extensions());
+        let (route, has_route) = route(request.extensions());
         // The attempt stays after an error or a panic, because part of the work may be done.
         let mut response = work.watch(inner.call(request)).await?;
         let mut mark = Mark::take(&mut response);
         let (mut parts, body) = response.into_parts();
         let mut body = BufferedBody::unread(body);
-        let is_recorded = mark.is_none() && settings.is_recorded(&parts, has_route);
+        if work.has_waited_before_its_lock() {
+            settings.warnings.waited_before_lock(route.as_deref());
+        }
+        let has_to_sign_in =
+            identity.owner.is_some_and(|owner| owner.has_to_sign_in(parts.status, &parts.headers));
+        let is_recorded =
+            mark.is_none() && !has_to_sign_in && settings.is_recorded(&parts, has_route);
         if is_recorded {
             body.read_for(settings.max_response_body, settings.max_response_wait).await;
             // A stream of tonic ends with its status.
@@ -197,6 +244,7 @@ impl<T: RecordStore> Recording<T> {
                         parts.extensions.insert(mark);
                     }
                     abort(store, &record, scope).await;
+                    self.may_have_worked = false;
                 }
             }
             return Ok(Response::from_parts(parts, body));
@@ -212,7 +260,7 @@ impl<T: RecordStore> Recording<T> {
             // This handler may have found the work of an earlier attempt done, whose response is the right one.
             Some(WriteResult::Superseded) => {
                 if let Ok(Some(Entry::Finished(stored))) = in_time(store.find(&id)).await
-                    && settings.mismatch(&identity, stored.fingerprint, None).is_none()
+                    && settings.mismatch(&identity, stored.fingerprint, Some(&stored)).is_none()
                     && stored.status.is_success()
                     && !stored.is_error()
                     && let Some(response) = settings.replay(&stored)
@@ -226,18 +274,34 @@ impl<T: RecordStore> Recording<T> {
     }
 }
 
-/// Returns whether a route of the application matches the request. Without a router of axum around the layer, this is
-/// unknown, and each request counts as matched.
+/// Returns the route of the application that matches the request, and whether there is one. Without a router of axum
+/// around the layer, the route is unknown, and each request counts as matched.
 #[cfg(feature = "axum")]
-fn has_route(request: &Extensions) -> bool {
+fn route(request: &Extensions) -> (Option<String>, bool) {
     use axum::extract::{MatchedPath, OriginalUri};
 
-    request.get::<MatchedPath>().is_some() || request.get::<OriginalUri>().is_none()
+    let route = request.get::<MatchedPath>().map(|route| route.as_str().to_owned());
+    let has_route = route.is_some() || request.get::<OriginalUri>().is_none();
+    (route, has_route)
 }
 
 #[cfg(not(feature = "axum"))]
-fn has_route(_: &Extensions) -> bool {
-    true
+fn route(_: &Extensions) -> (Option<String>, bool) {
+    (None, true)
+}
+
+/// Returns the identity under which the store has the request, or is to have it. Also returns all identities under the same
+/// rules, and the earlier rules if they need a stand-in.
+pub(super) async fn identify(
+    store: &impl RecordStore,
+    identities: Identities,
+    earlier: Option<EarlierRules>,
+) -> Result<(Identity, Identities, Option<EarlierRules>), BoxError> {
+    let (identities, earlier) = match earlier {
+        Some(earlier) if earlier.apply(store, identities.id()).await? => (earlier.0, None),
+        earlier => (identities, earlier),
+    };
+    Ok((identities.stored(store).await?, identities, earlier))
 }
 
 /// Looks up an earlier request with this id, and goes on as [`replay`].
@@ -263,13 +327,18 @@ fn replay<B>(
         Some(Entry::Unfinished(attempt)) => return ControlFlow::Continue(Some(attempt)),
         Some(Entry::Finished(record)) => record,
     };
-    if let Some(other) = settings.mismatch(request, record.fingerprint, Some(record.status)) {
+    if let Some(other) = settings.mismatch(request, record.fingerprint, Some(&record)) {
         return refuse(settings, other);
     }
     let Some(response) = settings.replay(&record) else {
         return refuse(settings, Rejection::response_not_stored(record.status));
     };
-    Outcome::Replayed.count();
+    if request.fits(record.fingerprint, Some(&record)) {
+        Outcome::Replayed.count();
+    } else {
+        Outcome::ReplayedToOtherContent.count();
+        settings.warnings.other_content(&request.id);
+    }
     ControlFlow::Break(response)
 }
 

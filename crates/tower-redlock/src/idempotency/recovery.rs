@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response};
 use redlock_core::{Guard, Lease};
 
-use super::alias::Alias;
+use super::credentials::Alias;
 use super::pending::PendingRecord;
 use super::record_id::RecordId;
 use super::settings::Settings;
@@ -174,6 +174,7 @@ impl<T: RecordStore> Recovery<T> {
             fingerprint: attempt.fingerprint,
             token,
             earlier: Some(attempt),
+            note: None,
             settings: Arc::clone(&self.settings),
         };
         Ok(Some(LockedAttempt { record, guard, store: Arc::clone(&self.store) }))

@@ -12,10 +12,10 @@ use http_body::Body;
 use tower_service::Service;
 
 use super::body::{BufferedBody, ResponseBody};
+use super::credentials::EarlierRules;
 use super::identity::Identities;
-use super::outcome::Outcome;
 use super::record_id::RecordId;
-use super::recorder::{Recorder, Recording, find};
+use super::recorder::{Recorder, Recording, find, identify};
 use super::settings::Settings;
 use super::store::RecordStore;
 use crate::lock::{self, Requester};
@@ -91,7 +91,7 @@ where
                 Ok(body) => body.into_parts(),
                 Err(rejection) => return rejected(rejection),
             };
-            let ids = match early {
+            let (ids, earlier) = match early {
                 Some(ids) => ids,
                 None => match settings.ids(&parts, &bytes) {
                     Ok(None) => {
@@ -102,8 +102,10 @@ where
                 },
             };
             let identities = Identities::new(ids, &settings, &parts, &bytes);
-            let identity = match identities.stored(&*store).await {
-                Ok(stored) => stored,
+            let earlier =
+                earlier.map(|ids| EarlierRules(Identities::new(ids, &settings, &parts, &bytes)));
+            let identity = match identify(&*store, identities, earlier).await {
+                Ok((identity, ..)) => identity,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
             // An attempt without a response may still be running. If it is, its lock is held.
@@ -111,23 +113,33 @@ where
                 ControlFlow::Continue(attempt) => attempt.is_none(),
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
-            let keys = Ok(identities.lock_keys());
-            let work = Work::default();
+            let mut keys = identities.lock_keys();
+            keys.extend(earlier.iter().flat_map(|earlier| earlier.0.lock_keys()));
+            let work = Work::new(&settings.responder);
             parts.extensions.insert(work.clone());
             // `Recorder` sets the final id.
             parts.extensions.insert(identity.id);
             let request = (parts, BufferedBody::whole(bytes, trailers));
             let mut is_locked = false;
-            let response = lock::handle(lock, Requester::Internal, keys, request, |scope| {
+            let response = lock::handle(lock, Requester::Internal, Ok(keys), request, |scope| {
                 is_locked = true;
                 let scope = scope.clone();
-                let recording = Recording { settings, store, identities, is_new, work, scope };
-                Recorder { inner, recording: Arc::new(recording) }
+                let settings = Arc::clone(&settings);
+                let recording = Recording {
+                    settings,
+                    identities,
+                    earlier,
+                    is_new,
+                    may_have_worked: false,
+                    work,
+                    scope,
+                };
+                Recorder { inner, store, recording }
             })
             .await?;
             // Under the lock, `Recorder` counts the request.
             if !is_locked && let Some(kind) = response.extensions().get::<RejectionKind>() {
-                Outcome::Rejected(*kind).count();
+                settings.count_rejection(*kind, None);
             }
             Ok(response.map(ResponseBody::locked))
         };

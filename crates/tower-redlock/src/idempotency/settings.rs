@@ -13,6 +13,7 @@ use http::{HeaderMap, HeaderName, Method, Response, StatusCode, response};
 
 use super::body::BufferedBody;
 use super::caller::Callers;
+use super::credentials::{Alias, NOTE};
 use super::fingerprint::Fingerprint;
 use super::identity::{Identity, Ids};
 use super::key_source::KeySource;
@@ -21,8 +22,9 @@ use super::pending::PendingRecord;
 use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::store::Attempt;
+use super::warnings::Warnings;
 use crate::key::idempotency_key::HEADER;
-use crate::rejection::{Outage, Rejection, RejectionBody, Responder};
+use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
 
 /// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These headers are neither stored
 /// nor replayed, because they contain credentials that are meant only for the client that got the first response.
@@ -99,6 +101,9 @@ pub(super) type Payload = Arc<dyn Fn(&Parts, &Bytes) -> Vec<u8> + Send + Sync>;
 pub(super) struct Settings {
     pub(super) service: Arc<str>,
     pub(super) callers: Callers,
+    /// The layer has handled requests before it named their callers.
+    pub(super) has_earlier_rules: bool,
+    pub(super) is_for_webhooks: bool,
     pub(super) source: KeySource,
     pub(super) methods: Arc<[Method]>,
     pub(super) optional: bool,
@@ -117,6 +122,7 @@ pub(super) struct Settings {
     pub(super) max_response_wait: Duration,
     pub(super) responder: Responder,
     pub(super) outage: Outage,
+    pub(super) warnings: Warnings,
 }
 
 impl Default for Settings {
@@ -124,6 +130,8 @@ impl Default for Settings {
         Self {
             service: "".into(),
             callers: Callers::Credentials,
+            has_earlier_rules: false,
+            is_for_webhooks: false,
             source: KeySource::default(),
             methods: [Method::POST, Method::PATCH].into(),
             optional: false,
@@ -141,14 +149,19 @@ impl Default for Settings {
             max_response_wait: Duration::from_secs(1),
             responder: Responder::default(),
             outage: Outage::default(),
+            warnings: Warnings::default(),
         }
     }
 }
 
 impl Settings {
-    /// Returns the ids of the record, or `None` if the request is handled without one. The body may be empty, unless
-    /// the source of the key needs it.
-    pub(super) fn ids(&self, parts: &Parts, body: &Bytes) -> Result<Option<Ids>, Rejection> {
+    /// Returns the ids of the record and those under the earlier rules, or `None` if the request is handled without a
+    /// record. The body may be empty, unless the source of the key needs it.
+    pub(super) fn ids(
+        &self,
+        parts: &Parts,
+        body: &Bytes,
+    ) -> Result<Option<(Ids, Option<Ids>)>, Rejection> {
         let source = &self.source;
         let key =
             source.key(parts, body).map_err(|error| Rejection::bad_idempotency_key(&error))?;
@@ -166,10 +179,23 @@ impl Settings {
             let short = format!("{source} has {len} characters; send {least} or more");
             return Err(Rejection::bad_idempotency_key(&short.into()));
         }
-        let ids = Ids::new(self, parts, &key)?;
+        let ids = Ids::new(self, &self.callers, parts, &key)?;
+        let earlier = match self.earlier_callers() {
+            Some(callers) if !ids.is_guessed() => {
+                Ids::new(self, &callers, parts, &key)?.unless_same_as(&ids)
+            }
+            _ => None,
+        };
+        let is_own =
+            |id: &RecordId| ids.contains(id) || earlier.is_some_and(|ids| ids.contains(id));
         // A request that has this id already is recorded by a layer around this one.
-        if !parts.extensions.get::<RecordId>().is_some_and(|id| ids.contains(id)) {
-            return Ok(Some(ids));
+        if !parts.extensions.get::<RecordId>().is_some_and(is_own) {
+            match self.callers {
+                Callers::Credentials => self.warnings.no_caller(),
+                _ if ids.is_guessed() => self.warnings.caller_is_none(),
+                _ => {}
+            }
+            return Ok(Some((ids, earlier)));
         }
         let record = parts.extensions.get::<PendingRecord>();
         // The settings for gRPC are made for each request.
@@ -179,6 +205,14 @@ impl Settings {
             warn_about_two_layers();
         }
         Ok(None)
+    }
+
+    /// Returns the callers that the layer had before it named them.
+    fn earlier_callers(&self) -> Option<Callers> {
+        self.has_earlier_rules.then_some(match self.callers {
+            Callers::Named(_) | Callers::Shared if self.is_for_webhooks => Callers::Anonymous,
+            _ => Callers::Credentials,
+        })
     }
 
     /// `spelled` is the request in one spelling of its headers. The function of the application gets the request as it
@@ -192,24 +226,28 @@ impl Settings {
         }
     }
 
-    /// Returns the rejection of a request that does not repeat the stored one. `status` is that of the stored response.
+    /// Returns the rejection of a request that does not repeat the stored one. `record` is `None` for an attempt.
     pub(super) fn mismatch(
         &self,
         request: &Identity,
         stored: Fingerprint,
-        status: Option<StatusCode>,
+        record: Option<&Record>,
     ) -> Option<Rejection> {
-        if !self.compares_requests || request.fits(stored) {
+        if !self.compares_requests || request.fits(stored, record) {
             None
         } else if stored.has_payload_of(request.payload) {
             Some(Rejection::other_credentials())
         } else {
-            Some(Rejection::key_reused(status))
+            Some(Rejection::key_reused(record.map(|record| record.status)))
         }
     }
 
     /// Returns the rejection of a request that repeats an interrupted attempt, unless its handler may run.
     pub(super) fn refusal(&self, earlier: Attempt, request: &Identity) -> Option<Rejection> {
+        // An instance that names its callers has begun the request, under another id.
+        if Alias::is(&earlier) && self.compares_requests {
+            return Some(Rejection::outcome_unknown());
+        }
         self.mismatch(request, earlier.fingerprint, None)
             .or_else(|| (self.on_unfinished == Unfinished::Refuse).then(Rejection::outcome_unknown))
     }
@@ -260,6 +298,7 @@ impl Settings {
         for name in &*self.unrecorded_headers {
             headers.remove(name);
         }
+        headers.remove(NOTE);
         headers
     }
 
@@ -273,9 +312,17 @@ impl Settings {
     }
 
     pub(super) fn reject(&self, rejection: impl Into<Rejection>) -> Response<RejectionBody> {
-        let rejection = rejection.into();
-        Outcome::Rejected(rejection.kind()).count();
-        rejection.with_responder(&self.responder).logged(&self.outage).respond()
+        let rejection = rejection.into().with_responder(&self.responder);
+        self.count_rejection(rejection.kind(), Some(&rejection));
+        rejection.logged(&self.outage).respond()
+    }
+
+    /// `rejection` is `None` if the lock was refused.
+    pub(super) fn count_rejection(&self, kind: RejectionKind, rejection: Option<&Rejection>) {
+        Outcome::Rejected(kind).count();
+        if self.is_for_webhooks {
+            self.warnings.delivery_refused(kind, rejection);
+        }
     }
 }
 

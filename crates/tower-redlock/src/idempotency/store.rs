@@ -134,8 +134,8 @@ pub trait RecordStore: Send + Sync + 'static {
     /// Returns up to `limit` attempts that have not expired, the oldest first. This includes the attempts of requests
     /// that are still running.
     ///
-    /// An attempt whose start is in the year 9999 is not a request. It is the [second
-    /// entry](crate::idempotency#callers) by which a retry with a new JWT finds its first request. Return it like any
+    /// An attempt whose start is in the year 9999 is not a request. It is a [second
+    /// entry](crate::guide::without_caller#what-is-stored) by which a retry finds its first request. Return it like any
     /// other attempt; [`Recovery`](super::Recovery) filters it out.
     ///
     /// # Errors

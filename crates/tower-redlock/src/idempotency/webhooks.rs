@@ -13,7 +13,7 @@ use super::settings::Unfinished;
 const KEEP_EVENTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Where a webhook has the id of its event, which is the same in all deliveries of that event.
-/// [`IdempotencyLayer::webhooks`] has the values for common senders.
+/// The [guide](crate::guide::webhooks) has the values for common senders.
 #[derive(Clone, Debug)]
 pub struct EventId(KeySource);
 
@@ -38,12 +38,7 @@ impl<T> IdempotencyLayer<T> {
     /// **Check the signature of the sender outside of this layer,** in middleware that runs first. This layer does not
     /// check signatures, and replays a stored response to any request that has the event's id.
     ///
-    /// | sender | `id` |
-    /// |---|---|
-    /// | Stripe | `EventId::field("id")`; not `/data/object/id`, which many events share |
-    /// | GitHub | the [header](EventId::header) `x-github-delivery` |
-    /// | Shopify | the header `x-shopify-webhook-id`; not `x-shopify-event-id`, which the deliveries for several subscriptions share |
-    /// | Standard Webhooks | the header `webhook-id` |
+    /// The [guide](crate::guide::webhooks) has the `id` for common senders.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -69,18 +64,8 @@ impl<T> IdempotencyLayer<T> {
     /// # Ok(()) }
     /// ```
     ///
-    /// This call changes four settings. A later call can change each of them again.
-    ///
-    /// - **The id and the path identify an event.** Bodies and queries are not compared, because senders change
-    ///   counters and times in them. Give each sender its own path.
-    /// - **All deliveries count as the same caller,** whatever their credentials are. If two accounts at one sender can
-    ///   have the same event id, return the account from [`caller`](Self::caller), before or after this call.
-    /// - **An event is [kept](Self::keep_for) for 30 days.**
-    /// - **A failed delivery is handled again.** Only a 2xx is [stored](Self::record_if), and the policy after a crash
-    ///   is [`Unfinished::PassToHandler`]. So work that the handler did before it failed is done again, unless the
-    ///   handler does all of its work in one transaction.
-    ///
-    /// A body above the limit of [`max_request_body`](Self::max_request_body) gets a 413.
+    /// The [guide](crate::guide::webhooks#what-the-call-sets) also lists the settings that this call changes. A later
+    /// call can change them again.
     pub fn webhooks(self, id: EventId) -> Self {
         self.keep_for(KEEP_EVENTS)
             .record_if(|response| response.status.is_success())
@@ -88,6 +73,8 @@ impl<T> IdempotencyLayer<T> {
             .set(|settings| {
                 settings.source = id.0;
                 settings.compares_requests = false;
+                settings.is_for_webhooks = true;
+                settings.responder.refuse_with_503();
                 if matches!(settings.callers, Callers::Credentials) {
                     settings.callers = Callers::Anonymous;
                 }

@@ -216,7 +216,9 @@ impl LockScope {
     ) -> Result<Vec<Lease>, Rejection> {
         // A middleware may have taken a lock and worked under it.
         let is_first = !self.held().handler_has_called();
+        self.work().inspect(|work| work.set_locking(true));
         let locked = self.lock_keys(keys, ttl, Requester::Argument(access)).await;
+        self.work().inspect(|work| work.set_locking(false));
         locked.map_err(|rejection| self.refuse(rejection, is_first))
     }
 

@@ -41,7 +41,7 @@ impl Rejection {
     /// |---|---|
     /// | 500, a mistake in the service | ERROR |
     /// | the first one of an outage, a lost lock, a stopped handler, another 5xx | WARN |
-    /// | later ones of an outage, a closing service, 4xx | DEBUG |
+    /// | later ones of an outage, a closing service, 4xx and a 503 in its place | DEBUG |
     pub(crate) fn logged_about(self, about: About<'_>, outage: &Outage) -> Self {
         let is_outage = self.kind().is_outage();
         let begins = is_outage && outage.affects(self.kind(), about.name);
@@ -52,7 +52,12 @@ impl Rejection {
             _ if begins => {
                 log!(warn, self, about, "an outage begins; requests are refused until it ends");
             }
-            status if status.is_server_error() && !is_outage && !is_closing => {
+            status
+                if status.is_server_error()
+                    && !is_outage
+                    && !is_closing
+                    && !self.is_temporary_4xx() =>
+            {
                 log!(warn, self, about, "{self}");
             }
             _ => log!(debug, self, about, "{self}"),

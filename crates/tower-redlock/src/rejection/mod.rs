@@ -110,8 +110,11 @@ pub(crate) use self::work::Work;
 /// - After the rejection, the handler has waited for something, such as a database, and the status is not 423.
 ///   Middleware between the handler and the nearest layer of this crate counts as part of the handler.
 ///
-/// The scope can't detect two things:
+/// The scope can't detect three things:
 ///
+/// - Work before the first lock. Most handlers only read there, so the error is not stored, and **a retry does that work
+///   again**. Such a handler must call `after_work` on the rejection. If a handler has waited for anything before its
+///   lock, the layer logs one warning for its route.
 /// - Work that involves no waiting, such as a blocking call or a spawned task. If a handler does such work without its
 ///   lock, it must call `after_work` on the rejection.
 /// - Locks that the handler takes directly from a [`Redlock`](redlock_core::Redlock). For these locks, keep the
@@ -245,6 +248,9 @@ impl Rejection {
 
     /// Sets how the response is built.
     pub(crate) fn with_responder(mut self, responder: &Responder) -> Self {
+        if responder.refuses_with_503() && self.is_temporary_4xx() {
+            self.status = StatusCode::SERVICE_UNAVAILABLE;
+        }
         if self.kind == RejectionKind::Locked {
             self.status = responder.locked_status().unwrap_or(self.status);
         }
@@ -255,7 +261,15 @@ impl Rejection {
     /// Lets the rejection report to the work of its request. A layer above the `IdempotencyLayer` does not know that work.
     pub(crate) fn reporting_to(mut self, work: &Work) -> Self {
         self.responder.set_work(work.clone());
-        self
+        let responder = self.responder.clone();
+        self.with_responder(&responder)
+    }
+
+    /// Returns whether the default status is a 4xx, although the same request may succeed later.
+    fn is_temporary_4xx(&self) -> bool {
+        use RejectionKind::{BadBody, Locked, OutcomeUnknown, TooManyRequests};
+        matches!(self.kind, Locked | TooManyRequests | OutcomeUnknown)
+            || (self.kind == BadBody && !matches!(self.status.as_u16(), 400 | 413))
     }
 
     /// Returns `retry_after` in milliseconds. At least 1, so that neither the body nor the header is ever 0.

@@ -195,8 +195,9 @@ impl Rejection {
     pub(crate) fn other_credentials() -> Self {
         // Does not suggest a new key right away, because a retry with a new key repeats the work.
         let detail = "this idempotency key was used with other credentials, such as other cookies or an earlier token, so \
-                      this request was not handled. A retry needs the original credentials, because the service does not \
-                      identify users with `IdempotencyLayer::caller`. Use a new random key only for a new operation";
+                      this request was not handled. A retry needs the original credentials, because the service did not \
+                      know the user (it can add `IdempotencyLayer::caller` with `previously_without_caller`). Use a new \
+                      random key only for a new operation";
         Self::new(RejectionKind::OtherCredentials, StatusCode::UNPROCESSABLE_ENTITY, detail)
     }
 

@@ -34,6 +34,7 @@ struct Settings {
     render: Option<Render>,
     problems: Option<String>,
     locked_status: Option<StatusCode>,
+    refuses_with_503: bool,
 }
 
 impl Responder {
@@ -53,6 +54,16 @@ impl Responder {
 
     pub(crate) fn set_locked_status(&mut self, status: StatusCode) {
         Arc::make_mut(&mut self.settings).locked_status = Some(status);
+    }
+
+    /// Answers each temporary refusal with 503, for clients that take each 4xx as final.
+    pub(crate) fn refuse_with_503(&mut self) {
+        let settings = Arc::make_mut(&mut self.settings);
+        (settings.refuses_with_503, settings.locked_status) = (true, None);
+    }
+
+    pub(super) fn refuses_with_503(&self) -> bool {
+        self.settings.refuses_with_503 || self.work.as_ref().is_some_and(|work| work.needs_503)
     }
 
     /// Returns the responder for a request.

@@ -4,18 +4,23 @@
 //! application has built the response from its own error type.
 
 use std::future::poll_fn;
+use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use parking_lot::Mutex;
 
-use super::{Mark, Rejection, RejectionKind};
+use super::{Mark, Rejection, RejectionKind, Responder};
 
 /// What is known about the work of one request. The `IdempotencyLayer` inserts it into each request that it records. The
 /// lock layers below and their rejections report to it.
-#[derive(Clone, Default)]
-pub(crate) struct Work(Arc<Mutex<Known>>);
+#[derive(Clone)]
+pub(crate) struct Work {
+    known: Arc<Mutex<Known>>,
+    /// The client takes each 4xx as final, also that of a layer below.
+    pub(super) needs_503: bool,
+}
 
 #[derive(Default)]
 struct Known {
@@ -23,21 +28,48 @@ struct Known {
     is_refused: bool,
     /// A rejection of this request was marked with [`Rejection::after_work`].
     is_done: bool,
+    /// An argument of the handler is waiting for its lock.
+    is_locking: bool,
+    /// The handler has asked for a lock in its body. An argument is refused before the handler begins.
+    has_asked: bool,
+    /// The response says that nothing was done, although the handler had waited for something before its lock.
+    has_waited_before: bool,
 }
 
 impl Work {
+    pub(crate) fn new(responder: &Responder) -> Self {
+        Self { known: Arc::default(), needs_503: responder.refuses_with_503() }
+    }
+
     /// Notes that the handler asks for a lock in its body, so an earlier refusal has not stopped it.
     pub(crate) fn goes_on(&self) {
-        self.0.lock().is_refused = false;
+        let mut known = self.known.lock();
+        (known.is_refused, known.has_asked) = (false, true);
+    }
+
+    /// Notes whether an argument waits for its lock, which is no work.
+    #[cfg(feature = "axum")]
+    pub(crate) fn set_locking(&self, is_locking: bool) {
+        self.known.lock().is_locking = is_locking;
+    }
+
+    /// Returns whether a retry will repeat something that the handler has waited for, which may have been work.
+    pub(crate) fn has_waited_before_its_lock(&self) -> bool {
+        self.known.lock().has_waited_before
     }
 
     /// Notes the rejection of the handler's first lock.
     pub(crate) fn refused(&self, rejection: &Rejection) {
-        self.0.lock().is_refused = rejection.nothing_done;
+        self.known.lock().is_refused = rejection.nothing_done;
     }
 
     pub(super) fn done(&self) {
-        self.0.lock().is_done = true;
+        self.known.lock().is_done = true;
+    }
+
+    fn is_status_of_refusal(&self, status: StatusCode) -> bool {
+        status == StatusCode::LOCKED
+            || (self.needs_503 && status == StatusCode::SERVICE_UNAVAILABLE)
     }
 
     /// Runs the handler, and marks its response if that reports the refusal. Each layer calls this, and the one that is
@@ -47,35 +79,43 @@ impl Work {
         handler: impl Future<Output = Result<Response<B>, E>>,
     ) -> Result<Response<B>, E> {
         let mut handler = pin!(handler);
-        // The handler may have ignored the rejection and called another service.
-        let mut waited_after = false;
+        // After the rejection, the handler may have ignored it and called another service.
+        let (mut waited_before, mut waited_after) = (false, false);
         let handled = poll_fn(|cx| {
             // Before the poll, because another task of the handler may have asked for the lock.
-            waited_after |= self.0.lock().is_refused;
-            handler.as_mut().poll(cx)
+            waited_after |= self.known.lock().is_refused;
+            let polled = handler.as_mut().poll(cx);
+            let known = self.known.lock();
+            waited_before |= polled.is_pending() && !known.is_locking && !known.has_asked;
+            polled
         });
         let mut response = handled.await?;
-        let is_refused = {
-            let mut known = self.0.lock();
-            std::mem::take(&mut known.is_refused) && !known.is_done
-        };
-        let (status, extensions) = (response.status(), response.extensions());
+        let mut known = self.known.lock();
         let grpc = response.headers().get("grpc-status");
+        let status = response.status();
         let is_error = status.as_u16() >= 400 || grpc.is_some_and(|status| status != "0");
-        // The response of a rejection tells by itself whether work was done.
-        let is_decided =
-            extensions.get::<RejectionKind>().is_some() || extensions.get::<Mark>().is_some();
-        if !is_refused || !is_error || is_decided {
+        if !mem::take(&mut known.is_refused) || known.is_done || !is_error {
             return Ok(response);
         }
-        if waited_after && status != StatusCode::LOCKED {
+        let mark = response.extensions().get::<Mark>().copied();
+        let runs_again = if response.extensions().get::<RejectionKind>().is_some() {
+            // The response of a rejection tells by itself whether work was done.
+            mark == Some(Mark::NothingDone)
+        } else if mark.is_some() {
+            // The handler has decided.
+            return Ok(response);
+        } else if waited_after && !self.is_status_of_refusal(status) {
+            drop(known);
             tracing::warn!(
                 status = status.as_u16(),
                 "a handler continued after its lock was refused and then failed, so the error is stored and replayed to retries; if the handler did no work, return the error with `PendingRecord::discard`"
             );
+            return Ok(response);
         } else {
             Mark::NothingDone.set(&mut response);
-        }
+            true
+        };
+        known.has_waited_before = runs_again && waited_before && known.has_asked;
         Ok(response)
     }
 }

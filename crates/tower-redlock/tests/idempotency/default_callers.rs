@@ -1,5 +1,4 @@
-//! Services with cookies and with JWTs that have set nothing: no request runs twice, and no user gets the response of
-//! another.
+//! Services with cookies and with JWTs that have not named their callers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +20,7 @@ use crate::{Store, Work, is_replayed, keyed, once, send};
 const UUID: &str = "8e03978e-40d5-43dd-bc93-6894a57f9324";
 
 /// A JWT with these claims. The layer does not check the signature.
-fn jwt(claims: &str) -> String {
+pub(crate) fn jwt(claims: &str) -> String {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let bits: Vec<u8> =
         claims.bytes().flat_map(|byte| (0..8).rev().map(move |bit| (byte >> bit) & 1)).collect();
@@ -42,11 +41,16 @@ async fn assert_refused(response: Response, case: &str) {
     assert_eq!(response.status(), StatusCode::UNPROCESSABLE_ENTITY, "{case}");
     let problem = problem(response).await;
     assert!(problem["type"].as_str().unwrap().ends_with("#other-credentials"), "{case}: {problem}");
-    assert!(problem["detail"].as_str().unwrap().contains("`IdempotencyLayer::caller`"));
+    assert!(
+        problem["detail"]
+            .as_str()
+            .unwrap()
+            .contains("`IdempotencyLayer::caller` with `previously_without_caller`")
+    );
 }
 
 /// Sends a request whose handler panics.
-async fn interrupt(app: &Router, request: Builder) {
+pub(crate) async fn interrupt(app: &Router, request: Builder) {
     let request = request.header("answer", "666").body(axum::body::Body::empty()).unwrap();
     assert!(tokio::spawn(app.clone().oneshot(request)).await.unwrap_err().is_panic());
 }
@@ -86,6 +90,12 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
         ("019b5a3c-7f21-7d4e-9a06-c3b8e1f2d457", true),
         ("5f1d7a90c3e84b26d07e9a1b3c5f8e42", true),
         ("01ARZ3NDEKTSV4RRFFQ69G5FAV", true),
+        ("pay_8e03978e-40d5-43dd-bc93-6894a57f9324", true),
+        ("stripe-node-retry-8e03978e-40d5-43dd-bc93-6894a57f9324", true),
+        ("5f1d7a90c3e84b26d07e9a1b3c5f8e42:2", true),
+        ("pay_01ARZ3NDEKTSV4RRFFQ69G5FAV", true),
+        ("V1StGXR8_Z5jdHi6B-myT", true),
+        ("Drmhze6EPcv0fN_81Bj-nAq3XkT9wLu2YsGb7cVdR4o", true),
         ("1", false),
         ("checkout-premium-2026-12-24-0000123", false),
         ("20261224093015123456789000000017", false),
@@ -93,7 +103,10 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
         // Made from a name, and from a time.
         ("886313e1-3b8a-5372-9b90-0c9aee199e5d", false),
         ("c232ab00-9414-11ec-b3c8-9f6bdeced846", false),
-        ("buy-8e03978e-40d5-43dd-bc93-6894a57f9324", false),
+        ("CheckoutPremiumPlan2026-Ann", false),
+        ("SKU12AB34-order-2026-Q4-ann", false),
+        ("Order-2026-12-24T09-30-15Z-premium", false),
+        ("MyCart-e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855", false),
         // The SHA-256 of an empty cart.
         ("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855", false),
     ] {
@@ -102,6 +115,62 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
         send(&app, keyed(key).header("cookie", "s=ann; seen=1"), "").await;
         let again = send(&app, keyed(key).header("cookie", "s=ann; seen=2"), "").await;
         assert_eq!((is_replayed(&again), work.times()), (is_random, 1), "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_random_key_that_0_2_2_has_bound_to_cookies_is_replayed() {
+    let store = Store::default();
+    let payload = hash([&b"request"[..], b"POST", b"/", b"", b""]);
+    let mut bound = hash([&payload[..], &hash([&b"cookie"[..], b"s=ann"])]);
+    bound[..16].copy_from_slice(&payload[..16]);
+    let app = Work::ungated().app(once(&store));
+    send(&app, keyed("order-1").header("cookie", "s=ann"), "").await;
+    let Some(Entry::Finished(record)) = store.find(&released_id(&[])).await.unwrap() else {
+        panic!("none")
+    };
+    assert_eq!(record.fingerprint, Fingerprint::from_bytes(bound), "the stored format");
+    let key = format!("pay_{UUID}");
+    store.save(&released_id_of(&key, &[]), record, None).await.unwrap();
+    for cookie in ["s=ann", "s=ann; balancer=2"] {
+        assert!(is_replayed(&send(&app, keyed(&key).header("cookie", cookie), "").await));
+    }
+}
+
+#[tokio::test]
+async fn the_response_of_a_guest_is_not_replayed_to_a_user() {
+    let (work, store) = (Work::ungated(), Store::default());
+    let app = work.app(once(&store));
+    let bob = |key| keyed(key).header("cookie", "s=bob");
+    send(&app, keyed("order-1"), "").await;
+    assert_refused(send(&app, bob("order-1"), "").await, "a guest").await;
+    let again = send(&app, keyed("order-1"), "").await;
+    assert!(is_replayed(&again) && !again.headers().contains_key("redlock-record"));
+    // Version 0.2.1 has stored the responses of users in this way, and all versions replay this fingerprint.
+    let Some(Entry::Finished(mut record)) = store.find(&released_id(&[])).await.unwrap() else {
+        panic!("none")
+    };
+    assert_eq!(
+        record.fingerprint,
+        Fingerprint::from_bytes(hash([&b"request"[..], b"POST", b"/", b"", b""]))
+    );
+    assert_eq!(record.headers.remove("redlock-record").unwrap(), "guest");
+    store.save(&released_id_of("order-2", &[]), record, None).await.unwrap();
+    assert!(is_replayed(&send(&app, bob("order-2"), "").await));
+    assert_eq!(work.times(), 1);
+}
+
+#[tokio::test]
+async fn a_retry_after_a_new_login_is_handled() {
+    for key in ["order-1", UUID] {
+        for lapsed in [("accept", "*/*"), ("cookie", "s=expired"), ("x-auth-token", "expired")] {
+            let app = Work::ungated().app(once(&Store::default()));
+            send(&app, keyed(key).header(lapsed.0, lapsed.1).header("answer", 401), "").await;
+            for replayed in [false, true] {
+                let retry = send(&app, keyed(key).header("cookie", "s=ann"), "").await;
+                assert_eq!((retry.status().as_u16(), is_replayed(&retry)), (201, replayed));
+            }
+        }
     }
 }
 
@@ -279,9 +348,13 @@ async fn instances_with_one_database_refuse_other_credentials_and_store_none() {
 
 /// The id that the released versions give to `POST /` with the key `order-1` and this `Authorization`.
 fn released_id(authorization: &[&str]) -> RecordId {
+    released_id_of("order-1", authorization)
+}
+
+fn released_id_of(key: &str, authorization: &[&str]) -> RecordId {
     let credentials = authorization.iter().map(|value| value.as_bytes());
     let caller = hash([&b"credentials"[..]].into_iter().chain(credentials));
-    let id = hash([&b"record"[..], b"", &caller, b"POST", b"/", b"order-1"]);
+    let id = hash([&b"record"[..], b"", &caller, b"POST", b"/", key.as_bytes()]);
     id.iter().map(|byte| format!("{byte:02x}")).collect::<String>().parse().unwrap()
 }
 

@@ -127,7 +127,7 @@ async fn row_5_a_key_with_another_payload_is_422() {
 #[tokio::test]
 async fn row_6_successes_and_errors_are_replayed() {
     let work = Work::ungated();
-    let app = work.app(once(&Store::default()));
+    let app = work.app(once(&Store::default()).shared_between_callers());
     for status in [
         "200", "201", "303", "400", "401", "402", "403", "404", "408", "409", "413", "422", "423",
         "425", "429", "500", "502", "503", "504",

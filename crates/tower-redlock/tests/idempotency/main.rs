@@ -1,6 +1,7 @@
 //! `IdempotencyLayer` and its stores.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
+mod added_callers;
 mod callers;
 #[cfg(all(feature = "postgres", feature = "sqlite"))]
 mod connecting;

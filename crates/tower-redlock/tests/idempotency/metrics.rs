@@ -6,6 +6,7 @@ use axum::body::Body;
 use http::Request;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use tower::ServiceExt;
+use tower_redlock::idempotency::EventId;
 
 use crate::{Store, Work, keyed, once, send};
 
@@ -42,19 +43,24 @@ async fn each_request_is_counted_once_with_its_outcome() {
     send(&app, Request::post("/"), "").await;
     send(&app, Request::get("/"), "").await;
     send(&work.app(layer.clone().optional()), Request::post("/"), "").await;
+    let hooks = work.app(layer.clone().webhooks(EventId::field("id")));
+    for delivery in [r#"{"id":1}"#, r#"{"id":1,"state":"paid"}"#, "{}"] {
+        send(&hooks, Request::post("/"), delivery).await;
+    }
     let panics = keyed("p").header("answer", "666").body(Body::empty()).unwrap();
     tokio::spawn(app.oneshot(panics)).await.unwrap_err();
     let waits = layer.lock(|lock| Ok(lock.wait(crate::TIMEOUT))).unwrap();
     send(&work.app(waits), keyed("p"), "").await;
 
     let expected = [
-        ("handled", 2),
+        ("handled", 3),
         ("in_progress", 1),
-        ("invalid", 1),
+        ("invalid", 2),
         ("key_reused", 1),
         ("other_credentials", 1),
         ("outcome_unknown", 1),
         ("replayed", 1),
+        ("replayed_to_other_content", 1),
         ("without_key", 1),
     ];
     assert_eq!(

@@ -14,6 +14,7 @@ use axum::routing::post;
 use http::{Request, StatusCode};
 use redlock_core::testing::Cluster;
 use redlock_core::{Key, Redlock};
+use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
 use tower_redlock::{Disconnect, LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
@@ -108,6 +109,40 @@ async fn an_own_grpc_status_for_the_first_lock_is_not_stored() {
         scope.lock("account").await.map(drop).map_err(|_| [("grpc-status", "10")])
     };
     assert_handled_again(handler, 200).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_has_waited_before_its_refused_lock_is_logged_once() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let warnings = || log.lines("`Rejection::after_work`");
+    let at_once =
+        async |scope: LockScope| scope.lock("account").await.map(drop).map_err(ApiError::from);
+    assert_handled_again(at_once, 423).await;
+    let argument = async |account: Result<Locked<Path<Account>>, _>| {
+        account.map(drop).map_err(|_| StatusCode::CONFLICT)
+    };
+    assert_handled_again(argument, 409).await;
+    let declared = async |scope: LockScope| {
+        call_another_service().await;
+        scope.lock("account").await.map(drop).map_err(Rejection::after_work).map_err(ApiError::from)
+    };
+    assert_stored(declared, 423).await;
+    assert_eq!(warnings(), [""; 0]);
+
+    let own_error = async |scope: LockScope| {
+        call_another_service().await;
+        scope.lock("account").await.map(drop).map_err(ApiError::from)
+    };
+    assert_handled_again(own_error, 423).await;
+    assert_eq!(warnings().len(), 4, "one for each stack");
+    let rejection = async |scope: LockScope| {
+        call_another_service().await;
+        scope.lock("account").await.map(drop)
+    };
+    assert_handled_again(rejection, 423).await;
+    assert_eq!(warnings().len(), 8);
+    assert!(warnings()[0].contains("/{account}"), "{}", log.text());
 }
 
 #[derive(serde::Deserialize)]

@@ -8,7 +8,7 @@ use http::Request;
 use http::request::Parts;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Log, own_process};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
 use tracing::Level;
 
 use crate::support::send;
@@ -28,7 +28,7 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
         assert_eq!(log.text().matches("`RedisRecords` in production").count(), warnings);
     }
 
-    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let once = once(&Store::default());
     let user = |parts: &Parts| (parts.headers.get("cookie")? == "user=alice").then_some("alice");
     let by_user = once.clone().caller(user);
     let longer = by_user.clone().keep_for(Duration::MAX);
@@ -38,14 +38,13 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
     for (app, header, warning) in [
         (app(by_user.clone()), alice, None),
         (app(by_user.clone()).layer(by_user.clone()), alice, None),
-        (app(once.clone()), ("accept", "*/*"), None),
-        (app(by_user.clone()), ("cookie", "session=1"), Some("requests have cookies")),
-        (
-            app(once.clone()),
-            ("authorization", "Digest username=a"),
-            Some("requests have a JWT or a signature"),
-        ),
-        (app(once), ("authorization", "Bearer 1"), Some("callers are told apart by the value")),
+        (app(once.clone().shared_between_callers()), alice, None),
+        (app(once.clone().webhooks(EventId::header(HEADER))), alice, None),
+        (app(by_user.clone().previously_without_caller()), alice, None),
+        (app(by_user.clone()), ("cookie", "session=1"), Some("has returned `None`")),
+        (app(once.clone()), ("x-consumer-id", "alice"), Some("`previously_without_caller`")),
+        (app(once), ("authorization", "Bearer 1"), None),
+        (app(crate::once(&Store::default())), alice, Some("does not know whose requests")),
         (app(longer).layer(by_user), alice, Some("add only one of them to each route")),
     ] {
         let earlier = log.text().len();

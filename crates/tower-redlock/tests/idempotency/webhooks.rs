@@ -1,11 +1,16 @@
 //! A receiver of webhooks that has made the one call and set nothing else.
 
+use axum::Router;
 use axum::body::Body;
+use axum::routing::post;
 use http::{HeaderName, Request, StatusCode};
+use redlock_core::Redlock;
+use redlock_tests::{Log, own_process};
 use tower::ServiceExt;
-use tower_redlock::idempotency::{EXPIRES_IN, EventId, Unfinished};
+use tower_redlock::idempotency::{EXPIRES_IN, EventId, IdempotencyLayer, Unfinished};
+use tower_redlock::{LockScope, RedlockLayer};
 
-use crate::support::text;
+use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, once, send};
 
 #[tokio::test]
@@ -60,7 +65,9 @@ async fn a_delivery_is_locked_out_while_another_one_is_handled() {
         tokio::spawn(async move { send(&running, Request::post("/"), r#"{"id":1}"#).await });
     work.gate.entered().await;
     let second = send(&app, Request::post("/"), r#"{"id":1,"attempt":2}"#).await;
-    assert_eq!(second.status(), StatusCode::LOCKED);
+    assert_eq!(second.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert!(second.headers().contains_key("retry-after"));
+    assert_eq!(problem(second).await["status"], 503);
     work.gate.open();
     assert_eq!((first.await.unwrap().status(), work.times()), (StatusCode::CREATED, 1));
 }
@@ -89,4 +96,64 @@ async fn the_accounts_of_a_sender_stay_apart_if_the_caller_was_set_before() {
     for (path, number) in [("/?ann", "1"), ("/?bob", "2"), ("/?ann", "1")] {
         assert_eq!(text(send(&app, Request::post(path), r#"{"id":1}"#).await).await, number);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_temporary_refusal_of_a_delivery_is_a_503() {
+    let redlock = Redlock::in_memory();
+    let once = IdempotencyLayer::new(redlock.clone(), Store::default());
+    let once = once.in_progress(StatusCode::CONFLICT).webhooks(EventId::field("id"));
+    let locks = async |scope: LockScope| scope.lock("account").await.map(drop);
+    let route = Router::new().route("/", post(locks));
+    let by_account = RedlockLayer::new(redlock.clone(), |_: &_| "account");
+    let _held = redlock.lock("account").renew(true).await.unwrap();
+    let _permit = redlock.lock("seats").permits(2).renew(true).await.unwrap();
+    let _other = redlock.lock("seats").permits(2).renew(true).await.unwrap();
+    let by_seats = RedlockLayer::new(redlock.clone(), |_: &_| "seats").permits(2).unwrap();
+    for (stack, app) in [
+        route.clone().layer(once.clone()),
+        route.clone().layer(once.clone()).layer(RedlockLayer::scope_only(redlock.clone())),
+        route.clone().layer(by_account).layer(once.clone()),
+        route.layer(by_seats).layer(once),
+    ]
+    .iter()
+    .enumerate()
+    {
+        assert_eq!(
+            send(app, Request::post("/"), r#"{"id":1}"#).await.status(),
+            503,
+            "stack {stack}"
+        );
+        let endless = futures_util::stream::pending::<Result<&[u8], std::io::Error>>();
+        assert_eq!(send(app, Request::post("/"), Body::from_stream(endless)).await.status(), 503);
+        assert_eq!(send(app, Request::post("/"), "{}").await.status(), 400);
+    }
+}
+
+#[tokio::test]
+async fn a_delivery_whose_event_may_be_lost_is_logged_once_for_each_cause() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let work = Work::default();
+    let app = work.app(once(&Store::default()).webhooks(EventId::field("id")).max_request_body(30));
+    let check = async |body: &'static str, status: u16, warning: Option<&str>| {
+        let earlier = log.text().len();
+        for _ in 0..2 {
+            assert_eq!(send(&app, Request::post("/"), body).await.status(), status);
+        }
+        let logged = log.text().split_off(earlier);
+        assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{logged}");
+        assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
+    };
+    let running = app.clone();
+    let first =
+        tokio::spawn(async move { send(&running, Request::post("/"), r#"{"id":1}"#).await });
+    work.gate.entered().await;
+    check(r#"{"id":1}"#, 503, Some("Locked")).await;
+    work.gate.open();
+    first.await.unwrap();
+    check(r#"{"id":1}"#, 201, None).await;
+    check(r#"{"id":1,"state":"refunded"}"#, 201, Some("its content differs")).await;
+    check(r#"{"event_id":2}"#, 400, Some("the field `id`")).await;
+    check(r#"{"id":3,"note":"more than thirty bytes"}"#, 413, Some("more than 30 bytes")).await;
 }

@@ -9,13 +9,13 @@
 use http::{HeaderMap, StatusCode};
 use redlock_core::{Key, LostReason};
 
-use super::fingerprint::Fingerprint;
-use super::pending::PendingRecord;
-use super::record::Record;
-use super::record_id::RecordId;
-use super::settings::Unfinished;
-use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+use crate::idempotency::fingerprint::Fingerprint;
+use crate::idempotency::pending::PendingRecord;
+use crate::idempotency::record::Record;
+use crate::idempotency::record_id::RecordId;
+use crate::idempotency::settings::Unfinished;
+use crate::idempotency::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
 use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
@@ -25,10 +25,10 @@ use crate::store_call::in_time;
 const NEVER: u64 = 253_402_300_799;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Alias(pub(super) RecordId);
+pub(in crate::idempotency) struct Alias(pub(in crate::idempotency) RecordId);
 
 /// The earlier request of the same subject with the same key.
-pub(super) enum Earlier {
+pub(in crate::idempotency) enum Earlier {
     /// No earlier request with other credentials may have done work. The value says how to store the alias, and is
     /// `None` if the alias is already stored.
     None(Option<Existing>),
@@ -37,16 +37,16 @@ pub(super) enum Earlier {
 }
 
 impl Alias {
-    pub(super) fn is(attempt: &Attempt) -> bool {
+    pub(in crate::idempotency) fn is(attempt: &Attempt) -> bool {
         attempt.started_at == NEVER
     }
 
-    pub(super) fn lock_key(self) -> Key {
+    pub(in crate::idempotency) fn lock_key(self) -> Key {
         self.0.lock_key()
     }
 
     /// Looks for a request other than `own`, under the lock of the alias.
-    pub(super) async fn find(
+    pub(in crate::idempotency) async fn find(
         self,
         store: &impl RecordStore,
         own: RecordId,
@@ -66,16 +66,16 @@ impl Alias {
         })
     }
 
-    /// Stores the alias of a request before its handler runs. The attempt of the request is stored first, so that a request
-    /// that finds the alias finds the attempt too.
-    pub(super) async fn begin(
+    /// Stores the alias of a request before its handler runs.
+    pub(in crate::idempotency) async fn begin(
         self,
         store: &impl RecordStore,
+        target: RecordId,
         record: &PendingRecord,
         existing: Existing,
         scope: &LockScope,
     ) -> Result<(), Rejection> {
-        let target = Fingerprint::from_bytes(record.id.to_bytes());
+        let target = Fingerprint::from_bytes(target.to_bytes());
         let alias = Attempt::new(target, NEVER, record.attempt().expires_at);
         match in_time(store.begin(&self.0, alias, existing, scope.token(&self.lock_key()))).await {
             Ok(WriteResult::Stored) => Ok(()),
@@ -87,7 +87,12 @@ impl Alias {
     }
 
     /// Lets the alias expire with its record, or removes it if the request did no work.
-    pub(super) async fn end(self, store: &impl RecordStore, scope: &LockScope, policy: Unfinished) {
+    pub(in crate::idempotency) async fn end(
+        self,
+        store: &impl RecordStore,
+        scope: &LockScope,
+        policy: Unfinished,
+    ) {
         let token = scope.token(&self.lock_key());
         let ended = async {
             let Some(Entry::Unfinished(alias)) = store.find(&self.0).await? else { return Ok(()) };
@@ -111,12 +116,12 @@ impl Alias {
     }
 }
 
-fn target(alias: Fingerprint) -> RecordId {
+pub(super) fn target(alias: Fingerprint) -> RecordId {
     RecordId::from_bytes(*alias.as_bytes())
 }
 
 /// A handler that has refused a token did no work, and the client refreshes the token for that reason.
-fn may_have_worked(record: &Record) -> bool {
+pub(super) fn may_have_worked(record: &Record) -> bool {
     // gRPC has `PERMISSION_DENIED` and `UNAUTHENTICATED` for these.
     let grpc = record.headers.get("grpc-status");
     !matches!(record.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)

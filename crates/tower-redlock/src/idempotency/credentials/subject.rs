@@ -3,8 +3,8 @@
 //! The layer verifies neither of them, so each client can claim any subject. A subject is therefore only a reason to refuse
 //! a request, and never one to replay a response.
 
-use super::fingerprint::hash;
-use super::json::Json;
+use crate::idempotency::fingerprint::hash;
+use crate::idempotency::json::Json;
 
 // The claims and parameters in this file are a part of stored ids, so a change hides earlier requests.
 
