@@ -191,7 +191,7 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
     // The stores of other layers.
     let store = Store::default();
     let fenced = FenceLayer::new(store.clone(), key::path());
-    let once = IdempotencyLayer::new(Redlock::in_memory(), store.clone());
+    let once = IdempotencyLayer::new(Redlock::in_memory(), store.clone()).shared_between_callers();
     let app = Router::new()
         .route("/fenced", post(|| async {}).layer(fenced))
         .route("/once", post(|| async {}).layer(once));
