@@ -52,7 +52,7 @@ pub(crate) fn error_code(error: &[u8]) -> &str {
 }
 
 /// The code of an error, and the text after it.
-fn split_error(error: &[u8]) -> (&str, &str) {
+pub(super) fn split_error(error: &[u8]) -> (&str, &str) {
     let text = error.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     // A server repeats the arguments of a command that it does not know, and one of them may be the password.
     let text = text.split_once(", with args").map_or(text, |(text, _)| text);

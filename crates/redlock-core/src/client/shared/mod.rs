@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use self::driver::{CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
+use crate::client::error::split_error;
 use crate::client::resp::Frame;
 use crate::config::{CheckedServer, Config, ConfigError, Server};
 
@@ -191,7 +192,7 @@ impl Reply {
 
     fn of(frame: Frame<'_>) -> Result<Self, CallError> {
         match frame {
-            Frame::Error(error) => Err(CallError::of(&String::from_utf8_lossy(error))),
+            Frame::Error(error) => Err(CallError::of(error)),
             frame => Ok(Self::nested(frame, Self::DEPTH)),
         }
     }
@@ -209,16 +210,12 @@ impl Reply {
 }
 
 impl CallError {
-    fn of(error: &str) -> Self {
-        // A server repeats the arguments of a command that it does not know, and they may be secret.
-        let message = error.split_once(", with args").map_or(error, |(message, _)| message);
-        let mut words = message.split(' ');
-        let code = match words.next().unwrap_or_default() {
-            // Redis 6.2 wraps the error of a command in an `ERR` of its script.
-            "ERR" => words.find_map(|word| word.strip_prefix('-')).unwrap_or("ERR"),
-            code => code,
-        };
-        Self::Server { code: code.into(), message: message.into() }
+    fn of(error: &[u8]) -> Self {
+        let (code, details) = split_error(error);
+        // Redis 6.2 wraps the error of a command in an `ERR` of its script.
+        let inner =
+            details.split(' ').find_map(|word| word.strip_prefix('-')).filter(|_| code == "ERR");
+        Self::Server { code: inner.unwrap_or(code).into(), message: format!("{code} {details}") }
     }
 }
 
@@ -237,7 +234,9 @@ mod tests {
             ("NOPERM the user -OOM has no permissions", "NOPERM"),
             ("ERR unknown command 'EVAL', with args beginning with: -OOM s3cret", "ERR"),
         ] {
-            let CallError::Server { code, message } = CallError::of(error) else { panic!() };
+            let CallError::Server { code, message } = CallError::of(error.as_bytes()) else {
+                panic!()
+            };
             assert_eq!(code, expected);
             assert!(!message.contains("s3cret"));
         }
