@@ -59,9 +59,11 @@ fn modules_import_only_what_the_architecture_allows() {
             let depth = file.iter().count() - usize::from(file.ends_with("mod.rs"));
             let absolute =
                 if room.is_empty() { "crate::".into() } else { format!("crate::{room}::") };
-            for name in
-                [imports(source, &absolute), imports(source, &"super::".repeat(depth))].concat()
-            {
+            let mut names = imports(source, &absolute);
+            if !room.is_empty() {
+                names.extend(imports(source, &"super::".repeat(depth)));
+            }
+            for name in names {
                 let is_listed = allowed == "all below" || allowed.contains(&format!("`{name}`"));
                 // A name that `mod.rs` passes on counts as the module that defines it.
                 let owner =

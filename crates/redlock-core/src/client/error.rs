@@ -79,7 +79,8 @@ impl Cause {
             "TRYAGAIN" if details.contains("slot") => (Kind::Migrating, MIGRATING),
             "CLUSTERDOWN" => (
                 Kind::Other,
-                "; the cluster serves no keys now, and `redis-cli --cluster check` shows why",
+                "; the cluster serves no keys now, and `redis-cli --cluster check` shows why; any dead shard does that unless \
+                 cluster-require-full-coverage is no",
             ),
             "CROSSSLOT" => (
                 Kind::Unsuitable,

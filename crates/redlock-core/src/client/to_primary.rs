@@ -18,7 +18,7 @@ use super::server_info::ServerInfo;
 use crate::cause::Cause;
 use crate::config::{CheckedServer, Endpoint};
 
-/// Connects to one configured server, wherever its primary is. Its clones share the check of a cluster.
+/// Connects to one configured server, wherever its primary is.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) server: CheckedServer,
@@ -45,7 +45,7 @@ pub(crate) struct PrimaryConnection {
 
 impl Client {
     pub(crate) fn new(server: CheckedServer) -> Self {
-        Self { cluster: server.is_cluster().then(SharedCheck::new), server }
+        Self { cluster: server.is_cluster().then(|| SharedCheck::of(&server)), server }
     }
 
     /// Finds the primary, connects, logs in and selects the database.

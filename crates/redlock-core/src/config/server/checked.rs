@@ -23,6 +23,8 @@ pub(crate) struct CheckedServer {
     pub(crate) sentinels: Arc<[Self]>,
     /// Only a cluster uses it.
     pub(crate) slot: u16,
+    /// Common to all clones, which share the check of a cluster.
+    pub(crate) identity: Arc<()>,
     /// For a node of a cluster: the seeds of that cluster. Its certificate may have the name of a seed.
     pub(crate) seeds_of_cluster: Arc<[NodeAddress]>,
     /// Makes the connections, with an address, a login and a TLS setup of its own.
@@ -166,6 +168,7 @@ impl Server {
             tls: tls.map(Arc::new),
             sentinels: sentinels.into(),
             slot: 0,
+            identity: Arc::default(),
             seeds_of_cluster: Arc::default(),
             #[cfg(feature = "bb8-redis")]
             pool: None,

@@ -1,4 +1,4 @@
-//! The check of the owner that all connections of a [`Client`](crate::client::Client) share.
+//! The check of the owner that all connections of a configuration share.
 //!
 //! The check has one connection to each primary, and runs on its own thread. The lock connections that depend on it
 //! belong to different runtimes, and a handler that blocks one runtime must not stop the renewals of the standby. The
@@ -35,6 +35,11 @@ const RECENT: Duration = Duration::from_millis(100);
 /// How long the thread goes on without a connection that needs it. It covers the pause between two attempts to connect.
 const LINGER: Duration = Duration::from_secs(3);
 
+/// The checks that are in use, each with the identity of its cluster and its slot.
+static CHECKS: Mutex<Vec<Registered>> = Mutex::new(Vec::new());
+
+type Registered = (Arc<()>, u16, Weak<SharedCheck>);
+
 /// The result of the last answers.
 #[derive(Debug)]
 pub(super) struct Status {
@@ -60,7 +65,22 @@ pub(in crate::client) struct SharedCheck {
 }
 
 impl SharedCheck {
-    pub(in crate::client) fn new() -> Arc<Self> {
+    /// Returns the check that all clones of this cluster share.
+    pub(in crate::client) fn of(cluster: &CheckedServer) -> Arc<Self> {
+        let mut checks = CHECKS.lock();
+        checks.retain(|(.., check)| check.strong_count() > 0);
+        let mut own = checks.iter().filter(|(identity, slot, _)| {
+            Arc::ptr_eq(identity, &cluster.identity) && *slot == cluster.slot
+        });
+        let shared = own.find_map(|(.., check)| check.upgrade());
+        shared.unwrap_or_else(|| {
+            let check = Self::new();
+            checks.push((Arc::clone(&cluster.identity), cluster.slot, Arc::downgrade(&check)));
+            check
+        })
+    }
+
+    fn new() -> Arc<Self> {
         let confirmation =
             Err(Cause::new(CauseKind::TimedOut, "no node of the cluster has answered so far"));
         Arc::new(Self {
