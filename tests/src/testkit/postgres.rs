@@ -139,6 +139,12 @@ impl Postgres {
         .await;
     }
 
+    /// The Unix socket of a server without TLS.
+    #[must_use]
+    pub fn socket(&self) -> PathBuf {
+        self.directory.join(".s.PGSQL.5432")
+    }
+
     /// The directory of the Unix socket.
     pub(super) fn directory(&self) -> &Path {
         &self.directory

@@ -1,5 +1,10 @@
 //! The requirements of `RecordStore`, and the specifics of each store.
 
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod network;
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod round_trips;
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -47,6 +47,10 @@ pub(super) fn token(token: Option<FencingToken>) -> Bytes {
     token.map_or(0, |token| token.get()).to_string().into()
 }
 
+pub(super) fn has_token(fields: &Fields, expected: Option<FencingToken>) -> bool {
+    fields.get("token").is_some_and(|stored| *stored == token(expected))
+}
+
 /// Returns the names and values of all fields in turn. Fields that do not apply are empty, so that a single `HSET`
 /// replaces the whole entry.
 pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<Bytes> {

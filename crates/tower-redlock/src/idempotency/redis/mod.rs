@@ -269,11 +269,22 @@ impl RecordStore for RedisRecords {
         token: Option<FencingToken>,
     ) -> Result<Begun, BoxError> {
         let begin = self.write_call(id, &Entry::Unfinished(attempt), "find", token);
-        Ok(match self.place().run(&begin).await? {
-            found @ Reply::List(_) => {
-                format::decode(id, reply::fields(found)?)?.map_or(Begun::Superseded, Begun::Found)
+        let run = async || self.place().run(&begin).await;
+        let (reply, is_repeated) = match run().await {
+            Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
+            // The first try may have stored the attempt. So a refusal of the second one must not become the result, and only
+            // a token tells this attempt from that of another request.
+            Err(lost @ Failure { kind: Kind::Disconnected, .. }) if token.is_some() => {
+                (run().await.map_err(|_| lost)?, true)
             }
-            written => reply::write_result(&written)?.into(),
+            reply => (reply?, false),
+        };
+        let Reply::List(_) = reply else { return Ok(reply::write_result(&reply)?.into()) };
+        let fields = reply::fields(reply)?;
+        let is_own = is_repeated && format::has_token(&fields, token);
+        Ok(match format::decode(id, fields)? {
+            Some(Entry::Unfinished(found)) if is_own && found == attempt => Begun::Stored,
+            found => found.map_or(Begun::Superseded, Begun::Found),
         })
     }
 

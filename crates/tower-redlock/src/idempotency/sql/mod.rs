@@ -11,12 +11,10 @@ mod transaction;
 mod url;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use redlock_core::FencingToken;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};
-use sqlx::{AnyConnection, AnyPool, Connection, Executor};
-use tokio::time::timeout;
+use sqlx::{AnyConnection, AnyPool, Executor};
 
 use self::connecting::Refusals;
 use self::pool::Pool;
@@ -29,7 +27,7 @@ pub use self::transaction::{RecordConnection, SaveError};
 use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory};
 use super::record::Record;
 use super::record_id::RecordId;
-use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
+use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 
 /// Creates the table in PostgreSQL. `CREATE INDEX IF NOT EXISTS` waits for all writers and blocks new ones, even if the
@@ -42,9 +40,6 @@ const CREATE: &str = concat!(
     include_str!("../../../migrations/postgres.sql"),
     "END IF; END $$"
 );
-
-/// The time in which a connection has to answer before the pool reuses it.
-const PING_DEADLINE: Duration = Duration::from_secs(5);
 
 /// A store in the table `idempotency_records` of SQLite (feature `sqlite`) or PostgreSQL (feature
 /// `postgres`).
@@ -71,6 +66,9 @@ const PING_DEADLINE: Duration = Duration::from_secs(5);
 ///
 /// # Failovers, isolation levels and poolers
 ///
+/// - If PostgreSQL has closed a connection, the store repeats its statement on another one, so it needs no ping before a
+///   statement. A repeated write recognizes its own row by the fencing token. Writes without a token and deletions are not
+///   repeated, and ping first.
 /// - After a failover, pooled connections may lead to a server that has become read-only. The store closes these
 ///   connections and repeats its statement on a new connection. While the whole database is read-only, which some
 ///   providers enforce when its disk is full, stored responses are still replayed, and other requests get a 503.
@@ -112,6 +110,10 @@ impl SqlRecords {
     /// # assert_eq!(records.delete_expired().await?, 0);
     /// # Ok(()) }
     /// ```
+    ///
+    /// By default, a pool of SQLx pings a connection before each statement, which adds three round trips to a new request
+    /// and one to a replay. The store does not need the ping, and [`connect`](Self::connect) turns it off. Set
+    /// `test_before_acquire(false)` on your pool, unless your own statements rely on the ping.
     ///
     /// With PostgreSQL 14 or later, run `SET client_connection_check_interval = '5s'` on each new connection, as
     /// [`connect`](Self::connect) does. Otherwise PostgreSQL does not notice when a request has timed out. While the
@@ -175,7 +177,7 @@ impl SqlRecords {
         } else {
             let options =
                 options.after_connect(|connection, _| Box::pin(notice_closed(connection)));
-            let options = options.after_release(|connection, _| Box::pin(ping(connection)));
+            let options = options.test_before_acquire(false);
             let database: AnyConnectOptions = url.parse()?;
             let pool = Box::pin(options.connect_with(database.clone()));
             Refusals::new(is_postgres(url)).wait_for(&database, pool).await
@@ -277,6 +279,27 @@ impl RecordStore for SqlRecords {
         self.write(row::write(id, Entry::Unfinished(attempt), existing, token)?).await
     }
 
+    /// Writes first, because the layer calls this for ids that had no entry a moment ago. Only a duplicate needs the read.
+    async fn find_or_begin(
+        &self,
+        id: &RecordId,
+        attempt: Attempt,
+        token: Option<FencingToken>,
+    ) -> Result<Begun, BoxError> {
+        match self.begin(id, attempt, Existing::Keep, token).await {
+            Ok(WriteResult::Stored) => Ok(Begun::Stored),
+            Ok(WriteResult::Superseded) => {
+                Ok(self.find(id).await?.map_or(Begun::Superseded, Begun::Found))
+            }
+            // A database that accepts no writes still replays responses.
+            Err(error) if is_refused(&error) => match self.find(id).await {
+                Ok(Some(entry)) => Ok(Begun::Found(entry)),
+                _ => Err(error),
+            },
+            Err(error) => Err(error),
+        }
+    }
+
     async fn save(
         &self,
         id: &RecordId,
@@ -311,15 +334,6 @@ async fn notice_closed(connection: &mut AnyConnection) -> Result<(), sqlx::Error
     match setting {
         Err(error) if error.as_database_error().is_none() => Err(error),
         _ => Ok(()),
-    }
-}
-
-/// Returns an error if a connection does not answer any more, so that the pool closes it. The pool itself would wait
-/// for an answer without a limit. A database that died without closing its connections would then use up the pool.
-async fn ping(connection: &mut AnyConnection) -> Result<bool, sqlx::Error> {
-    match timeout(PING_DEADLINE, connection.ping()).await {
-        Ok(answer) => answer.map(|()| true),
-        Err(late) => Err(sqlx::Error::Io(late.into())),
     }
 }
 

@@ -76,11 +76,11 @@ impl Pool {
     ) -> Result<Answer, sqlx::Error> {
         // Boxed, because the futures are large, and those of handlers contain them.
         match self {
-            Self::Any(pool) => Box::pin(run(pool, state, &statement)).await,
+            Self::Any(pool) => Box::pin(run(pool, state, statement)).await,
             #[cfg(feature = "postgres")]
-            Self::Postgres(pool) => Box::pin(run(pool, state, &statement)).await,
+            Self::Postgres(pool) => Box::pin(run(pool, state, statement)).await,
             #[cfg(feature = "sqlite")]
-            Self::Sqlite(pool) => Box::pin(run(pool, state, &statement)).await,
+            Self::Sqlite(pool) => Box::pin(run(pool, state, statement)).await,
         }
     }
 }

@@ -61,7 +61,8 @@ macro_rules! delete_expired {
     };
 }
 
-/// Inserts a row. Replaces an existing one if the rules of `RecordStore` allow it.
+/// Inserts a row. Replaces an existing one if the rules of `RecordStore` allow it, or if it is that of an earlier run of
+/// this statement, whose answer was lost.
 const WRITE: &str = "INSERT INTO idempotency_records \
     (id, fingerprint, status, headers, body, trailers, kept, token, unfinished_since, expires_at) \
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) \
@@ -71,7 +72,12 @@ const WRITE: &str = "INSERT INTO idempotency_records \
     unfinished_since = excluded.unfinished_since, expires_at = excluded.expires_at \
     WHERE idempotency_records.expires_at <= $11 \
     OR (idempotency_records.unfinished_since IS NOT NULL \
-        AND idempotency_records.token <= $12)";
+        AND idempotency_records.token <= $12) \
+    OR ($13 = 1 AND idempotency_records.token = excluded.token \
+        AND idempotency_records.fingerprint = excluded.fingerprint \
+        AND idempotency_records.status = excluded.status \
+        AND idempotency_records.body = excluded.body \
+        AND idempotency_records.expires_at = excluded.expires_at)";
 
 pub(super) fn find(id: &RecordId) -> Result<Statement, BoxError> {
     let find = Statement::read(FIND).on_sqlite(FIND_ON_SQLITE);
@@ -138,7 +144,9 @@ pub(super) fn write(
             .number(token)
             .number(saturated(attempt.started_at)),
     };
-    Ok(write.number(expires_at).number(now()?).number(max_replaced))
+    let write = write.number(expires_at).number(now()?).number(max_replaced);
+    // Only a token tells the row of an earlier run from that of another request.
+    Ok(if token == 0 { write.number(0) } else { write.is_repeated() })
 }
 
 pub(super) fn now() -> Result<i64, BoxError> {

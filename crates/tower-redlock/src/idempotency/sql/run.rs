@@ -1,4 +1,4 @@
-//! Runs a statement, and runs it again if PostgreSQL has refused it for a temporary reason.
+//! Runs a statement, and runs it again if PostgreSQL has refused it for a temporary reason or has closed its connection.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -61,19 +61,35 @@ impl State {
 pub(super) async fn run<DB>(
     pool: &Pool<DB>,
     state: &State,
-    statement: &Statement,
+    mut statement: Statement,
 ) -> Result<Answer, sqlx::Error>
 where
     DB: Database<Connection: RunStatement>,
 {
+    // A write that may have run must not end with an error that says that nothing was written.
+    let mut unknown_write = None;
+    let answer = run_until_answered(pool, state, &mut statement, &mut unknown_write).await;
+    answer.map_err(|error| unknown_write.unwrap_or(error))
+}
+
+async fn run_until_answered<DB>(
+    pool: &Pool<DB>,
+    state: &State,
+    statement: &mut Statement,
+    unknown_write: &mut Option<sqlx::Error>,
+) -> Result<Answer, sqlx::Error>
+where
+    DB: Database<Connection: RunStatement>,
+{
+    let mut needs_ping = !statement.is_repeatable();
     let mut is_alone = false;
     let mut runs = 0;
     loop {
         let mut lent = Lent { pool: pool.clone(), connection: None };
         let options = pool.connect_options();
-        let acquired = state.refusals.wait_for(&*options, pool.acquire()).await?;
-        let connection = lent.connection.insert(acquired);
-        if connection.is_postgres() {
+        let connection = state.refusals.wait_for(&*options, lent.acquire(needs_ping)).await?;
+        let is_postgres = connection.is_postgres();
+        if is_postgres {
             let check = async {
                 if pooler::loses_statements::<DB>(&options).await {
                     state.found_pooler();
@@ -87,15 +103,26 @@ where
             connection.run(statement, Preparation::Kept).await
         };
         let mut answered = lent.connection.take();
+        runs += 1;
         let (refusal, error) = match answer {
             Ok(answer) if !answer.may_be_outdated() => return Ok(answer),
             Ok(_) => (Refusal::ReadOnly, sqlx::Error::Configuration(READ_ONLY.into())),
             Err(error) => match Refusal::of(&error) {
                 Some(refusal) => (refusal, error),
+                None if is_postgres && is_disconnected(&error) => {
+                    drop(answered.map(PoolConnection::detach));
+                    if !statement.is_repeatable() || runs == MAX_RUNS {
+                        return Err(error);
+                    }
+                    *unknown_write = statement.is_write().then_some(error);
+                    statement.mark_repeated();
+                    // The other idle connections may be closed too.
+                    needs_ping = true;
+                    continue;
+                }
                 None => return Err(error),
             },
         };
-        runs += 1;
         match refusal {
             Refusal::ReadOnly => {
                 let mut until = state.read_only_until.lock();
@@ -151,6 +178,26 @@ struct Lent<DB: Database<Connection: RunStatement>> {
     connection: Option<PoolConnection<DB>>,
 }
 
+impl<DB: Database<Connection: RunStatement>> Lent<DB> {
+    /// Takes a connection. With `needs_ping`, it has just answered, or as many as the pool holds have not.
+    async fn acquire(&mut self, needs_ping: bool) -> Result<&mut DB::Connection, sqlx::Error> {
+        let options = self.pool.options();
+        if needs_ping && !options.get_test_before_acquire() {
+            for _ in 0..options.get_max_connections() {
+                let is_open =
+                    self.connection.insert(self.pool.acquire().await?).ping().await.is_ok();
+                match self.connection.take() {
+                    Some(open) if is_open => return Ok(self.connection.insert(open)),
+                    closed => drop(closed.map(PoolConnection::detach)),
+                }
+            }
+        }
+        // `try_acquire` would save the ping of any pool, but also skips the application's `before_acquire`, which may select
+        // a schema or a role.
+        Ok(self.connection.insert(self.pool.acquire().await?))
+    }
+}
+
 impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
     fn drop(&mut self) {
         // A SQLite database in memory ends with its connection.
@@ -194,11 +241,17 @@ impl Refusal {
     }
 }
 
-/// Returns whether the database has certainly not run a statement. If it has lost the connection, the outcome is
-/// unknown, even if an error code arrives: a connection failure (08), a shutdown (57P), or an unknown completion
-/// (40003).
+/// Returns whether the connection has ended. An error code may still arrive: a connection failure (08) or a shutdown (57P).
+fn is_disconnected(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(|error| error.code());
+    matches!(error, sqlx::Error::Io(_))
+        || code.is_some_and(|code| code.starts_with("08") || code.starts_with("57P"))
+}
+
+/// Returns whether the database has certainly not run a statement. The outcome is unknown if the connection has ended, and
+/// with the code 40003.
 pub(in crate::idempotency) fn is_refused(error: &BoxError) -> bool {
-    let error = error.downcast_ref::<sqlx::Error>().and_then(sqlx::Error::as_database_error);
-    let code = error.and_then(|error| error.code());
-    code.is_some_and(|code| !["08", "57P", "40003"].iter().any(|lost| code.starts_with(lost)))
+    let error = error.downcast_ref::<sqlx::Error>().filter(|error| !is_disconnected(error));
+    let code = error.and_then(sqlx::Error::as_database_error).and_then(|error| error.code());
+    code.is_some_and(|code| code != "40003")
 }

@@ -32,6 +32,7 @@ enum Argument {
     Text(String),
     Number(Option<i64>),
     Bytes(Bytes),
+    IsRepeated(bool),
 }
 
 impl Statement {
@@ -71,6 +72,28 @@ impl Statement {
         self.with(Argument::Bytes(bytes.into()))
     }
 
+    /// Adds an argument that is 1 if an earlier run may have succeeded, and otherwise 0. With it, a write may be repeated.
+    pub(super) fn is_repeated(self) -> Self {
+        self.with(Argument::IsRepeated(false))
+    }
+
+    pub(super) fn is_write(&self) -> bool {
+        matches!(self.kind, Kind::Write)
+    }
+
+    /// Returns whether the statement may be run again after a run whose outcome is unknown.
+    pub(super) fn is_repeatable(&self) -> bool {
+        !self.is_write() || self.arguments.iter().any(|it| matches!(it, Argument::IsRepeated(_)))
+    }
+
+    pub(super) fn mark_repeated(&mut self) {
+        for argument in &mut self.arguments {
+            if let Argument::IsRepeated(is_repeated) = argument {
+                *is_repeated = true;
+            }
+        }
+    }
+
     fn with(mut self, argument: Argument) -> Self {
         self.arguments.push(argument);
         self
@@ -102,6 +125,7 @@ impl Statement {
             Argument::Text(text) => query.bind(text.clone()),
             Argument::Number(number) => query.bind(*number),
             Argument::Bytes(bytes) => query.bind(bytes.to_vec()),
+            Argument::IsRepeated(is_repeated) => query.bind(Some(i64::from(*is_repeated))),
         })
     }
 }

@@ -1,7 +1,10 @@
 //! `RedisRecords` on a Redis Cluster.
 
-use redlock_tests::{HANG, RedisCluster, eventually};
-use tower_redlock::idempotency::{Existing, RecordStore, RedisRecords};
+use std::time::Duration;
+
+use redlock_core::{Config, Redlock};
+use redlock_tests::{HANG, RedisCluster, eventually, provision};
+use tower_redlock::idempotency::{Existing, IdempotencyLayer, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, key, layer, pay, pool, refusal};
 use crate::Work;
@@ -44,6 +47,22 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
     }
     let error = refusal(&RedisRecords::new(pool(&cluster.node_url(other)))).await;
     assert!(error.contains("`RedisRecords::connect(\"redis+cluster://"), "{error}");
+}
+
+#[tokio::test]
+async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks() {
+    let cluster = RedisCluster::start().await;
+    let (of_locks, of_records) = (cluster.owner("{locks}").await, cluster.owner("{records}").await);
+    let config = Config::servers([cluster.url()]).server_deadline(Duration::from_secs(4));
+    let redlock = Redlock::new(config.build().unwrap());
+    provision(&redlock).await;
+    let records = RedisRecords::from_redlock(&redlock).unwrap().key_prefix("{records}:");
+    let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
+    assert_eq!([pay(&app, "a").await, pay(&app, "a").await], [(201, false), (201, true)]);
+    for (node, expected) in [(of_locks, 0), (of_records, 2)] {
+        let keys: Vec<String> = cluster[node].try_run("KEYS *:records:*").await.unwrap();
+        assert_eq!(keys.len(), expected, "a record and the index: {keys:?}");
+    }
 }
 
 #[tokio::test]
