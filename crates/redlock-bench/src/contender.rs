@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use bb8_redis::redis::io::tcp::TcpSettings;
@@ -17,6 +18,7 @@ use rslock::LockManager;
 use tokio::sync::Mutex;
 
 use crate::Result;
+use crate::idempotency::{pay, repeated_key};
 
 pub(crate) const TTL: Duration = Duration::from_secs(10);
 
@@ -45,6 +47,11 @@ pub(crate) enum Contender {
     Rslock(LockManager),
     /// One connection for each task.
     Service(Arc<Vec<Mutex<SendRequest<Empty<Bytes>>>>>),
+    /// A service that is called without a connection. With `replays`, each task repeats one request.
+    Payments {
+        app: Router,
+        replays: bool,
+    },
 }
 
 impl Contender {
@@ -75,6 +82,8 @@ impl Contender {
                 }
                 response.into_body().collect().await?;
             }
+            Self::Payments { app, replays: false } => pay(app, key, false).await?,
+            Self::Payments { app, replays: true } => pay(app, &repeated_key(task), true).await?,
         }
         Ok(())
     }
@@ -107,7 +116,7 @@ pub(crate) fn rslock(urls: &[String]) -> Result<LockManager> {
 }
 
 /// Sets `TCP_NODELAY`. By default, the crate `redis` holds a command back until the previous one was acknowledged.
-fn without_nagle(url: &str) -> Result<ConnectionInfo> {
+pub(crate) fn without_nagle(url: &str) -> Result<ConnectionInfo> {
     Ok(url.into_connection_info()?.set_tcp_settings(TcpSettings::default().set_nodelay(true)))
 }
 

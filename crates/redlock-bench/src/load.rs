@@ -80,7 +80,11 @@ pub(crate) async fn load<'s>(
                 match contender.cycle(task, &format!("bench:{run:x}:{task}:{cycle}")).await {
                     Ok(()) => nanos.record(u64::try_from(began.elapsed().as_nanos())?)?,
                     // Other libraries may fail while a server hangs.
-                    Err(error) if matches!(contender, Contender::Ours(_)) => return Err(error),
+                    Err(error)
+                        if matches!(contender, Contender::Ours(_) | Contender::Payments { .. }) =>
+                    {
+                        return Err(error);
+                    }
                     Err(_) => {}
                 }
             }

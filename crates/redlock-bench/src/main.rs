@@ -14,6 +14,7 @@ mod contention;
 mod counters;
 mod goal;
 mod http;
+mod idempotency;
 mod interleave;
 mod latency;
 mod leases;
@@ -105,6 +106,7 @@ enum Part {
     Servers,
     Contention,
     Http,
+    Idempotency,
     Capacity,
     Leases,
 }
@@ -123,7 +125,7 @@ struct Scale {
 
 impl Part {
     const fn is_quick(self) -> bool {
-        !matches!(self, Self::Capacity | Self::Leases)
+        !matches!(self, Self::Idempotency | Self::Capacity | Self::Leases)
     }
 
     async fn measure(self, scale: &Scale) -> Result<Section> {
@@ -136,6 +138,7 @@ impl Part {
             Self::Servers => servers::measure(scale).await,
             Self::Contention => contention::measure(scale).await,
             Self::Http => http::measure(scale).await,
+            Self::Idempotency => idempotency::measure(scale).await,
             Self::Capacity => capacity::measure(scale).await,
             Self::Leases => leases::measure().await,
         }

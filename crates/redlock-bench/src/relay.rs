@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use bytes::BytesMut;
-use redlock_tests::Fleet;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
-use tokio::net::{TcpListener, TcpStream};
+use futures_util::TryFutureExt;
+use redlock_tests::{Fleet, Postgres};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 
@@ -28,13 +29,48 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) fn in_front_of(fleet: &Fleet, round_trip: Duration) -> io::Result<Self> {
+        let ports = fleet.into_iter().map(|server| server.port());
+        let connect = |port| async move {
+            let server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+            server.set_nodelay(true).map(|()| server.into_split())
+        };
+        Self::start(ports.map(|port| move || connect(port)), round_trip)
+    }
+
+    pub(crate) fn in_front_of_postgres(
+        server: &Postgres,
+        round_trip: Duration,
+    ) -> io::Result<Self> {
+        let socket = server.socket();
+        let connect = move || UnixStream::connect(socket.clone()).map_ok(UnixStream::into_split);
+        Self::start([connect], round_trip)
+    }
+
+    /// Each server is a function that opens a connection.
+    fn start<F, R, W>(
+        servers: impl IntoIterator<Item = impl Fn() -> F + Send + 'static>,
+        round_trip: Duration,
+    ) -> io::Result<Self>
+    where
+        F: Future<Output = io::Result<(R, W)>> + Send + 'static,
+        R: AsyncRead + Send + Unpin + 'static,
+        W: AsyncWrite + Send + Unpin + 'static,
+    {
         let runtime = Builder::new_current_thread().enable_io().build()?;
         let mut ports = Vec::new();
-        for server in fleet {
+        for connect in servers {
             let listener = StdListener::bind((Ipv4Addr::LOCALHOST, 0))?;
             listener.set_nonblocking(true)?;
             ports.push(listener.local_addr()?.port());
-            runtime.spawn(accept(listener, server.port(), round_trip));
+            runtime.spawn(async move {
+                let listener = TcpListener::from_std(listener)?;
+                while let Ok((client, _)) = listener.accept().await {
+                    tokio::spawn(
+                        connect().and_then(move |server| forward(client, server, round_trip)),
+                    );
+                }
+                io::Result::Ok(())
+            });
         }
         let (stop, stopped) = oneshot::channel();
         thread::spawn(move || runtime.block_on(stopped));
@@ -44,23 +80,20 @@ impl Relay {
     pub(crate) fn urls(&self) -> Vec<String> {
         self.ports.iter().map(|port| format!("redis://127.0.0.1:{port}/")).collect()
     }
-}
 
-async fn accept(listener: StdListener, server: u16, round_trip: Duration) -> io::Result<()> {
-    let listener = TcpListener::from_std(listener)?;
-    loop {
-        let (client, _) = listener.accept().await?;
-        tokio::spawn(forward(client, server, round_trip));
+    pub(crate) fn postgres_url(&self) -> String {
+        format!("postgres://redlock@127.0.0.1:{}/postgres?sslmode=disable", self.ports[0])
     }
 }
 
 /// Ends when either side closes its connection.
-async fn forward(mut client: TcpStream, server: u16, round_trip: Duration) -> io::Result<()> {
-    let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, server)).await?;
+async fn forward(
+    mut client: TcpStream,
+    (mut replies, mut to_server): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    round_trip: Duration,
+) -> io::Result<()> {
     client.set_nodelay(true)?;
-    server.set_nodelay(true)?;
-    let ((mut requests, mut to_client), (mut replies, mut to_server)) =
-        (client.split(), server.split());
+    let (mut requests, mut to_client) = client.split();
     let (hold, mut held) = mpsc::channel(HELD_READS);
     let read_replies = async move {
         let mut buffer = BytesMut::new();

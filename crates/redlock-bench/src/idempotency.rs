@@ -1,0 +1,192 @@
+//! The cost of `IdempotencyLayer` with its servers at a distance, beside a claim and a save that are written by hand.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Request, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use bb8_redis::redis::aio::MultiplexedConnection;
+use bb8_redis::redis::{Client, cmd};
+use futures_util::future::try_join_all;
+use http_body_util::BodyExt;
+use redlock_tests::{Fleet, HANG, Postgres, eventually};
+use sqlx::PgPool;
+use sqlx::postgres::PgPoolOptions;
+use tower_redlock::idempotency::{IdempotencyLayer, REPLAYED, RedisRecords, SqlRecords};
+use tower_service::Service;
+
+use crate::contender::{Contender, Library, connect_patiently, without_nagle};
+use crate::interleave::interleave;
+use crate::load::{Figures, load};
+use crate::relay::Relay;
+use crate::report::Section;
+use crate::{Result, Scale};
+
+const ROUND_TRIP: Duration = Duration::from_micros(500);
+const TASKS: usize = 64;
+const BODY: &[u8] = &[b'7'; 344];
+const KEY: &str = "idempotency-key";
+
+/// The requests of each task from which the size of a record is computed.
+const WEIGHED: usize = 100;
+
+/// The loads of each service: whether its requests are replays, and the number of tasks.
+const LOADS: [(bool, usize); 4] = [(false, 1), (true, 1), (false, TASKS), (true, TASKS)];
+
+pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
+    let (fleet, postgres) = (Fleet::start(1).await, Postgres::start());
+    let to_redis = Relay::in_front_of(&fleet, ROUND_TRIP)?;
+    let to_postgres = Relay::in_front_of_postgres(&postgres, ROUND_TRIP)?;
+    let (urls, database) = (to_redis.urls(), to_postgres.postgres_url());
+
+    let redlock = connect_patiently(&urls, Library::Guarded).await?;
+    let in_redis = RedisRecords::from_redlock(&redlock)?;
+    let in_sql =
+        eventually(HANG, "PostgreSQL", async || SqlRecords::connect(&database).await).await;
+    in_sql.create_table().await?;
+    let redis = Client::open(without_nagle(&urls[0])?)?.get_multiplexed_async_connection().await?;
+    let pool = PgPoolOptions::new().test_before_acquire(false).connect(&database).await?;
+    sqlx::query("CREATE TABLE claims (key TEXT PRIMARY KEY, body BYTEA)").execute(&pool).await?;
+
+    let payments = || Router::new().route("/", post(async || payment(BODY.into(), false)));
+    let caller = |_: &Parts| "ann";
+    let services = [
+        (
+            "Redis",
+            "layer",
+            payments().layer(IdempotencyLayer::new(redlock.clone(), in_redis).caller(caller)),
+        ),
+        ("Redis", "by hand", by_hand(Claims::Redis(redis))),
+        (
+            "PostgreSQL",
+            "layer",
+            payments().layer(IdempotencyLayer::new(redlock, in_sql).caller(caller)),
+        ),
+        ("PostgreSQL", "by hand", by_hand(Claims::Postgres(pool))),
+    ];
+
+    let stored_bytes = async |store| -> Result<f64> {
+        Ok(match store {
+            "Redis" => {
+                let info: String = fleet[0].try_run("INFO memory").await?;
+                let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
+                used.ok_or("INFO has no used_memory")?.parse()?
+            }
+            _ => postgres.run("SELECT pg_database_size('postgres')").parse()?,
+        })
+    };
+    let mut weights = Vec::new();
+    for (store, _, app) in &services {
+        // This also opens the connections.
+        try_join_all((0..TASKS).map(async |task| pay(app, &repeated_key(task), false).await))
+            .await?;
+        let before = stored_bytes(*store).await?;
+        for round in 0..WEIGHED {
+            let first = async |task| pay(app, &format!("weighed:{round}:{task}"), false).await;
+            try_join_all((0..TASKS).map(first)).await?;
+        }
+        weights.push((stored_bytes(*store).await? - before) / (WEIGHED * TASKS) as f64);
+    }
+
+    let rounds = interleave(services.len() * LOADS.len(), scale.rounds, async |index| {
+        let ((.., app), (replays, tasks)) =
+            (&services[index / LOADS.len()], LOADS[index % LOADS.len()]);
+        load(&fleet, &Contender::Payments { app: app.clone(), replays }, tasks, scale.length).await
+    });
+    let rounds = rounds.await?;
+    let mut section = Section::new(format!(
+        "idempotent requests, +{ROUND_TRIP:?}; times with one task, rates with {TASKS}"
+    ));
+    for (index, (store, name, _)) in services.into_iter().enumerate() {
+        let median = |load, of: fn(&Figures) -> f64| rounds.median(index * LOADS.len() + load, of);
+        section.add(
+            store,
+            name,
+            [
+                ("first ms", median(0, |figures| figures.p50_micros / 1e3)),
+                ("replay ms", median(1, |figures| figures.p50_micros / 1e3)),
+                ("first/s", median(2, |figures| figures.cycles_per_second)),
+                ("replays/s", median(3, |figures| figures.cycles_per_second)),
+                ("bytes/record", weights[index]),
+            ],
+        );
+    }
+    Ok(section)
+}
+
+/// The key whose response a task asks for again and again.
+pub(crate) fn repeated_key(task: usize) -> String {
+    format!("repeated:{task}")
+}
+
+/// Sends a request, and checks its response.
+pub(crate) async fn pay(app: &Router, key: &str, is_replay: bool) -> Result<()> {
+    let request = Request::post("/").header(KEY, key).body(Body::from(r#"{"amount":10}"#))?;
+    // A router is always ready.
+    let (head, body) = app.clone().call(request).await?.into_parts();
+    let was_replayed = head.headers.contains_key(REPLAYED);
+    if was_replayed != is_replay || body.collect().await?.to_bytes() != BODY {
+        return Err(
+            format!("the response to {key} is {}, replayed: {was_replayed}", head.status).into()
+        );
+    }
+    Ok(())
+}
+
+fn payment(body: Vec<u8>, is_replay: bool) -> Response {
+    let replayed = is_replay.then_some([(REPLAYED, "true")]);
+    (StatusCode::CREATED, [("content-type", "application/json")], replayed, body).into_response()
+}
+
+fn by_hand(claims: Claims) -> Router {
+    let handler = async move |headers: HeaderMap| {
+        claims.handle(headers).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+    };
+    Router::new().route("/", post(handler))
+}
+
+/// The least that handles a key once: it has no lock, no fingerprint, and no recovery.
+#[derive(Clone)]
+enum Claims {
+    Redis(MultiplexedConnection),
+    Postgres(PgPool),
+}
+
+impl Claims {
+    async fn handle(mut self, headers: HeaderMap) -> Result<Response> {
+        let key = headers.get(KEY).ok_or("no key")?.to_str()?;
+        if let Some(stored) = self.claim(key).await? {
+            return Ok(payment(stored, true));
+        }
+        self.save(key).await?;
+        Ok(payment(BODY.into(), false))
+    }
+
+    /// Returns the stored body if the key was claimed before.
+    async fn claim(&mut self, key: &str) -> Result<Option<Vec<u8>>> {
+        Ok(match self {
+            Self::Redis(redis) => {
+                cmd("SET").arg(&[key, "", "NX", "GET", "EX", "86400"]).query_async(redis).await?
+            }
+            Self::Postgres(pool) => {
+                let claim = "WITH claim AS (INSERT INTO claims VALUES ($1, '') ON CONFLICT DO NOTHING) \
+                             SELECT body FROM claims WHERE key = $1";
+                sqlx::query_scalar(claim).bind(key).fetch_optional(&*pool).await?
+            }
+        })
+    }
+
+    async fn save(&mut self, key: &str) -> Result<()> {
+        match self {
+            Self::Redis(redis) => cmd("SET").arg((key, BODY, "KEEPTTL")).exec_async(redis).await?,
+            Self::Postgres(pool) => {
+                let save = sqlx::query("UPDATE claims SET body = $2 WHERE key = $1");
+                save.bind(key).bind(BODY).execute(&*pool).await?;
+            }
+        }
+        Ok(())
+    }
+}
