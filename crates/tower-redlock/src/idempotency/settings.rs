@@ -233,7 +233,13 @@ impl Settings {
         stored: Fingerprint,
         record: Option<&Record>,
     ) -> Option<Rejection> {
-        if !self.compares_requests || request.fits(stored, record) {
+        // A request for which `caller` returns `None` has the id under which the responses of named callers are copied.
+        let is_of_another = matches!(self.callers, Callers::Named(_))
+            && request
+                .owner
+                .zip(record)
+                .is_some_and(|(owner, record)| owner.may_not_be_caller_of(record));
+        if !self.compares_requests || (request.fits(stored, record) && !is_of_another) {
             None
         } else if stored.has_payload_of(request.payload) {
             Some(Rejection::other_credentials())

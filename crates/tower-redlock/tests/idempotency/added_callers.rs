@@ -176,6 +176,19 @@ async fn users_with_one_earlier_id_get_their_own_responses_once_they_are_named()
 }
 
 #[tokio::test]
+async fn a_guest_does_not_get_the_response_of_a_named_user() {
+    let work = Work::ungated();
+    let layer = once(&Store::default())
+        .caller(|parts: &Parts| parts.headers.contains_key("x-consumer-id").then(|| user(parts)));
+    let apps = [layer.clone().previously_without_caller(), layer].map(|layer| work.app(layer));
+    send(&apps[0], of("ann"), "").await;
+    for app in &apps {
+        assert_eq!(send(app, keyed("order-1"), "").await.status(), 422);
+    }
+    assert_eq!(work.times(), 1);
+}
+
+#[tokio::test]
 async fn a_request_that_did_no_work_is_handled_by_an_instance_without_a_caller() {
     for (credentials, policy) in
         credentials().iter().flat_map(|one| POLICIES.map(|policy| (one, policy)))

@@ -84,37 +84,52 @@ async fn a_response_is_replayed_only_to_its_cookies_or_other_credentials() {
 
 #[tokio::test]
 async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
-    for (key, is_random) in [
-        (UUID, true),
-        ("8E03978E-40D5-43DD-BC93-6894A57F9324", true),
-        ("019b5a3c-7f21-7d4e-9a06-c3b8e1f2d457", true),
-        ("5f1d7a90c3e84b26d07e9a1b3c5f8e42", true),
-        ("01ARZ3NDEKTSV4RRFFQ69G5FAV", true),
-        ("pay_8e03978e-40d5-43dd-bc93-6894a57f9324", true),
-        ("stripe-node-retry-8e03978e-40d5-43dd-bc93-6894a57f9324", true),
-        ("5f1d7a90c3e84b26d07e9a1b3c5f8e42:2", true),
-        ("pay_01ARZ3NDEKTSV4RRFFQ69G5FAV", true),
-        ("V1StGXR8_Z5jdHi6B-myT", true),
-        ("Drmhze6EPcv0fN_81Bj-nAq3XkT9wLu2YsGb7cVdR4o", true),
-        ("1", false),
-        ("checkout-premium-2026-12-24-0000123", false),
-        ("20261224093015123456789000000017", false),
-        ("00000000-0000-4000-8000-000000000001", false),
+    let random = [
+        UUID,
+        "8E03978E-40D5-43DD-BC93-6894A57F9324",
+        "019b5a3c-7f21-7d4e-9a06-c3b8e1f2d457",
+        "5f1d7a90c3e84b26d07e9a1b3c5f8e42",
+        "01ARZ3NDEKTSV4RRFFQ69G5FAV",
+        "V1StGXR8_Z5jdHi6B-myT",
+        "Drmhze6EPcv0fN+81Bj/nA==",
+        "Drmhze6EPcv0fN_81Bj-nAq3XkT9wLu2YsGb7cVdR4o",
+    ];
+    // The random part may be the id of a product, and other cookies those of another buyer.
+    let with_random_part = [
+        "buy-8e03978e-40d5-43dd-bc93-6894a57f9324",
+        "buy-price_1MoBy5LkdIwHu7ixZhnattbh",
+        "stripe-node-retry-8e03978e-40d5-43dd-bc93-6894a57f9324",
+        "5f1d7a90c3e84b26d07e9a1b3c5f8e42:2",
+        "pay_01ARZ3NDEKTSV4RRFFQ69G5FAV",
+    ];
+    let others = [
+        "1",
+        "checkout-premium-2026-12-24-0000123",
+        "20261224093015123456789000000017",
+        "00000000-0000-4000-8000-000000000001",
         // Made from a name, and from a time.
-        ("886313e1-3b8a-5372-9b90-0c9aee199e5d", false),
-        ("c232ab00-9414-11ec-b3c8-9f6bdeced846", false),
-        ("CheckoutPremiumPlan2026-Ann", false),
-        ("SKU12AB34-order-2026-Q4-ann", false),
-        ("Order-2026-12-24T09-30-15Z-premium", false),
-        ("MyCart-e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855", false),
+        "886313e1-3b8a-5372-9b90-0c9aee199e5d",
+        "c232ab00-9414-11ec-b3c8-9f6bdeced846",
+        "CheckoutPremiumPlan2026-Ann",
+        "SKU12AB34-order-2026-Q4-ann",
+        "Order-2026-12-24T09-30-15Z-premium",
+        "MyCart-e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
         // The SHA-256 of an empty cart.
-        ("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855", false),
-    ] {
-        let work = Work::ungated();
-        let app = work.app(once(&Store::default()));
-        send(&app, keyed(key).header("cookie", "s=ann; seen=1"), "").await;
-        let again = send(&app, keyed(key).header("cookie", "s=ann; seen=2"), "").await;
-        assert_eq!((is_replayed(&again), work.times()), (is_random, 1), "{key}");
+        "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
+    ];
+    for (name, is_in_id) in [("accept", false), ("authorization", true), ("x-api-key", true)] {
+        for (keys, is_random) in
+            [(&random[..], true), (&with_random_part, is_in_id), (&others, false)]
+        {
+            for key in keys {
+                let work = Work::ungated();
+                let app = work.app(once(&Store::default()));
+                let with = |cookie| keyed(key).header(name, "ann").header("cookie", cookie);
+                send(&app, with("s=1"), "").await;
+                let again = send(&app, with("s=2"), "").await;
+                assert_eq!((is_replayed(&again), work.times()), (is_random, 1), "{key}, {name}");
+            }
+        }
     }
 }
 
@@ -130,10 +145,10 @@ async fn a_random_key_that_0_2_2_has_bound_to_cookies_is_replayed() {
         panic!("none")
     };
     assert_eq!(record.fingerprint, Fingerprint::from_bytes(bound), "the stored format");
-    let key = format!("pay_{UUID}");
-    store.save(&released_id_of(&key, &[]), record, None).await.unwrap();
+    let key = "V1StGXR8_Z5jdHi6B-myT";
+    store.save(&released_id_of(key, &[]), record, None).await.unwrap();
     for cookie in ["s=ann", "s=ann; balancer=2"] {
-        assert!(is_replayed(&send(&app, keyed(&key).header("cookie", cookie), "").await));
+        assert!(is_replayed(&send(&app, keyed(key).header("cookie", cookie), "").await));
     }
 }
 

@@ -9,7 +9,7 @@
 use http::HeaderValue;
 
 use super::alias::{Alias, Earlier, may_have_worked, target};
-use super::owner::{NOTE, is_unauthenticated};
+use super::owner::{COPY, NOTE, has_note, is_unauthenticated};
 use crate::BoxError;
 use crate::idempotency::identity::Identities;
 use crate::idempotency::pending::PendingRecord;
@@ -19,9 +19,6 @@ use crate::idempotency::store::{Entry, Existing, RecordStore};
 use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
-
-/// The note of a stand-in.
-const COPY: &str = "copy";
 
 /// The identities that a request had before the layer named its caller.
 #[derive(Clone, Copy, Debug)]
@@ -127,8 +124,7 @@ impl EarlierRules {
 fn is_original(entry: &Entry) -> bool {
     match entry {
         Entry::Finished(record) => {
-            record.headers.get(NOTE).is_none_or(|note| note != COPY)
-                && !is_unauthenticated(record.status, &record.headers)
+            !has_note(record, COPY) && !is_unauthenticated(record.status, &record.headers)
         }
         Entry::Unfinished(attempt) => !Alias::is(attempt),
     }

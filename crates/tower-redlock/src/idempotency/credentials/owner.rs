@@ -46,6 +46,13 @@ pub(in crate::idempotency) const NOTE: HeaderName = HeaderName::from_static("red
 /// versions replay it. But so are all fingerprints that 0.2.1 has stored, also for users with cookies.
 const OF_GUEST: &str = "guest";
 
+/// The note of the response to a named caller, under the id that its request had [earlier](super::earlier).
+pub(super) const COPY: &str = "copy";
+
+pub(super) fn has_note(record: &Record, note: &str) -> bool {
+    record.headers.get(NOTE).is_some_and(|stored| stored == note)
+}
+
 /// The requests that a response is replayed to, among those with its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::idempotency) struct Owner {
@@ -71,10 +78,12 @@ impl Owner {
                 credentials.extend(values.map(|value| [name.as_str().as_bytes(), value]));
             }
         }
+        let is_in_id = CALLER_HEADERS.iter().any(|name| headers.contains_key(name));
         Self {
             others: (!credentials.is_empty()).then(|| hash(credentials.into_iter().flatten())),
-            is_in_id: CALLER_HEADERS.iter().any(|name| headers.contains_key(name)),
-            has_random_key: is_random(key),
+            is_in_id,
+            // Without credentials in the id, nothing but the key keeps the response from other users.
+            has_random_key: is_random(key, is_in_id),
         }
     }
 
@@ -98,9 +107,13 @@ impl Owner {
             // Version 0.2.2 knows fewer forms of random keys, and has bound the others to their credentials.
             return stored.has_payload_of(payload);
         }
-        let is_of_guest =
-            record.and_then(|record| record.headers.get(NOTE)).is_some_and(|note| note == OF_GUEST);
+        let is_of_guest = record.is_some_and(|record| has_note(record, OF_GUEST));
         stored == self.fingerprint(payload) || (stored == payload && !is_of_guest)
+    }
+
+    /// Returns whether the record is that of a named caller, and the key does not prove that it has sent this request.
+    pub(in crate::idempotency) fn may_not_be_caller_of(self, record: &Record) -> bool {
+        has_note(record, COPY) && !self.has_random_key
     }
 
     /// Returns the note to store with the response.

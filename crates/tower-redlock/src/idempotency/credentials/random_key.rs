@@ -6,13 +6,21 @@ use std::collections::BTreeSet;
 /// The length of a Nano ID, which is the shortest of the usual tokens.
 const TOKEN_LEN: usize = 21;
 
-/// Returns whether the key contains a UUID of version 4 or 7, 32 hexadecimal digits, a ULID, or a token in Base64.
-pub(super) fn is_random(key: &str) -> bool {
+/// Returns whether the key is a UUID of version 4 or 7, 32 hexadecimal digits, a ULID, or a token in Base64.
+///
+/// `may_have_more`: the key only has to contain one. That part may also be the id of a product, as in `buy-<uuid>`.
+pub(super) fn is_random(key: &str, may_have_more: bool) -> bool {
     let lowercase = key.to_ascii_lowercase();
     let words: Vec<_> = lowercase.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
-    words.iter().any(|word| is_number(word))
-        || words.windows(5).any(is_uuid)
-        || key.as_bytes().windows(TOKEN_LEN).any(is_token)
+    // A Nano ID, 16 bytes or 32 bytes.
+    let has_len_of_token = matches!(key.trim_end_matches('=').len(), TOKEN_LEN | 22 | 43);
+    if words.iter().any(|word| is_number(word)) {
+        may_have_more || words.len() == 1
+    } else if words.windows(5).any(is_uuid) {
+        may_have_more || words.len() == 5
+    } else {
+        (may_have_more || has_len_of_token) && key.as_bytes().windows(TOKEN_LEN).any(is_token)
+    }
 }
 
 fn is_number(word: &str) -> bool {
@@ -82,7 +90,7 @@ mod tests {
         for (len, most_missed) in [(21, 60), (43, 1)] {
             let mut token =
                 || -> String { (0..len).map(|_| char::from(DIGITS[random.usize(..64)])).collect() };
-            let missed = (0..2000).filter(|_| !is_random(&token())).count();
+            let missed = (0..2000).filter(|_| !is_random(&token(), false)).count();
             assert!(missed <= most_missed, "{missed} of {len} characters");
         }
     }
