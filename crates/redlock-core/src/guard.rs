@@ -179,6 +179,13 @@ impl Guard {
         self.lease.0.keep_on_close();
     }
 
+    /// Ends the lock as closing does, if [`finish_jobs`](crate::Redlock::finish_jobs) was called.
+    pub(crate) fn end_if_finishing(&self) {
+        if self.context.finishing_jobs.initialized() && self.context.check_process().is_ok() {
+            self.lease.0.lose(LostReason::Closed);
+        }
+    }
+
     /// Hands the lock off to another process without releasing it, and returns its token. This process stops renewing
     /// the lock.
     ///

@@ -4,5 +4,6 @@
 mod extremes;
 mod in_memory;
 mod jobs;
+mod leaders;
 mod provision;
 mod testing;
