@@ -212,6 +212,8 @@ impl Process {
     /// Returns `false` if the remaining processes belong to other users.
     async fn kill(&mut self) -> bool {
         let began = Instant::now();
+        // At once, because the lease may have ended, and listing the processes of a busy machine takes time.
+        let _killed = self.signal(Signal::KILL, false);
         // Repeated, because a process may start another one just before it is killed.
         loop {
             let killed = self.signal(Signal::KILL, true);
