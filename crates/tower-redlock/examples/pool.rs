@@ -37,15 +37,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let no_delay = TcpSettings::default().set_nodelay(true);
     let address = "redis://localhost".into_connection_info()?.set_tcp_settings(no_delay);
     let redis: Redis = Pool::builder().build(RedisConnectionManager::new(address)?).await?;
-    // With the default settings, `RedlockLayer::new(redis.clone(), key::path())` is enough. The locks are in the database
+    // With the default settings, `RedlockLayer::new(redis.clone(), account)` is enough. The locks are in the database
     // of the pool, and the variables `REDLOCK_…` have no effect. The short `max_ttl` is for development, where Redis and
     // the service start together: a new server grants no locks for that long.
     let config =
         Config::servers([redis.clone()]).key_prefix("bank:").max_ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.build()?);
+    let account = key::path_params(|id: String| format!("account:{id}"));
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
-        .route_layer(RedlockLayer::new(redlock.clone(), key::path()))
+        .route_layer(RedlockLayer::new(redlock.clone(), account))
         .with_state(redis);
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     tower_redlock::serve(listener, app, redlock).await?;

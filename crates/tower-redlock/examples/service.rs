@@ -8,7 +8,6 @@
 //! ```
 //!
 //! Press ctrl-c in the first terminal while they run. Both requests finish before the service ends.
-//! ```
 
 use std::time::Duration;
 
@@ -40,9 +39,11 @@ fn user(request: &Parts) -> Option<String> {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // In production: Redlock::new(Config::servers(["redis://a", "redis://b", "redis://c"]).build()?)
+    // In production: Redlock::new(Config::from_env()?.build()?)
     let redlock = Redlock::in_memory();
-    let one_at_a_time = RedlockLayer::new(redlock.clone(), key::path());
+    let account = key::path_params(|id: u64| format!("account:{id}"));
+    let one_at_a_time =
+        RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
     let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).caller(user);
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw).route_layer(one_at_a_time))

@@ -13,13 +13,17 @@
 //! # use tower::ServiceExt;
 //! # async fn withdraw() {}
 //! # async fn pay() {}
+//! # #[cfg(not(feature = "axum"))] fn main() {}
+//! # #[cfg(feature = "axum")]
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // In production: Redlock::new(Config::servers(["redis://a", "redis://b", "redis://c"]).build()?)
+//! // In production: Redlock::new(Config::from_env()?.build()?)
 //! let redlock = Redlock::in_memory();
 //!
-//! // Locks the path. Other withdrawals from the account wait for up to two seconds.
-//! let one_at_a_time = RedlockLayer::new(redlock.clone(), key::path()).wait(Duration::from_secs(2));
+//! // One withdrawal per account at a time. The id is parsed, so /accounts/7 and /accounts/007 have one key.
+//! let account = key::path_params(|id: u64| format!("account:{id}"));
+//! // A withdrawal finishes even if its client disconnects, but is stopped after a minute.
+//! let one_at_a_time = RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
 //! // A lock does not stop a later retry from charging again, so this layer also stores the response.
 //! // In production, keep the responses in `SqlRecords` or `RedisRecords`.
 //! # fn user(_: &http::request::Parts) -> &'static str { "alice" }
@@ -50,9 +54,11 @@
 //!
 //! The layers work with every [`tower_service::Service`] that uses the types of [`http`], such as axum, tonic and
 //! hyper. Two decisions determine whether a lock protects your data, and each has a guide: [which key to
-//! lock](guide::keys) and [where to place the layer](guide::placement). For example, [`key::path()`] treats
-//! `/accounts/7` and `/accounts/007` as different keys. If both mean one account, lock the parsed id with
-//! [`key::path_params()`] or [`Locked`].
+//! lock](guide::keys) and [where to place the layer](guide::placement). Other guides cover [testing](guide::testing),
+//! [gRPC](guide::grpc), and [logs and metrics](guide::monitoring).
+//!
+//! A process that was paused may write after its lock has expired. To reject such a write, let your database check the
+//! [fencing token](redlock_core::fencing).
 //!
 //! Create one [`Redlock`](redlock_core::Redlock), and pass a clone to each layer and to [`serve()`]. Clones share their
 //! locks, connections and shutdown, and so do clones of one [`Config`](redlock_core::Config), which the layers accept
@@ -63,11 +69,24 @@
 //! [`layer.detached().finished()`](Detached::finished) for each layer, and then
 //! [`redlock.shutdown(…)`](redlock_core::Redlock::shutdown).
 //!
+//! # Features
+//!
+//! | feature | default | description |
+//! |---|---|---|
+//! | `axum` | yes | [`Locked`], [`LockResource`], [`key::path_params()`], [`Rejection`] as an axum response, axum responses in `on_rejection`, and whole paths in nested routers |
+//! | `bb8-redis` | no | [`idempotency::RedisRecords`], which stores responses in Redis; and `RedlockLayer::new(pool, …)`, which locks through the application's pool of `bb8-redis` 0.26 |
+//! | `metrics` | no | [metrics](guide::monitoring#metrics), and the feature `metrics` of `redlock-core` |
+//! | `postgres` | no | [`idempotency::SqlRecords`] in PostgreSQL, with TLS by rustls and ring and the root certificates of the system |
+//! | `serve` | yes | [`serve()`], which runs an axum application and shuts it down, and [`stop_signal`]; implies `axum` |
+//! | `sqlite` | no | [`idempotency::SqlRecords`] in SQLite |
+//! | `sql` | no | [`idempotency::SqlRecords`] without a driver; the application enables drivers and TLS of `sqlx` 0.9 |
+//! | `tracing` | yes | has no effect, because [events](guide::monitoring#logs) are always on; it remains for applications that enable it |
+//!
 //! # Error responses
 //!
 //! When a layer rejects a request, the body of the response is a problem details object (RFC 9457) with the content
 //! type `application/problem+json`. It never contains keys, tokens or the addresses of servers. gRPC requests get a
-//! [gRPC status](#grpc) instead.
+//! [gRPC status](guide::grpc) instead.
 //!
 //! [`RedlockLayer::on_rejection`] replaces these responses with your own, for example with the [error type of your
 //! application](Rejection#errors-of-the-application). [`RedlockLayer::problems`] changes the first part of the `type`.
@@ -101,32 +120,6 @@
 //! | [the store of responses is unavailable](#records-unavailable) | 503 and `Retry-After` | `…#records-unavailable` |
 //! | [the response was not stored](#response-not-stored) | 410 | `…#response-not-stored` |
 //! | [the outcome of the request is unknown](#outcome-unknown) | 409 | `…#outcome-unknown` |
-//!
-//! ```
-//! use http::{Request, StatusCode, header::RETRY_AFTER};
-//! use redlock_core::Redlock;
-//! use tower::{ServiceBuilder, ServiceExt};
-//! use tower_redlock::{RedlockLayer, key};
-//! # use std::convert::Infallible;
-//! # use http::Response;
-//! # async fn handle(_: Request<String>) -> Result<Response<String>, Infallible> {
-//! #     unreachable!("it is locked")
-//! # }
-//!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let redlock = Redlock::in_memory();
-//! let service = ServiceBuilder::new()
-//!     .layer(RedlockLayer::new(redlock.clone(), key::path()))
-//!     .service_fn(handle);
-//!
-//! let held = redlock.lock("path:/orders/42").await?;
-//! let response = service.oneshot(Request::post("/orders/42").body(String::new())?).await?;
-//! assert_eq!(response.status(), StatusCode::LOCKED);
-//! assert!(response.headers().contains_key(RETRY_AFTER));
-//! held.release().await;
-//! # Ok(()) }
-//! ```
 //!
 //! ## locked
 //! Another request or process holds the lock. The request was not handled, so the client can safely send it again. The
@@ -237,152 +230,6 @@
 //! An earlier attempt of the request was interrupted, for example because its process ended. Part of the work may be
 //! done, so the request was not handled again. A person or a recovery task has to find out the outcome. See
 //! [interrupted requests](guide::interrupted_requests).
-//!
-//! # gRPC
-//!
-//! A request with the content type `application/grpc` gets the HTTP status 200 and a gRPC status in the
-//! headers. `grpc-message` is the `detail` of the problem. `grpc-retry-pushback-ms` is the time after which
-//! a client may try again. It is -1 if part of the work may be done, so that clients do not repeat it.
-//!
-//! | HTTP status of the problem | gRPC status |
-//! |---|---|
-//! | 423, 409, 412 | `ABORTED` |
-//! | 503 | `UNAVAILABLE` |
-//! | 500 in place of a 503, because part of the work may be done, such as for `lock-lost` | `ABORTED` |
-//! | 400 | `INVALID_ARGUMENT` |
-//! | 401, 403, 404 | `UNAUTHENTICATED`, `PERMISSION_DENIED`, `NOT_FOUND` |
-//! | 408 | `DEADLINE_EXCEEDED` |
-//! | 413, 429 | `RESOURCE_EXHAUSTED` |
-//! | another 4xx | `FAILED_PRECONDITION` |
-//! | another 500 | `INTERNAL` |
-//! | another 5xx of a key function | `UNKNOWN` |
-//!
-//! A tonic handler takes [`LockScope`] and [`PendingRecord`](idempotency::PendingRecord) from the extensions of its
-//! request. If the handler does not get a lock, it should build its `Status` from the headers of the rejection's
-//! response, as below. These headers tell an [`IdempotencyLayer`](idempotency::IdempotencyLayer) that no work was done,
-//! so that a retry is handled.
-//!
-//! ```
-//! use tonic::Status;
-//! use tower_redlock::{LockScope, Rejection};
-//!
-//! fn status(rejection: Rejection) -> Status {
-//!     let response = rejection.to_response();
-//!     Status::from_header_map(response.headers()).unwrap_or_else(|| Status::internal(rejection.detail()))
-//! }
-//!
-//! async fn withdraw(request: tonic::Request<String>) -> Result<(), Status> {
-//!     let scope = request.extensions().get::<LockScope>().ok_or_else(|| Status::internal("no lock layer"))?;
-//!     scope.lock(format!("account:{}", request.get_ref())).await.map_err(status)?;
-//!     Ok(())
-//! }
-//! ```
-//!
-//! gRPC clients retry a call automatically only after the statuses in their service config. Add `ABORTED` to the
-//! `retryableStatusCodes` of calls that should wait for a lock, and `RESOURCE_EXHAUSTED` if they should wait for a
-//! permit. The tonic client never retries.
-//!
-//! # Testing
-//!
-//! [`Redlock::in_memory`](redlock_core::Redlock::in_memory) needs no servers. The feature `test-util` of `redlock-core`
-//! simulates servers that fail:
-//!
-//! ```
-//! use axum::{Router, body::Body, routing::post};
-//! use http::{Request, StatusCode};
-//! use redlock_core::testing::Cluster;
-//! use tower::ServiceExt;
-//! use tower_redlock::{RedlockLayer, key};
-//!
-//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // #[tokio::test(start_paused = true)]
-//! let cluster = Cluster::new(3);
-//! let layer = RedlockLayer::new(cluster.redlock(), key::path());
-//! let app: Router = Router::new().route("/orders/{id}", post(async || "packed")).layer(layer);
-//!
-//! cluster.servers().for_each(|server| server.pause());
-//! let response = app.oneshot(Request::post("/orders/42").body(Body::empty())?).await?;
-//! assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
-//! # Ok(()) }
-//! ```
-//!
-//! The [guide](guide::testing) has more examples.
-//!
-//! # Logs
-//!
-//! The library logs with `tracing`. There is an event for each rejection, each response that could not be stored, and
-//! each retry of a client:
-//!
-//! | level | event |
-//! |---|---|
-//! | ERROR | a 500 that shows a mistake in the service, such as `missing-lock-layer` or `lock-key-occupied` |
-//! | WARN | the first request that an outage affects |
-//! | WARN | a lost lock, or a handler that was stopped halfway |
-//! | WARN | a lock that has been held for at least 10 seconds and four times as long as usual |
-//! | WARN | a key function returned a 5xx other than 500 |
-//! | WARN | a response could not be stored |
-//! | WARN | a handler continued after its lock was refused, and then returned an error |
-//! | WARN, once | an `IdempotencyLayer` has [no caller](guide::without_caller), has no effect, or ignores the key of a `PUT` or `DELETE`; a `MemoryRecords` is full |
-//! | WARN, once for each route | a handler has waited for something before its first lock was refused |
-//! | WARN, once for each cause | the delivery of a [webhook](guide::webhooks) is refused, or has a known id and other content |
-//! | INFO | the end of an outage |
-//! | DEBUG | further requests that an outage affects, and all rejections while the service is closing |
-//! | DEBUG | 423, 429 and other 4xx |
-//! | DEBUG | each retry of a [`RetryLayer`](client::RetryLayer), with its reason and the pause |
-//!
-//! An outage is logged when it begins and when it ends, so that it does not flood the log. A request is *affected* if
-//! it is rejected, or handled without a lock because of [`OnUnavailable`]. The outage ends with the first successful
-//! lock after five seconds without an affected request. In that event, the field `requests` is the number of affected
-//! requests. If there were several, the field `lasted` is the time from the first to the last of them. A layer and its
-//! clones track an outage together.
-//!
-//! Clients can cause stopped handlers and long holds. A layer therefore logs at most one warning of each kind per
-//! minute, and further events at the level DEBUG.
-//!
-//! The field `name` is the [name](RedlockLayer::name) of the layer. The field `key` has the keys of the lock, but only
-//! if you turn on [`RedlockLayer::log_keys`].
-//!
-//! # Metrics
-//!
-//! With the feature `metrics`, this crate adds two counters to the [metrics of `redlock_core`](redlock_core#metrics).
-//!
-//! `redlock_fallback_total` counts the requests that were handled without a lock on the servers, because of
-//! [`OnUnavailable`]. Its label `policy` is `unlocked` or `process`, and its label `lock` is the
-//! [name](RedlockLayer::name) of the layer, or `unnamed`.
-//!
-//! `redlock_idempotency_total` counts the requests of all [`IdempotencyLayer`](idempotency::IdempotencyLayer)s, by the
-//! label `outcome`. Alert on `outcome_unknown`, because a person has to find out whether the work was done.
-//!
-//! | `outcome` | the request |
-//! |---|---|
-//! | `handled`, `replayed` | was passed to the handler, or got a stored response |
-//! | `replayed_to_other_content` | is the delivery of a webhook that got a stored response, although it differs from the first delivery |
-//! | `without_key` | was handled without a record, because the key is optional |
-//! | `in_progress` | is the duplicate of a request that is running |
-//! | `outcome_unknown`, `key_reused`, `other_credentials`, `response_not_stored` | got the [error](#error-responses) of that name |
-//! | `invalid` | has no usable key, caller or body |
-//! | `unavailable` | was not handled because of the lock servers or the store, or because the service is closing |
-//!
-//! # Limits
-//!
-//! - A lock keeps requests from running at the same time. It does not keep a retry from doing the work again later. Use
-//!   [`idempotency`] for that.
-//! - A process that was paused may write after its lock has expired. To reject such a write, let your database check
-//!   the [fencing token](redlock_core::fencing).
-//!
-//! # Features
-//!
-//! | feature | default | description |
-//! |---|---|---|
-//! | `axum` | yes | [`Locked`], [`LockResource`], [`key::path_params()`], [`Rejection`] as an axum response, axum responses in `on_rejection`, and whole paths in nested routers |
-//! | `bb8-redis` | no | [`idempotency::RedisRecords`], which stores responses in Redis; and `RedlockLayer::new(pool, …)`, which locks through the application's pool of `bb8-redis` 0.26 |
-//! | `metrics` | no | [metrics](#metrics), and the feature `metrics` of `redlock-core` |
-//! | `postgres` | no | [`idempotency::SqlRecords`] in PostgreSQL, with TLS by rustls and ring and the root certificates of the system |
-//! | `serve` | yes | [`serve()`], which runs an axum application and shuts it down, and [`stop_signal`]; implies `axum` |
-//! | `sqlite` | no | [`idempotency::SqlRecords`] in SQLite |
-//! | `sql` | no | [`idempotency::SqlRecords`] without a driver; the application enables drivers and TLS of `sqlx` 0.9 |
-//! | `tracing` | yes | has no effect, because [events](#logs) are always on; it remains for applications that enable it |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used))]

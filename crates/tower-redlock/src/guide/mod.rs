@@ -5,7 +5,6 @@
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a repository
 // browser. The first definition of a link applies.
 
-/// [layer]: crate::client::RetryLayer
 #[doc = include_str!("client.md")]
 ///
 /// ## In the API
@@ -13,6 +12,24 @@
 /// [`RetryLayer`](crate::client::RetryLayer), [`Tries`](crate::client::Tries),
 /// [`RetryError`](crate::client::RetryError).
 pub mod client {}
+
+#[doc = include_str!("grpc.md")]
+///
+/// ## In the API
+///
+/// [`LockScope`](crate::LockScope), [`Rejection`](crate::Rejection), [the error responses](crate#error-responses).
+pub mod grpc {}
+
+/// [webhooks]: crate::guide::webhooks
+/// [without caller]: crate::guide::without_caller
+#[doc = include_str!("monitoring.md")]
+///
+/// ## In the API
+///
+/// [`RedlockLayer::name`](crate::RedlockLayer::name), [`RedlockLayer::log_keys`](crate::RedlockLayer::log_keys),
+/// [`OnUnavailable`](crate::OnUnavailable), and the [events](redlock_core#events) and [metrics](redlock_core#metrics) of
+/// `redlock-core`.
+pub mod monitoring {}
 
 /// [idempotency]: crate::idempotency
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
@@ -26,9 +43,7 @@ pub mod client {}
 /// [`Write`](crate::Write), [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
 pub mod keys {}
 
-/// [recovery]: crate::idempotency::Recovery
 /// [without caller]: crate::guide::without_caller
-/// [save_in]: crate::idempotency::PendingRecord
 #[doc = include_str!("interrupted_requests.md")]
 ///
 /// ## In the API
@@ -59,7 +74,6 @@ pub mod without_caller {}
 pub mod payment_apis {}
 
 /// [sharing]: crate::guide::keys#sharing-a-key
-/// [unavailable]: crate::OnUnavailable
 #[doc = include_str!("placement.md")]
 ///
 /// ## In the API
@@ -68,8 +82,11 @@ pub mod payment_apis {}
 /// [`Disconnect`](crate::Disconnect), [`Hold`](crate::Hold), [`OnUnavailable`](crate::OnUnavailable).
 pub mod placement {}
 
-/// [errors]: crate#error-responses
 #[doc = include_str!("recipes.md")]
+///
+/// ## In the API
+///
+/// [The error responses](crate#error-responses).
 pub mod recipes {}
 
 /// [servers]: redlock_core::guide::servers

@@ -21,7 +21,7 @@
 //! struct User(String); // inserted into the extensions by the authentication layer
 //!
 //! let user = |parts: &Parts| parts.extensions.get::<User>().map(|user| user.0.clone());
-//! // Redlock::new(Config::servers(["redis://a", "redis://b", "redis://c"]).build()?)
+//! // In production: Redlock::new(Config::from_env()?.build()?)
 //! let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).caller(user);
 //! let app: Router = Router::new().route("/payments", post(pay).layer(once));
 //!

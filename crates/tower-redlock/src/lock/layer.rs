@@ -460,7 +460,7 @@ impl RedlockLayer {
         self.set(|settings| settings.name = name)
     }
 
-    /// Sets whether the [log events](crate#logs) of this layer include the keys of the lock, as the field `key`.
+    /// Sets whether the [log events](crate::guide::monitoring#logs) of this layer include the keys of the lock, as the field `key`.
     /// Default: `false`, because keys may contain personal data or secrets.
     pub fn log_keys(self, log_keys: bool) -> Self {
         self.set(|settings| settings.log_keys = log_keys)

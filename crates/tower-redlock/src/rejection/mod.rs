@@ -49,7 +49,7 @@ pub(crate) use self::work::Work;
 /// }
 /// ```
 ///
-/// A gRPC request gets a gRPC status instead; see [the table](crate#grpc).
+/// A gRPC request gets a gRPC status instead; see [the table](crate::guide::grpc).
 ///
 /// # Errors of the application
 ///

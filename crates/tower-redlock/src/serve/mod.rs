@@ -43,8 +43,8 @@ const RELEASE_WAIT: Duration = Duration::from_secs(5);
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
-/// let layer = RedlockLayer::new(redlock.clone(), key::path());
-/// let app: Router = Router::new().route("/orders/{id}", post(async || "packed")).layer(layer);
+/// let layer = RedlockLayer::new(redlock.clone(), key::path_params(|id: u64| format!("order:{id}")));
+/// let app: Router = Router::new().route("/orders/{id}", post(async || "packed")).route_layer(layer);
 ///
 /// let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
 /// tower_redlock::serve(listener, app, redlock).await?;

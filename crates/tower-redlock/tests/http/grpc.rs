@@ -192,7 +192,7 @@ async fn a_lost_lock_has_the_status_that_the_table_of_the_documentation_names() 
     let request = http::Request::post("/").header("content-type", "application/grpc");
     let lost = Status::from_header_map(crate::support::send(app, request).await.headers()).unwrap();
     assert_eq!((lost.code(), pushback(&lost)), (Code::Aborted, Some(-1)));
-    let (_, table) = include_str!("../../src/lib.rs").split_once("//! # gRPC").unwrap();
+    let table = include_str!("../../src/guide/grpc.md");
     let row = table.lines().find(|row| row.contains("`lock-lost`")).unwrap();
-    assert!(row.starts_with("//! | 500") && row.ends_with("| `ABORTED` |"), "{row}");
+    assert!(row.starts_with("| 500") && row.ends_with("| `ABORTED` |"), "{row}");
 }
