@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, timeout};
 
+use super::error::error_code;
 use super::login_renewal::LoginRenewal;
 use super::lookup::addresses;
 use super::opening::OpenedStream;
@@ -90,8 +91,11 @@ impl Connection {
         let Ok(stream) = Stream::open(server, &addresses).await else { return false };
         let mut connection = Self::over(stream);
         connection.requests.command(1).arg("PING");
-        if connection.reply().await.is_err() {
-            return false;
+        match connection.reply().await {
+            // A server at its connection limit sends an error, and ends the connection too.
+            Ok(Frame::Error(error)) if error_code(error) != "NOAUTH" => return false,
+            Ok(_) => {}
+            Err(_) => return false,
         }
         connection.requests.command(2).arg("HELLO").arg("3");
         connection.reply().await.is_err()
@@ -99,7 +103,7 @@ impl Connection {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    fn over(stream: S) -> Self {
+    pub(super) fn over(stream: S) -> Self {
         Self {
             stream,
             requests: Requests::default(),
@@ -303,6 +307,25 @@ mod tests {
 
     use super::*;
     use crate::config::{Credentials, RenewalTime, Server};
+
+    #[tokio::test]
+    async fn a_server_at_its_connection_limit_is_no_proxy() {
+        for (reply, is_proxy) in [
+            ("+PONG\r\n", true),
+            ("-NOAUTH Authentication required\r\n", true),
+            ("-ERR max number of clients reached\r\n", false),
+        ] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("redis://{}", listener.local_addr().unwrap());
+            let server = Server::from(url).check().unwrap();
+            let answers_once = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.read_buf(&mut Vec::new()).await.unwrap();
+                stream.write_all(reply.as_bytes()).await.unwrap();
+            };
+            assert_eq!(tokio::join!(Connection::is_proxy(&server), answers_once).0, is_proxy);
+        }
+    }
 
     #[tokio::test]
     async fn a_blocked_flush_continues_when_the_server_reads_again() {

@@ -161,6 +161,9 @@ impl<'a> Tally<'a> {
             ),
         };
         let failures = self.answers.values().filter_map(|answer| answer.view.as_ref().err());
+        // One seed is enough, so a node that is only down may still bring a majority.
+        let may_pass = failures.clone().any(|failure| !failure.kind.is_permanent());
+        let failures = failures.filter(|failure| !(may_pass && failure.kind.is_permanent()));
         let kind = kind_without_majority(failures, self.answers.len(), kind);
         let reasons = reasons.into_iter().take(MOST_REASONS).map(|(_, reason)| reason);
         Cause::new(kind, format!("{fact} ({}{more})", reasons.collect::<Vec<_>>().join("; ")))
@@ -276,6 +279,16 @@ mod tests {
             let reason = confirmed(views).unwrap_err();
             assert!(reason.message.starts_with("no majority of the primaries"), "{reason}");
             assert!(reason.message.contains("a:1 names a:1 with config epoch 1"), "{reason}");
+        }
+    }
+
+    #[test]
+    fn a_failure_is_not_permanent_while_a_node_that_is_down_may_come_back() {
+        use CauseKind::{ConnectionRefused, NoClusterMajority, WrongLogin};
+        for (other, kind) in [(ConnectionRefused, NoClusterMajority), (WrongLogin, WrongLogin)] {
+            let failed = |(id, kind)| (target(id), answer(1, Err(Cause::new(kind, id))));
+            let answers = [("a", WrongLogin), ("b", other)].into_iter().map(failed).collect();
+            assert_eq!(Tally::of(&answers).confirmation(0).unwrap_err().kind, kind);
         }
     }
 
