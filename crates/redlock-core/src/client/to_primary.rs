@@ -101,6 +101,11 @@ impl Client {
 }
 
 impl Connecting {
+    /// Takes a connection that a pool has logged in as it is, so that its server needs no `HELLO`.
+    pub(super) fn without_login(self) -> PrimaryConnection {
+        PrimaryConnection { connection: Connection::over(self.opened.stream), check: None }
+    }
+
     /// Logs in and selects the database.
     pub(crate) async fn log_in(self) -> Result<PrimaryConnection, Cause> {
         let Self { opened, mut check, owner } = self;

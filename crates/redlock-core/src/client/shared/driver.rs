@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::route::{Hint, Route};
 use super::{CallError, Reply};
-use crate::cause::Cause;
+use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
 use crate::client::resp::Frame;
-use crate::config::{CheckedServer, LONGEST_CONNECT_DEADLINE};
+use crate::config::LONGEST_CONNECT_DEADLINE;
 use crate::tasks::reporter;
 
 /// The most calls in the queue, and the most that one connection has not answered.
@@ -83,11 +83,11 @@ struct Line {
 }
 
 impl Driver {
-    pub(super) fn new(server: CheckedServer, queue: mpsc::Receiver<Call>) -> Self {
+    pub(super) fn new(route: Route, queue: mpsc::Receiver<Call>) -> Self {
         Self {
             queue,
             held: None,
-            route: Route::new(server),
+            route,
             hint: Hint::None,
             current: None,
             retired: Vec::new(),
@@ -230,7 +230,7 @@ impl Driver {
                 for _ in 0..=self.queue.len() {
                     let Some(call) = self.next_call() else { break };
                     let _caller_may_be_gone =
-                        call.answer.send(Err(CallError::NotSent(error.to_string())));
+                        call.answer.send(Err(CallError::NotSent(error.kind, error.to_string())));
                 }
             }
         }
@@ -251,7 +251,10 @@ impl Driver {
                 line.send(call)
             }
             None if waited >= CONNECT_WAIT => {
-                let late = CallError::NotSent(format!("no connection within {CONNECT_WAIT:?}"));
+                let late = CallError::NotSent(
+                    CauseKind::TimedOut,
+                    format!("no connection within {CONNECT_WAIT:?}"),
+                );
                 let _caller_may_be_gone = call.answer.send(Err(late));
             }
             _ => return Some(call),

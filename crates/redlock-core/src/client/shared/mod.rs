@@ -19,6 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use self::driver::{CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
+use self::route::Route;
+use crate::cause::CauseKind;
 use crate::client::error::split_error;
 use crate::client::resp::Frame;
 use crate::config::{CheckedServer, Config, ConfigError, Server};
@@ -29,11 +31,19 @@ const REPLY_WAIT: Duration = Duration::from_secs(120);
 /// A task that has ignored a call for this long is replaced. Its runtime may exist and no longer run.
 const STALLED: Duration = Duration::from_secs(4);
 
+/// The longest life of a connection that may lead to a proxy. It is half of the default `max_ttl`.
+const LONGEST_AGE: Duration = Duration::from_secs(15);
+
+/// The shortest one, which leaves time to open the next connection.
+const SHORTEST_AGE: Duration = Duration::from_secs(2);
+
 /// A connection to one server, which is opened at the first call. Dropping it ends its task.
 ///
 /// Only for `tower-redlock`. Any release may change it.
 pub struct SharedConnection {
     server: CheckedServer,
+    /// The life of a connection that shows no failover. It has to end before the quarantine of a new primary does.
+    age: Duration,
     task: Mutex<Option<Task>>,
 }
 
@@ -63,7 +73,7 @@ pub enum Reply {
 #[expect(clippy::exhaustive_enums, reason = "a caller has to decide about each case")]
 pub enum CallError {
     /// The command was not sent, for this reason.
-    NotSent(String),
+    NotSent(CauseKind, String),
     /// The command may or may not have run.
     Lost(String),
     /// The server has answered with an error.
@@ -82,7 +92,7 @@ impl SharedConnection {
     ///
     /// The settings of the server are invalid.
     pub fn to(server: &Server) -> Result<Self, ConfigError> {
-        server.check().map(Self::new)
+        Ok(Self::new(server.check()?, LONGEST_AGE))
     }
 
     /// Prepares a connection to the server of a configuration.
@@ -92,8 +102,9 @@ impl SharedConnection {
     /// The configuration has no server or several. The error has this `fix`.
     pub fn to_server_of(config: &Config, fix: &str) -> Result<Self, ConfigError> {
         let servers: Vec<_> = config.all_groups().flat_map(|group| group.servers()).collect();
+        let age = (config.max_ttl() / 2).clamp(SHORTEST_AGE, LONGEST_AGE);
         match servers[..] {
-            [server] => Ok(Self::new(server.clone())),
+            [server] => Ok(Self::new(server.clone(), age)),
             _ => Err(ConfigError::new("servers", format!("{} servers", servers.len()), fix)),
         }
     }
@@ -106,17 +117,17 @@ impl SharedConnection {
         M: bb8_redis::bb8::ManageConnection<Connection = MultiplexedConnection>,
         M::Error: fmt::Display,
     {
-        Self::new(CheckedServer::of_pool(pool))
+        Self::new(CheckedServer::of_pool(pool), LONGEST_AGE)
     }
 
-    fn new(server: CheckedServer) -> Self {
-        Self { server, task: Mutex::default() }
+    fn new(server: CheckedServer, age: Duration) -> Self {
+        Self { server, age, task: Mutex::default() }
     }
 
     /// Prepares another connection to the same server. In a cluster, it leads to the owner of this key's hash tag.
     #[must_use]
     pub fn for_key(&self, key: &str) -> Self {
-        Self::new(self.server.for_key(key))
+        Self::new(self.server.for_key(key), self.age)
     }
 
     /// Whether a pool opens the connection. A pool can't follow the redirects of a cluster.
@@ -150,7 +161,9 @@ impl SharedConnection {
     async fn send(&self, command: Arc<[Vec<u8>]>) -> Result<Reply, CallError> {
         let (answer, answered) = oneshot::channel();
         let queued = self.queue()?.send_timeout(Call { command, answer }, CONNECT_WAIT).await;
-        queued.map_err(|_| CallError::NotSent("too many commands are waiting".into()))?;
+        queued.map_err(|_| {
+            CallError::NotSent(CauseKind::TimedOut, "too many commands are waiting".into())
+        })?;
         match timeout(REPLY_WAIT, answered).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(_)) => Err(CallError::Lost("the task of the connection has ended".into())),
@@ -167,13 +180,13 @@ impl SharedConnection {
         {
             return Ok(calls.clone());
         }
-        let runtime =
-            Handle::try_current().map_err(|error| CallError::NotSent(error.to_string()))?;
+        let runtime = Handle::try_current()
+            .map_err(|error| CallError::NotSent(CauseKind::Other, error.to_string()))?;
         let (calls, queue) = mpsc::channel(MOST_CALLS);
         let waiting_since = WaitingSince::default();
         let mut owner = task.take().map(|earlier| earlier.owner).unwrap_or_default();
         while owner.try_join_next().is_some() {}
-        let driver = Driver::new(self.server.clone(), queue);
+        let driver = Driver::new(Route::new(self.server.clone(), self.age), queue);
         owner.spawn_on(driver.run(Arc::clone(&waiting_since)), &runtime);
         *task = Some(Task { calls: calls.clone(), waiting_since, owner });
         Ok(calls)

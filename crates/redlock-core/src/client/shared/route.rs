@@ -16,11 +16,8 @@ use crate::tasks::reporter;
 /// The deadline for one of several seeds, so that a silent one leaves time for the others.
 const SEED_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The life of a connection of a pool, whose host name is unknown and can't be watched.
+/// The longest life of a connection of a pool, whose host name is unknown and can't be watched.
 const POOL_AGE: Duration = Duration::from_secs(3);
-
-/// The life of a connection to an address, which may be that of a proxy. It is shorter than the default quarantine.
-const ADDRESS_AGE: Duration = Duration::from_secs(30);
 
 /// What the server of the last connection has said about the next one.
 #[derive(Default)]
@@ -41,15 +38,18 @@ pub(super) struct Route {
     /// The target of the last redirect.
     owner: Option<CheckedServer>,
     has_connected: bool,
+    /// The life of a connection to an address, which may be that of a proxy.
+    age: Duration,
 }
 
 impl Route {
-    pub(super) fn new(server: CheckedServer) -> Self {
+    pub(super) fn new(server: CheckedServer, age: Duration) -> Self {
         let seeds = match server.endpoint {
             Endpoint::Tcp { .. } | Endpoint::Unix(_) => vec![server.clone()],
             Endpoint::Sentinel { .. } | Endpoint::Cluster { .. } => Vec::new(),
         };
-        Self { client: Client::new(server), seeds, owner: None, has_connected: false }
+        let age = if server.has_pool() { age.min(POOL_AGE) } else { age };
+        Self { client: Client::new(server), seeds, owner: None, has_connected: false, age }
     }
 
     pub(super) fn server(&self) -> &CheckedServer {
@@ -58,8 +58,7 @@ impl Route {
 
     /// For how long a connection may be used. `None` if it notices every failover.
     pub(super) fn max_age(&self) -> Option<Duration> {
-        (!self.seeds.is_empty())
-            .then(|| if self.client.server.has_pool() { POOL_AGE } else { ADDRESS_AGE })
+        (!self.seeds.is_empty()).then_some(self.age)
     }
 
     /// Changes the hint if this error of a server is one.
@@ -147,6 +146,10 @@ impl Route {
 }
 
 async fn open(server: &CheckedServer, deadline: Duration) -> Result<PrimaryConnection, Cause> {
-    // Boxed, because the future is large.
-    Box::pin(Client::new(server.clone()).connect(deadline)).await
+    let client = Client::new(server.clone());
+    // Boxed, because the futures are large.
+    match server.has_pool() {
+        true => Ok(Box::pin(client.begin(deadline)).await?.without_login()),
+        false => Box::pin(client.connect(deadline)).await,
+    }
 }

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
+use redlock_core::CauseKind;
 use redlock_core::client_for_records::CallError;
 
 use crate::BoxError;
@@ -18,6 +19,8 @@ pub(super) struct Failure {
 pub(super) enum Kind {
     /// Nothing was written.
     Refused,
+    /// Nothing was written, because the client of the locks does not work with this server. That of a pool may.
+    Unsuitable,
     /// Nothing was written, because another server has the records. A new connection may lead there.
     WrongServer,
     /// The connection is broken, so the call may or may not have run.
@@ -33,8 +36,8 @@ impl Failure {
 
     pub(super) fn of(error: CallError, has_pool: bool) -> Self {
         match error {
-            CallError::NotSent(cause) => Self::new(
-                Kind::Refused,
+            CallError::NotSent(kind, cause) => Self::new(
+                if kind == CauseKind::Unsuitable { Kind::Unsuitable } else { Kind::Refused },
                 format!("the store of records can't connect to Redis: {cause}"),
             ),
             CallError::Lost(cause) => Self::new(
@@ -77,7 +80,8 @@ impl Failure {
             "NOPERM" => refused(&format!(
                 "the Redis user lacks a permission ({cause}): grant those that `tower_redlock::guide::redis_records` lists"
             )),
-            "BUSY" | "CLUSTERDOWN" | "LOADING" | "MASTERDOWN" | "MISCONF" | "NOREPLICAS" => {
+            "BUSY" | "CLUSTERDOWN" | "LOADING" | "MASTERDOWN" | "MISCONF" | "NOAUTH"
+            | "NOREPLICAS" => {
                 refused(&format!("Redis has refused a command of the store of records: {cause}"))
             }
             // A command that is forbidden inside a script has no code of its own.
@@ -104,6 +108,13 @@ impl Failure {
         Self::new(Kind::WrongServer, message)
     }
 
+    pub(super) fn left_behind() -> Self {
+        let message = "database 0 has a record of this request, which version 0.2.2 may have stored, because it ignored \
+                       `?db=`: the request is refused until that record expires; if it is that of another service, put the \
+                       database in the path of the URL";
+        Self::new(Kind::Refused, message)
+    }
+
     pub(super) fn unexpected_reply() -> Self {
         Self::new(Kind::Unknown, "the store of records can't understand a reply of Redis")
     }
@@ -120,5 +131,5 @@ impl Error for Failure {}
 /// Returns whether this is an error of Redis after which the entry is certainly unchanged.
 pub(in crate::idempotency) fn is_refused(error: &BoxError) -> bool {
     let kind = error.downcast_ref::<Failure>().map(|failure| failure.kind);
-    matches!(kind, Some(Kind::Refused | Kind::WrongServer))
+    matches!(kind, Some(Kind::Refused | Kind::Unsuitable | Kind::WrongServer))
 }

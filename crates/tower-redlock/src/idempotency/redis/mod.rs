@@ -21,7 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use redlock_core::client_for_records::{Reply, SharedConnection};
 use redlock_core::{ConfigError, FencingToken, Redlock};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 pub(super) use self::error::is_refused;
 use self::error::{Failure, Kind};
@@ -31,7 +31,6 @@ use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
-use crate::store_call::{STORE_WAIT, no_answer};
 
 /// The most entries that one script reads or deletes. Redis runs no other command meanwhile.
 const PAGE: usize = 250;
@@ -102,7 +101,8 @@ impl RedisRecords {
     }
 
     /// Connects to a server, and checks its settings. The URL is any that [locks take](redlock_core::Server), such as
-    /// `rediss://user:password@host:6379/0`, or that of Sentinels or of a cluster.
+    /// `rediss://user:password@host:6379/0`, or that of Sentinels or of a cluster. Other URLs of the crate `redis`
+    /// work [with a warning](crate::guide::redis_records#urls-of-version-022).
     ///
     /// # Errors
     ///
@@ -114,18 +114,7 @@ impl RedisRecords {
     ///
     /// The future may be dropped at any time.
     pub async fn connect(url: &str) -> io::Result<Self> {
-        let server = SharedConnection::to(&url::server(url)).map_err(|error| {
-            let error =
-                format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
-            io::Error::new(io::ErrorKind::InvalidInput, error)
-        })?;
-        // This connection ends here, because the prefix, and with it the node of a cluster, may still change.
-        let place = Place::new(&server, "", Origin::Missing);
-        let info = timeout(STORE_WAIT, place.read_info()).await;
-        let info =
-            info.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, no_answer(STORE_WAIT)))?;
-        info.and_then(|info| info.check()).map_err(io::Error::other)?;
-        Ok(Self::at(place.with_prefix("", Origin::Missing)))
+        url::connect(url).await.map(Self::at)
     }
 
     fn on(server: &SharedConnection) -> Self {
@@ -244,7 +233,11 @@ impl RecordStore for RedisRecords {
             // The task gets a clone without the cleanup, so that it does not keep itself alive.
             cleanup.lock().start_if_due(|| self.clone().keep_expired().delete_slowly());
         }
-        format::decode(id, reply::fields(self.place().read(&self.call("find", &[*id], [])).await?)?)
+        let fields = reply::fields(self.place().read(&self.call("find", &[*id], [])).await?)?;
+        if fields.is_empty() {
+            self.place().check_database_0(id).await?;
+        }
+        format::decode(id, fields)
     }
 
     async fn begin(

@@ -11,6 +11,7 @@ use sha1::{Digest, Sha1};
 use tokio::time::Instant;
 
 use super::super::record::unix_seconds;
+use super::super::record_id::RecordId;
 use super::error::{Failure, Kind};
 use super::format::Keys;
 use super::info::Info;
@@ -48,6 +49,8 @@ pub(super) struct Place {
     pub(super) origin: Origin,
     pub(super) keys: Keys,
     connection: SharedConnection,
+    /// Set if the URL has the parameter `db`, with which version 0.2.2 used database 0.
+    pub(super) database_0: Option<Arc<SharedConnection>>,
     /// The settings for a script that can't read them, and when they were read.
     info: Mutex<Option<(Instant, Bytes)>>,
     is_inspected: AtomicBool,
@@ -63,6 +66,7 @@ impl Place {
             origin,
             connection: server.for_key(&keys.expiry()),
             keys,
+            database_0: None,
             info: Mutex::default(),
             is_inspected: AtomicBool::new(false),
             warned_about_server: Arc::new(Once::new()),
@@ -72,7 +76,8 @@ impl Place {
     /// The records under another prefix on the same server.
     pub(super) fn with_prefix(&self, prefix: &str, origin: Origin) -> Self {
         let warned_about_server = Arc::clone(&self.warned_about_server);
-        Self { warned_about_server, ..Self::new(&self.connection, prefix, origin) }
+        let database_0 = self.database_0.clone();
+        Self { warned_about_server, database_0, ..Self::new(&self.connection, prefix, origin) }
     }
 
     /// Runs a call at most once.
@@ -106,6 +111,22 @@ impl Place {
                 self.run(call).await
             }
             reply => reply,
+        }
+    }
+
+    /// Fails if version 0.2.2 may have left an entry behind that is missing here. It is not replayed, because database 0 may
+    /// belong to another service.
+    pub(super) async fn check_database_0(&self, id: &RecordId) -> Result<(), Failure> {
+        let Some(database_0) = &self.database_0 else { return Ok(()) };
+        let key = self.keys.of(&[*id]).pop().unwrap_or_default();
+        // Boxed, because the future is large.
+        let asking = Box::pin(database_0.call(["HGET", &key, "expires_at"].map(Vec::from).into()));
+        let Reply::Bytes(expires_at) = asking.await.map_err(|error| self.failure(error))? else {
+            return Ok(());
+        };
+        match String::from_utf8_lossy(&expires_at).parse::<u64>() {
+            Ok(at) if at <= unix_seconds(Duration::ZERO) => Ok(()),
+            _ => Err(Failure::left_behind()),
         }
     }
 

@@ -1,21 +1,94 @@
-//! The two parameters that mean something else in a URL of the crate `redis`, with which version 0.2.2 connected.
+//! The server of a URL. A URL means the same as for locks. If locks can't use it, it means what it did in version 0.2.2, which
+//! connected with the crate `redis`.
 
+use std::io;
+use std::sync::Arc;
+
+use bb8_redis::RedisConnectionManager;
+use bb8_redis::bb8::Pool;
+use bb8_redis::redis::IntoConnectionInfo;
+use bb8_redis::redis::io::tcp::TcpSettings;
 use redlock_core::Server;
+use redlock_core::client_for_records::SharedConnection;
+use tokio::time::timeout;
 
-/// Returns the server of a URL, which has the same meaning as for locks.
-pub(super) fn server(url: &str) -> Server {
+use super::error::{Failure, Kind};
+use super::place::{Origin, Place};
+use crate::store_call::{STORE_WAIT, no_answer};
+
+/// Connects to the server, and checks its settings.
+pub(super) async fn connect(url: &str) -> io::Result<Place> {
     let url = url.trim().trim_matches(['"', '\'']);
-    let Some((address, query)) = url.split_once('?') else { return url.into() };
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // The client chooses the protocol itself.
     let parameters: Vec<_> = query.split('&').filter(|one| !one.starts_with("protocol=")).collect();
-    let is_socket = address.split_once(':').is_some_and(|(scheme, _)| scheme.ends_with("unix"));
-    if !is_socket && parameters.iter().any(|one| one.starts_with("db=") && *one != "db=0") {
-        tracing::warn!(
-            "the URL of `RedisRecords` has the parameter `db`, which version 0.2.2 ignored: put the database in the path instead, and write `/0` to keep the records of that version"
-        );
+    let server = Server::from(match parameters.join("&") {
+        query if query.is_empty() => address.into(),
+        query => format!("{address}?{query}"),
+    });
+    let scheme = address.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    let (objection, without_parameters) = match SharedConnection::to(&server) {
+        Ok(connection) => match checked(&connection).await {
+            Ok(mut place) => {
+                let is_database = |one: &&str| one.starts_with("db=") && *one != "db=0";
+                if !scheme.ends_with("unix")
+                    && !scheme.ends_with("sentinel")
+                    && parameters.iter().any(is_database)
+                {
+                    tracing::warn!(
+                        "the URL of `RedisRecords` has the parameter `db`, which version 0.2.2 ignored, so a request with a record in database 0 is refused: put the database in the path instead, and write `/0` to keep the records of that version"
+                    );
+                    let database_0 = SharedConnection::to(&server.database(0));
+                    place.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
+                }
+                return Ok(place);
+            }
+            Err(error) if is_unsuitable(&error) => (error, None),
+            Err(error) => return Err(error),
+        },
+        Err(error) => {
+            let error =
+                format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
+            // Version 0.2.2 ignored the parameters of a host. Unlike a pool, this client follows the redirects of a cluster.
+            let host = format!("{}://host", scheme.trim_end_matches("+cluster"));
+            let same = (host.into_connection_info().is_ok() && !url.contains('#'))
+                .then(|| SharedConnection::to(&address.into()).ok());
+            (io::Error::new(io::ErrorKind::InvalidInput, error), same.flatten())
+        }
+    };
+    for connection in without_parameters.into_iter().chain(pool(url)) {
+        match checked(&connection).await {
+            Ok(place) => {
+                tracing::warn!(reason = %objection, "`RedisRecords` connects as version 0.2.2 did, and ignores the parameters that it ignored");
+                return Ok(place);
+            }
+            Err(error) if is_unsuitable(&error) => {}
+            Err(error) => {
+                return Err(io::Error::new(error.kind(), format!("{error} ({objection})")));
+            }
+        }
     }
-    match parameters.is_empty() {
-        true => address.into(),
-        false => format!("{address}?{}", parameters.join("&")).into(),
-    }
+    Err(objection)
+}
+
+/// `None` if the crate `redis` refuses the URL.
+fn pool(url: &str) -> Option<SharedConnection> {
+    let server = url.into_connection_info().ok()?;
+    let server = server.set_tcp_settings(TcpSettings::default().set_nodelay(true));
+    let manager = RedisConnectionManager::new(server).ok()?;
+    Some(SharedConnection::through(Pool::builder().build_unchecked(manager)))
+}
+
+async fn checked(server: &SharedConnection) -> io::Result<Place> {
+    // This connection ends here, because the prefix, and with it the node of a cluster, may still change.
+    let place = Place::new(server, "", Origin::Missing);
+    let info = timeout(STORE_WAIT, place.read_info()).await;
+    let info = info.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, no_answer(STORE_WAIT)))?;
+    info.and_then(|info| info.check()).map_err(io::Error::other)?;
+    Ok(place.with_prefix("", Origin::Missing))
+}
+
+fn is_unsuitable(error: &io::Error) -> bool {
+    let failure = error.get_ref().and_then(|inner| inner.downcast_ref::<Failure>());
+    failure.is_some_and(|failure| failure.kind == Kind::Unsuitable)
 }

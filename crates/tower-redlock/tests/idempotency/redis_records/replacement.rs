@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::Redlock;
 use redlock_core::internals::resolve_by;
-use redlock_tests::{Log, Proxy, RedisServer, eventually, free_port, own_process};
+use redlock_tests::{Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config};
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 use tracing::Level;
 
@@ -16,7 +17,7 @@ use crate::{TIMEOUT, Work};
 const MAX_AGE: Duration = Duration::from_secs(3);
 
 /// The same for a connection to the address in a URL.
-const MAX_AGE_BY_URL: Duration = Duration::from_secs(30);
+const MAX_AGE_BY_URL: Duration = Duration::from_secs(15);
 
 async fn skip(time: Duration) {
     tokio::time::pause();
@@ -44,6 +45,23 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
         }
         assert_eq!((work.times(), old.keys().await), (4, Vec::new()));
     }
+}
+
+#[tokio::test]
+async fn a_store_on_the_server_of_the_locks_leaves_a_cut_off_primary_within_half_of_max_ttl() {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let (name, max_ttl) = (Proxy::in_front_of(&old).await, Duration::from_secs(6));
+    let config = plain_config([name.url()])
+        .server_deadline(max_ttl / 6)
+        .ttl(max_ttl)
+        .max_ttl(max_ttl)
+        .build()
+        .unwrap();
+    let store = RedisRecords::from_redlock(&Redlock::new(config)).unwrap();
+    begin(&store, 1, attempt(1, u64::MAX)).await;
+    name.lead_new_connections_to(&[&new]);
+    skip(max_ttl / 2).await;
+    assert!(store.find(&id(1)).await.unwrap().is_none());
 }
 
 #[tokio::test]
@@ -114,7 +132,7 @@ async fn busy_and_idle_times_of_a_store_need_no_new_connection() {
     for calls in [3000, 1, 1] {
         let found = join_all((0..calls).map(async |n| (n, records.find(&id(n % 2)).await))).await;
         assert!(found.into_iter().all(|(n, entry)| entry.unwrap().is_some() == (n % 2 == 1)));
-        skip(MAX_AGE).await;
+        skip(MAX_AGE / 2).await;
     }
     assert_eq!(connections(&server).await, before);
 }

@@ -8,11 +8,11 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{
     HANG, Log, RedisCluster, RedisServer, Sentinels, eventually, own_process, plain_config,
 };
-use tower_redlock::idempotency::{IdempotencyLayer, RedisRecords};
+use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::clusters::replicate;
-use super::pay;
+use super::{attempt, begin, id, layer, pay, records};
 use crate::Work;
 
 /// Two instances of a service, one with each constructor. Their locks and their records have the same URL.
@@ -182,11 +182,54 @@ async fn locks_without_a_single_server_do_not_choose_one_for_the_records() {
 }
 
 #[tokio::test]
-async fn a_database_that_the_released_version_ignored_is_logged() {
+async fn a_record_that_the_released_version_left_in_database_0_prevents_a_second_payment() {
     own_process!();
     let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
-    for (end, warnings) in [("3", 0), ("?db=0", 0), ("?protocol=resp3&db=3", 1)] {
-        RedisRecords::connect(&format!("{}{end}", server.url())).await.unwrap();
-        assert_eq!(log.lines("the parameter `db`").len(), warnings);
+    let work = Work::ungated();
+    let app = async |end: &str| {
+        work.app(layer(&RedisRecords::connect(&format!("{}{end}", server.url())).await.unwrap()))
+    };
+    assert_eq!(pay(&app("?db=0").await, "old").await, (201, false));
+    let moved = app("?protocol=resp3&db=3").await;
+    for (key, paid) in [("old", (503, false)), ("new", (201, false)), ("new", (201, true))] {
+        assert_eq!(pay(&moved, key).await, paid, "{key}");
     }
+    assert_eq!(work.times(), 2);
+    assert_eq!(log.lines("database 0 has a record of this request").len(), 1, "{}", log.text());
+    // With the database in the path, database 0 is that of another service.
+    assert_eq!(pay(&app("3").await, "old").await, (201, false));
+    assert_eq!(log.lines("has the parameter `db`").len(), 1);
+}
+
+#[tokio::test]
+async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let server = RedisServer::options().unix_socket().start().await;
+    let cluster = RedisCluster::options().start().await;
+    let (tcp, unix) = (server.url(), server.unix_url());
+    let urls = [
+        (format!("{tcp}1?timeout=5&secret=hunter2"), format!("{tcp}1")),
+        (format!("{tcp}2?db=3"), format!("{tcp}2")),
+        (format!("{tcp}4/"), format!("{tcp}4")),
+        (format!("{tcp}5#insecure"), format!("{tcp}5")),
+        (format!("{tcp}6?ca=ca.pem"), format!("{tcp}6")),
+        (format!("{unix}?db=7&timeout=5"), format!("{tcp}7")),
+        (format!("{}?timeout=5", cluster.url()), cluster.url()),
+    ];
+    for (before, (url, meaning)) in urls.into_iter().enumerate() {
+        begin(&RedisRecords::connect(&url).await.unwrap(), 1, attempt(1, u64::MAX)).await;
+        let same = RedisRecords::connect(&meaning).await.unwrap();
+        assert!(same.find(&id(1)).await.unwrap().is_some(), "{url}");
+        assert_eq!(log.lines("connects as version 0.2.2 did").len(), before + 1, "{url}");
+    }
+    assert!(!log.text().contains("hunter2"));
+}
+
+#[tokio::test]
+async fn records_need_no_server_that_knows_hello() {
+    let server = RedisServer::options().config("rename-command", "HELLO HI").start().await;
+    begin(&records(&server), 1, attempt(1, u64::MAX)).await;
+    let connected = RedisRecords::connect(&server.url()).await.unwrap();
+    assert!(connected.find(&id(1)).await.unwrap().is_some());
 }
