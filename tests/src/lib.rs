@@ -26,7 +26,7 @@ pub use testkit::{
     Certificates, ClusterOptions, Command, FakeServer, Fleet, HANG, Log, Migration, Monitor,
     PgBouncer, Postgres, PostgresAddress, ProbeResult, Proxy, RedisCluster, RedisServer, Reply,
     Sentinels, ServerOptions, StartError, all_answer, all_vote, eventually, free_port, frozen,
-    guarded_config, in_step_with, lock_server, plain_config, provision,
+    guarded_config, in_step_with, keep_entries, lock_server, plain_config, provision,
 };
 pub use verify::checker::{
     Acquisition, CounterResets, Event, Fence, History, Hold, Ledger, Overlap, Stamp, TokenConflict,

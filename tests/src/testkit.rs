@@ -2,6 +2,7 @@
 
 mod cluster;
 mod config;
+mod eviction;
 mod fake;
 mod fleet;
 mod lock_server;
@@ -20,6 +21,7 @@ mod wait;
 
 pub use cluster::{ClusterOptions, Migration, RedisCluster};
 pub use config::{guarded_config, plain_config};
+pub use eviction::keep_entries;
 pub use fake::{Command, FakeServer, Reply};
 pub use fleet::Fleet;
 pub use lock_server::lock_server;

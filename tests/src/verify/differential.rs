@@ -35,6 +35,7 @@ pub struct Differential {
     plan: Plan,
     history: Vec<String>,
     operations: u64,
+    with_entries: u64,
 }
 
 impl std::fmt::Debug for Differential {
@@ -55,13 +56,29 @@ impl Differential {
         let clients: Vec<_> = clients().into_iter().map(with_real).collect();
         let plan = Plan::new(Rng::with_seed(seed), clients.len());
         let (double, history, operations) = (Double::default(), Vec::new(), 0);
-        Self { server, connection, wire, double, clients, plan, history, operations }
+        Self {
+            server,
+            connection,
+            wire,
+            double,
+            clients,
+            plan,
+            history,
+            operations,
+            with_entries: 0,
+        }
     }
 
     /// The number of operations compared so far.
     #[must_use]
     pub const fn operations(&self) -> u64 {
         self.operations
+    }
+
+    /// How many of them ran on a server that keeps entries.
+    #[must_use]
+    pub const fn operations_with_entries(&self) -> u64 {
+        self.with_entries
     }
 
     /// Compares until this many operations were compared.
@@ -91,6 +108,12 @@ impl Differential {
             Step::Flush => {
                 cmd("FLUSHALL").exec_async(&mut self.connection).await.unwrap();
                 self.double.flush();
+            }
+            Step::Evict => {
+                // The count of evictions has to grow, even if no lock is held.
+                self.server.set_foreign("cache", "value", Duration::from_secs(3_600)).await;
+                self.server.evict_all().await;
+                self.double.evict();
             }
             Step::Foreign => {
                 // As if the data came from another server: everything is the same except for the identity.
@@ -138,6 +161,9 @@ impl Differential {
             let Some(at) = differs.filter(|_| answers.len() == double_answers.len()) else {
                 self.double = double;
                 self.operations += batch.len() as u64;
+                if state.is_some_and(|state| state.keeps_entries) {
+                    self.with_entries += batch.len() as u64;
+                }
                 return self.adopt_times(tolerance).await;
             };
             difference.get_or_insert_with(|| {
@@ -150,24 +176,27 @@ impl Differential {
         Err(difference.unwrap_or_default())
     }
 
-    /// Copies the start of the quarantine to the double. Both count whole milliseconds from different
+    /// Copies the starts of the quarantines to the double. Both count whole milliseconds from different
     /// origins, so later times would otherwise differ.
     async fn adopt_times(&mut self, tolerance: Duration) -> Result<(), String> {
-        let mut ask = cmd("HGET");
-        ask.arg(RECORD).arg("begun");
-        let begun: Option<u64> = ask.query_async(&mut self.connection).await.unwrap();
-        match (begun, self.double.begun()) {
-            (None, None) => Ok(()),
-            (Some(begun), Some(own))
-                if Duration::from_millis(begun.abs_diff(*own)) <= tolerance =>
-            {
-                *own = begun;
-                Ok(())
-            }
-            (one, other) => {
-                Err(format!("the quarantine began at {one:?}, the double's at {other:?}"))
-            }
+        let mut ask = cmd("HMGET");
+        ask.arg(RECORD).arg("begun").arg("evicted");
+        let (begun, notice): (Option<u64>, Option<String>) =
+            ask.query_async(&mut self.connection).await.unwrap();
+        let evicted_at = notice.and_then(|notice| notice.split_once("quarantine=")?.1.parse().ok());
+        adopt(begun, self.double.begun(), tolerance)?;
+        adopt(evicted_at, self.double.evicted_at(), tolerance)
+    }
+}
+
+fn adopt(real: Option<u64>, double: Option<&mut u64>, tolerance: Duration) -> Result<(), String> {
+    match (real, double) {
+        (None, None) => Ok(()),
+        (Some(real), Some(own)) if Duration::from_millis(real.abs_diff(*own)) <= tolerance => {
+            *own = real;
+            Ok(())
         }
+        (one, other) => Err(format!("the quarantine began at {one:?}, the double's at {other:?}")),
     }
 }
 

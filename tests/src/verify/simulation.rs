@@ -127,6 +127,12 @@ impl Simulation {
         matches!(self.seed % 16, 9 | 10)
     }
 
+    /// Whether the servers are full caches, which evict all locks several times in a second.
+    #[must_use]
+    pub const fn has_evictions(&self) -> bool {
+        matches!(self.seed % 16, 5 | 15)
+    }
+
     /// Runs the simulation in a runtime of its own.
     #[must_use]
     pub fn run(&self) -> Outcome {
@@ -190,6 +196,9 @@ impl Simulation {
             (false, true) => FaultMode::AnyLoss,
             (false, false) => FaultMode::MinorityLoss,
         };
+        if self.has_evictions() {
+            tokio::spawn(faults::evict(world.clone(), rng.fork(), FAULT_TIME));
+        }
         FaultInjector::new(&world, mode, rng.fork()).run(FAULT_TIME).await;
         world.cluster.heal();
         stop.send_replace(true);

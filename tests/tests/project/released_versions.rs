@@ -173,3 +173,39 @@ async fn version_0_2_2_and_this_version_take_over_the_servers_of_each_other() {
 async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other() {
     exclude_each_other(&released("3317d7b")).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other_through_evictions() {
+    let server = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
+    let (fleet, histories) = (Fleet::start_with(1, server).await, TempDir::new().unwrap());
+    let evict = async || {
+        loop {
+            fleet[0].evict_all().await;
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    let works_during_evictions = async |peer: &Peer<'_>, when| {
+        tokio::select! {
+            () = peer.works(when) => {}
+            () = evict() => {}
+        }
+        fleet[0].config_set("maxmemory", "32mb").await;
+    };
+    let current = Peer::start("current", Path::new(CURRENT), &fleet, &histories);
+    current.works("at first").await;
+    works_during_evictions(&current, "on a full cache").await;
+    // It arrives while locks have entries, and has no entries for its own.
+    let released = Peer::start("released", &released("3317d7b"), &fleet, &histories);
+    for _ in 0..2 {
+        released.works("between evictions").await;
+        for _ in 0..50 {
+            fleet[0].evict_all().await;
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    }
+    released.stop();
+    works_during_evictions(&current, "after the released one has left").await;
+    current.stop();
+    assert_exclusive(&histories);
+}

@@ -48,6 +48,20 @@ fn simulated_bursts_fill_the_window_and_violate_no_guarantee() {
     assert!(widest >= 12, "at most {widest} batches were in flight together");
 }
 
+#[test]
+fn simulated_full_caches_grant_locks_and_violate_no_guarantee() {
+    for servers in [1, 3] {
+        let runs = (0..).map(|seed| Simulation { seed, servers, mistake: None });
+        let mut holds = 0;
+        for simulation in runs.filter(Simulation::has_evictions).take(10) {
+            let outcome = simulation.run();
+            assert!(outcome.violations.is_empty(), "{simulation:?}: {:#?}", outcome.violations);
+            holds += outcome.holds;
+        }
+        assert!(holds > 200, "{holds} locks on {servers} servers");
+    }
+}
+
 /// Returns the whole seconds until a server votes, for a client that comes 20 s after the loss. `max_ttl` is 30 s.
 async fn wait_after(cluster: &Cluster, lose: impl Fn(&Cluster)) -> u64 {
     let connect =

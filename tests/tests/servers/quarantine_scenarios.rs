@@ -16,7 +16,7 @@ use serde_json::json;
 
 /// Answers `TIME` and `INFO` from the last argument. It has no line break, so errors have the line numbers of the file.
 const PREFIX: &str = "local real, fake = redis, cjson.decode(table.remove(ARGV)) \
-    local redis = {pcall = real.pcall, call = function(command, ...) \
+    local redis = {pcall = real.pcall, sha1hex = real.sha1hex, call = function(command, ...) \
       if command == 'TIME' then return fake.time elseif command == 'INFO' then return fake.info end \
       return real.call(command, ...) \
     end} ";
@@ -61,6 +61,11 @@ async fn the_scenarios_detect_mistakes_in_the_script() {
         ("votes() and asked", "is_open() and asked"),
         ("record.why == 'new' and not evicted_at()", "record.why == 'new'"),
         ("  record_evictions()\n", "\n"),
+        (" and its_run == run then return quarantine", " then return quarantine"),
+        ("if not evictions or notice() then", "if not evictions then"),
+        ("then holder = entry.token end", "then end"),
+        ("if entry then write_entry(entry, request.token, now + ttl) end", ""),
+        ("if evicted_at() and notice() then", "if notice() then"),
         ("if connection_is_outdated() then", "if false then"),
         (" and request.is_handshake ~= 'true'", ""),
         ("own < recorded", "own ~= recorded"),
@@ -78,7 +83,8 @@ fn servers_get_every_line_of_the_script_and_no_comment() {
     let file = include_str!("../../../crates/redlock-core/src/quarantine/quarantine.lua");
     assert!(!file.contains("--["), "only comments of one line are removed");
     assert_eq!(script().lines().count(), file.lines().count());
-    for (sent, written) in script().lines().zip(file.lines()) {
+    // The first line has the functions for entries.
+    for (sent, written) in script().lines().zip(file.lines()).skip(1) {
         let removed = written.strip_prefix(sent).expect(written).trim_start();
         assert!(removed.is_empty() || removed.starts_with("--"), "{written}");
         assert!(!sent.contains("--"), "{written}");
@@ -164,7 +170,8 @@ impl World {
             return Ok(());
         };
         let (script, double) = match command.trim() {
-            "holder" => self.holder().await,
+            "holder" => self.holder(false).await,
+            "entry" => self.holder(true).await,
             command => self.call(&words(command)).await?,
         };
         let is_expected = match expected.trim().strip_suffix("...") {
@@ -204,9 +211,13 @@ impl World {
             ["evicting"] => self.set_evicting(true),
             ["not", "evicting"] => self.set_evicting(false),
             ["evict"] => {
-                let evicted: u64 = self.info["evicted_keys"].parse().unwrap();
-                self.set_info("evicted_keys", &(evicted + 1).to_string());
+                self.count_eviction();
                 self.double.count_eviction();
+            }
+            ["evict", "lock"] => {
+                self.count_eviction();
+                self.redis::<()>(&["DEL", "lock"]).await;
+                self.double.evict_lock();
             }
             ["attach", "replica"] => {
                 self.new_id("master_replid");
@@ -261,7 +272,7 @@ impl World {
     }
 
     /// The real key expires by the real clock, so its lifetime is compared in hours.
-    async fn holder(&mut self) -> (String, String) {
+    async fn holder(&mut self, of_entry: bool) -> (String, String) {
         let describe = |holder: Option<(String, u64)>| match holder {
             Some((token, left)) => {
                 format!("{} for {}h", token.split_once(':').unwrap().0, left.div_ceil(HOUR))
@@ -270,8 +281,18 @@ impl World {
         };
         let token: Option<String> = self.redis(&["GET", "lock"]).await;
         let left: i64 = self.redis(&["PTTL", "lock"]).await;
-        let real = token.map(|token| (token, left.unsigned_abs()));
-        (describe(real), describe(self.double.holder(self.clock() * 1_000)))
+        let line: Option<String> = self.redis(&["HGET", "record", "entries:e117"]).await;
+        let entry = line.and_then(|line| {
+            let (ends, token) = line.strip_suffix(" lock\n")?.split_once(' ')?;
+            Some((token.to_owned(), ends.parse::<u64>().unwrap().checked_sub(self.clock())?))
+        });
+        let key = token.map(|token| (token, left.unsigned_abs()));
+        let [own_key, own_entry] =
+            self.double.key_and_entry(&Key::new("lock").unwrap(), self.clock() * 1_000);
+        match of_entry {
+            true => (describe(entry), describe(own_entry)),
+            false => (describe(key), describe(own_key)),
+        }
     }
 
     /// The server's clock.
@@ -298,6 +319,11 @@ impl World {
         self.set_info("maxmemory", "1000000");
         self.set_info("maxmemory_policy", if may_evict { "allkeys-lru" } else { "noeviction" });
         self.double.set_evicting(may_evict);
+    }
+
+    fn count_eviction(&mut self) {
+        let evicted: u64 = self.info["evicted_keys"].parse().unwrap();
+        self.set_info("evicted_keys", &(evicted + 1).to_string());
     }
 
     fn change_role(&mut self, times: u64) {

@@ -1,5 +1,4 @@
-//! Reports how full a server's memory is. A full server grants no locks: it either refuses writes, or evicts keys and
-//! is quarantined.
+//! Reports how full a server's memory is, and what that means for locks.
 
 use redlock_core::{MemoryFacts, ServerFacts};
 use serde_json::{Value, json};
@@ -11,6 +10,9 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
         None => format!("memory {} without a limit", megabytes(memory.used)),
     };
     match memory.evicted_keys {
+        _ if memory.keeps_entries => {
+            format!("{used}, it has evicted keys and locks are protected against that")
+        }
         Some(evicted @ 1..) => format!("{used}, evicted_keys {evicted}"),
         _ => used,
     }
@@ -18,16 +20,21 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
 
 pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
     let percent = memory.percent.filter(|_| memory.is_nearly_full)?;
-    let effect = match memory.evicts {
-        true => {
-            "evicts keys, and by default grants no locks until one max_ttl after the last eviction"
+    let effect = match memory {
+        MemoryFacts { evicts: false, .. } => {
+            "At the limit, the server grants no locks. Raise `maxmemory`, or move the locks to a server that is not \
+             used as a cache."
         }
-        false => "grants no locks",
+        MemoryFacts { evicts_all_keys: true, .. } => {
+            "New locks pause for one max_ttl at its first eviction, and whenever it evicts the keys of this library. Set \
+             `maxmemory-policy volatile-lru`, which never evicts those keys."
+        }
+        MemoryFacts { keeps_entries: true, .. } => return None,
+        _ => {
+            "New locks pause for one max_ttl at its first eviction, and are protected against evictions afterwards."
+        }
     };
-    Some(format!(
-        "Its memory is {percent}% full. At the limit, the server {effect}. Raise `maxmemory`, or move the locks \
-         to a server that is not used as a cache."
-    ))
+    Some(format!("Its memory is {percent}% full. {effect}"))
 }
 
 pub(super) fn json(memory: MemoryFacts) -> Value {
@@ -36,6 +43,7 @@ pub(super) fn json(memory: MemoryFacts) -> Value {
         "limit_bytes": memory.limit,
         "used_percent": memory.percent,
         "evicted_keys": memory.evicted_keys,
+        "locks_protected": memory.keeps_entries,
         "warning": warning(memory),
     })
 }
@@ -51,9 +59,9 @@ pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
         }
     };
     has_evicted.then(|| {
-        "It has evicted keys, which may have included locks. The server votes again when a connected service or job \
-         has seen no eviction for that time. Keep its memory use below `maxmemory`. Alternatively, set \
-         REDLOCK_CHECKS_EVICTION=warn in all processes, and accept that an evicted lock can get a second holder."
+        "It has evicted keys, which may have included locks. A connected service or job ends the quarantine, and locks \
+         are protected against evictions afterwards. If the quarantine begins again, upgrade all processes of version \
+         0.2.2, and replace an `allkeys-*` policy by `volatile-lru`."
             .into()
     })
 }

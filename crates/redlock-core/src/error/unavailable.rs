@@ -59,7 +59,7 @@ impl LockError {
     }
 
     /// Names eviction as the reason if only quarantines keep a majority from voting. For a group in which a server has
-    /// evicted keys: its quarantine may never end by itself.
+    /// evicted keys.
     pub(crate) fn after_eviction(self) -> Self {
         if !self.is_quarantined() {
             return self;
@@ -67,10 +67,8 @@ impl LockError {
         self.with(|inner| {
             let server = if inner.servers.len() == 1 { "the server" } else { "a server" };
             inner.reason = format!(
-                "{server} is in quarantine because it may have evicted locks, and grants no lock until one max_ttl has \
-                 passed without an eviction; keep it below its memory limit (maxmemory), or set \
-                 REDLOCK_CHECKS_EVICTION=warn (ConfigBuilder::check) in all processes to accept that an evicted \
-                 lock can get a second holder"
+                "{server} is in quarantine because it may have evicted locks; after one max_ttl it grants locks that \
+                 outlast evictions, and `redlock doctor` helps if the quarantine begins again"
             );
         })
     }

@@ -12,8 +12,9 @@ use super::differential::{Op, Request, Stage, Wire};
 use crate::client::resp::Frame;
 use crate::clock::{Clock, Moment, millis};
 use crate::config::Config;
+use crate::key::Key;
 use crate::node::memory::dataset::Dataset;
-use crate::node::memory::record::{self, refused};
+use crate::node::memory::record::{self, OtherHolder, refused};
 use crate::node::redis::quarantine::{arguments, decode_report};
 use crate::node::redis::scripts::QUARANTINE;
 use crate::protocol::votes::{ServerAnswer, Vote};
@@ -120,6 +121,7 @@ impl Names {
                     .map(Duration::from_millis)
                     .filter(|covers| *covers < length)
                     .map(|covers| time("covers", covers)),
+                open.notice.as_ref().map(|_| "entries".to_owned()),
                 open.too_short().map(|ms| time("shortest", Duration::from_millis(ms))),
                 stage(open.stage),
             ],
@@ -229,7 +231,7 @@ impl Double {
                 ServerAnswer::Granted => return Ok(GRANTED.to_owned()),
                 refusal => State::Refused(refusal.into()),
             },
-            _ => self.dataset.call(caller, micros, false),
+            _ => self.dataset.call(caller, micros, OtherHolder::default()),
         };
         Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine)))
     }
@@ -260,6 +262,10 @@ impl Double {
         self.dataset.process().evictions += 1;
     }
 
+    pub fn evict_lock(&mut self) {
+        self.dataset.evict();
+    }
+
     pub fn attach_replica(&mut self) {
         self.dataset.back_up();
     }
@@ -275,10 +281,9 @@ impl Double {
         self.dataset.raise_counter(value);
     }
 
-    /// The token of the only key, and its remaining milliseconds.
+    /// The token and the remaining milliseconds of a key, and those of its entry.
     #[must_use]
-    pub fn holder(&self, micros: u64) -> Option<(String, u64)> {
-        let (key, token) = self.dataset.holders(micros).next()?;
-        Some((token.as_str().to_owned(), self.dataset.remaining(key, micros)?))
+    pub fn key_and_entry(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
+        self.dataset.key_and_entry(key, micros)
     }
 }

@@ -1,4 +1,4 @@
-//! How full a server is. A full server grants no locks: it refuses writes, or it evicts keys and is in quarantine.
+//! How full a server is, and what it does when it is full.
 
 /// The share of its limit, in percent, from which a server is nearly full.
 const NEARLY_FULL: u64 = 80;
@@ -12,6 +12,29 @@ pub(crate) struct MemoryUse {
     pub(crate) used: u64,
     /// `maxmemory`. Zero: there is no limit.
     pub(crate) limit: u64,
+    pub(crate) policy: Policy,
+}
+
+/// What a full server does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Policy {
+    /// It refuses writes.
+    NoEviction,
+    /// It evicts keys with a time to live, so never its record.
+    Volatile,
+    /// It may evict any key.
+    AllKeys,
+}
+
+impl Policy {
+    /// The kind of a `maxmemory-policy`.
+    pub(crate) fn of(name: &str) -> Self {
+        match name {
+            "noeviction" => Self::NoEviction,
+            _ if name.starts_with("volatile-") => Self::Volatile,
+            _ => Self::AllKeys,
+        }
+    }
 }
 
 impl MemoryUse {
@@ -31,12 +54,12 @@ mod tests {
 
     #[test]
     fn a_server_stays_nearly_full_until_it_has_clearly_more_room() {
-        let mut is_nearly_full = false;
+        let (mut is_nearly_full, policy) = (false, Policy::NoEviction);
         let seen = [79, 80, 70, 69, 79, 300].map(|used| {
-            is_nearly_full = MemoryUse { used, limit: 100 }.is_nearly_full(is_nearly_full);
+            is_nearly_full = MemoryUse { used, limit: 100, policy }.is_nearly_full(is_nearly_full);
             is_nearly_full
         });
         assert_eq!(seen, [false, true, true, false, false, true]);
-        assert!(!MemoryUse { used: u64::MAX, limit: 0 }.is_nearly_full(true));
+        assert!(!MemoryUse { used: u64::MAX, limit: 0, policy }.is_nearly_full(true));
     }
 }

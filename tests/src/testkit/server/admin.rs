@@ -132,6 +132,22 @@ impl RedisServer {
         self.ask::<()>(cmd("CONFIG").arg("SET").arg(name).arg(value)).await;
     }
 
+    /// Makes the server evict every key that has a time to live. It keeps its memory limit and its policy.
+    pub async fn evict_all(&self) {
+        let before: BTreeMap<String, String> =
+            self.ask(cmd("CONFIG").arg("GET").arg("maxmemory*")).await;
+        self.config_set("maxmemory-policy", "volatile-lru").await;
+        self.config_set("maxmemory", "1").await;
+        eventually(PATIENCE, "the keys to be evicted", async || {
+            let databases: String = self.ask(cmd("INFO").arg("keyspace")).await;
+            databases.matches(",expires=").count() == databases.matches(",expires=0,").count()
+        })
+        .await;
+        for name in ["maxmemory", "maxmemory-policy"] {
+            self.config_set(name, &before[name]).await;
+        }
+    }
+
     /// Flushes all scripts, as a restart or a failover would.
     pub async fn flush_scripts(&self) {
         self.ask::<()>(cmd("SCRIPT").arg("FLUSH")).await;

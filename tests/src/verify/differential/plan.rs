@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fastrand::Rng;
 use redlock_core::internals::differential::{Op, OpenReason, Request, Stage};
-use redlock_core::{Config, Group, Key, Safety, Token};
+use redlock_core::{CheckPolicy, Config, Group, Key, Safety, ServerCheck, Token};
 
 /// The key of the record that a server has about itself.
 pub(super) const RECORD: &str = "{redlock}:node";
@@ -15,7 +15,8 @@ const LONG_ENOUGH: Duration = Duration::from_millis(35);
 const SHORT: Duration = Duration::from_millis(20);
 const LONG: Duration = Duration::from_secs(3_600);
 
-const KEYS: usize = 6;
+/// The entries of the first three share a field of the record. Entries escape `%` and line breaks.
+const KEYS: [&str; 6] = ["key 2423", "key 2996", "key 3762", "a\nb", "a%0Ab", "1 c1:1 \0"];
 const TOKENS: usize = 10;
 
 /// Clients that agree with each other, clients that do not, clients with a later epoch, and those of a resharding.
@@ -23,6 +24,7 @@ pub(super) fn clients() -> Vec<Config> {
     let client = || Config::memory().ttl(SHORT).max_ttl(SHORT);
     let guarded = |epoch| client().epoch(epoch).build().unwrap();
     let mut clients = Vec::from([0, 0, 0, 1, 1, 2].map(guarded));
+    clients.push(client().check(ServerCheck::Eviction, CheckPolicy::Warn).build().unwrap());
     clients.extend(reshardings());
     clients.push(client().safety(Safety::Plain).build().unwrap());
     clients
@@ -48,6 +50,8 @@ pub(super) enum Step {
     /// Waits until short times to live have expired.
     Wait(Duration),
     Flush,
+    /// The server evicts the keys of all locks.
+    Evict,
     /// The server has the data of another one.
     Foreign,
     /// The server restarts without its data.
@@ -71,7 +75,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn new(rng: Rng, clients: usize) -> Self {
-        let keys = (0..KEYS).map(|key| Key::new(format!("key {key}")).unwrap()).collect();
+        let keys = KEYS.map(|key| Key::new(key).unwrap()).into();
         let token = |token| match token {
             0 => "foreign".parse().unwrap(),
             _ => format!("c{token}:{token:032x}").parse().unwrap(),
@@ -99,6 +103,7 @@ impl Plan {
                 self.preferred = self.rng.usize(..self.clients);
                 Step::Wait(LONG_ENOUGH)
             }
+            51..=90 => Step::Evict,
             _ => self.batch(),
         }
     }
@@ -143,7 +148,7 @@ impl Plan {
     }
 
     fn random_command(&mut self) -> Request {
-        let key = self.keys[self.rng.usize(..KEYS)].clone();
+        let key = self.keys[self.rng.usize(..KEYS.len())].clone();
         let token = self.tokens[self.rng.usize(..TOKENS)].clone();
         Request { op: self.op(), key, token }
     }

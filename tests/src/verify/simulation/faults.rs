@@ -22,6 +22,18 @@ pub(super) enum FaultMode {
     ClockSteps,
 }
 
+/// Lets the servers evict all locks again and again, from a random moment on.
+pub(super) async fn evict(world: World, mut rng: Rng, time: Duration) {
+    let end = Instant::now() + time;
+    sleep(time.mul_f64(rng.f64() / 4.0)).await;
+    while Instant::now() < end {
+        let number = rng.usize(..world.cluster.servers().len());
+        world.cluster.server(number).evict();
+        world.trace.fault(format_args!("server {number} evicts all locks"));
+        sleep(Duration::from_millis(rng.u64(1..=100))).await;
+    }
+}
+
 /// Injects random faults.
 pub(super) struct FaultInjector<'w> {
     world: &'w World,

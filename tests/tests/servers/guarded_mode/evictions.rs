@@ -1,4 +1,4 @@
-//! Servers that evict keys: an eviction is a loss of data.
+//! Servers that evict keys: the first eviction is a loss of data. `entries` has the time after it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -50,16 +50,16 @@ async fn cache(server: &RedisServer) {
 }
 
 /// Tries to get the lock of another process until the error is the wanted one.
-async fn denied(rival: &Redlock, is_wanted: impl Fn(&LockError) -> bool) -> LockError {
+async fn denied(rival: &Redlock, key: &str, is_wanted: impl Fn(&LockError) -> bool) -> LockError {
     eventually(HANG, "the error", async || {
-        let error = rival.try_lock("order").await.expect_err("a second holder");
+        let error = rival.try_lock(key).await.expect_err("a second holder");
         if is_wanted(&error) { Ok(error) } else { Err(error) }
     })
     .await
 }
 
 fn names_eviction(error: &LockError) -> bool {
-    let parts = ["may have evicted", "maxmemory", "REDLOCK_CHECKS_EVICTION=warn", "second holder"];
+    let parts = ["may have evicted", "after one max_ttl"];
     error.is_quarantined() && parts.iter().all(|part| error.to_string().contains(part))
 }
 
@@ -71,7 +71,7 @@ async fn a_server_with_an_eviction_policy_grants_locks_by_default_while_it_is_no
             (process(&server.url(), LONG).await, process(&server.url(), LONG).await);
         let guard = lock(&holder, false).await;
         assert!(guard.fencing_token().is_some());
-        denied(&rival, LockError::is_contended).await;
+        denied(&rival, "order", LockError::is_contended).await;
         assert_eq!(guard.release().await, Released::Released);
     }
 }
@@ -83,8 +83,8 @@ async fn outlasts_its_eviction(policy: &str) {
         (process(&server.url(), SHORT).await, process(&server.url(), SHORT).await);
     let guard = lock(&holder, true).await;
     evict_all(&server).await;
-    denied(&rival, LockError::is_quarantined).await;
-    denied(&rival, LockError::is_contended).await;
+    denied(&rival, "order", LockError::is_quarantined).await;
+    denied(&rival, "order", LockError::is_contended).await;
     assert!(!guard.is_lost(), "{:?}", guard.state());
     let token = guard.fencing_token();
     assert_eq!(guard.release().await, Released::Released);
@@ -117,12 +117,12 @@ async fn eviction_that_is_turned_on_while_processes_are_connected_gives_no_secon
             voted_at.elapsed() > Duration::from_millis(50)
         })
         .await;
-        denied(&rival, names_eviction).await;
+        denied(&rival, "order", names_eviction).await;
     }
 }
 
 #[tokio::test]
-async fn a_full_cache_grants_no_lock_keeps_held_ones_and_is_logged_before_and_once() {
+async fn a_cache_that_stays_full_pauses_once_keeps_held_locks_and_is_logged_before_and_once() {
     own_process!();
     let log = Log::listen(Level::WARN);
     // This policy evicts the lock first.
@@ -133,23 +133,30 @@ async fn a_full_cache_grants_no_lock_keeps_held_ones_and_is_logged_before_and_on
     while server.used_memory().await < LIMIT / 100 * 85 {
         cache(&server).await;
     }
-    eventually(HANG, "the warning", async || !log.lines("near its memory limit").is_empty()).await;
+    eventually(HANG, "the warning", async || !log.lines("pauses new locks once").is_empty()).await;
     assert_eq!(evicted_keys(&server).await, 0);
 
-    let mut full_since = None;
-    let mut is_named = false;
-    eventually(2 * HANG, "evictions for longer than a quarantine", async || {
+    let rival = process(&server.url(), SHORT).await;
+    let evict = async || {
         let before = evicted_keys(&server).await;
         while evicted_keys(&server).await == before {
             cache(&server).await;
         }
-        is_named |= names_eviction(&redlock.try_lock("other").await.unwrap_err());
-        full_since.get_or_insert_with(Instant::now).elapsed() > SHORT + SHORT / 4
+    };
+    evict().await;
+    denied(&redlock, "other", names_eviction).await;
+    let _other = eventually(2 * HANG, "a lock during evictions", async || {
+        evict().await;
+        rival.try_lock("order").await.expect_err("a second holder");
+        rival.try_lock("other").await
     })
     .await;
-    assert!(is_named && !guard.is_lost(), "{is_named}, {:?}", guard.state());
-    for event in ["near its memory limit", "each further eviction"] {
-        assert_eq!(log.lines(event).len(), 1, "{}", log.text());
+    evict().await;
+    denied(&rival, "order", LockError::is_contended).await;
+    assert!(!guard.is_lost(), "{:?}", guard.state());
+    // Each of the two processes logs once.
+    for event in ["near its memory limit", "its locks outlast evictions"] {
+        assert_eq!(log.lines(event).len(), 2, "{}", log.text());
     }
 }
 
@@ -178,7 +185,7 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
     for _ in 0..2 {
         let _evicted = lock(&accepting, false).await;
         evict_all(&server).await;
-        denied(&watching, names_eviction).await;
+        denied(&watching, "order", names_eviction).await;
         // The wait is shorter than a quarantine.
         accepting.lock("other").wait(HANG).await.unwrap().release().await;
     }
@@ -194,7 +201,7 @@ async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction
     for _ in 0..2 {
         eventually(HANG, "the lock to be evicted", async || server.get("order").await.is_none())
             .await;
-        denied(&rival, names_eviction).await;
+        denied(&rival, "order", names_eviction).await;
         eventually(HANG, "an extension", async || guard.extend(LONG).await).await;
     }
     assert!(!guard.is_lost(), "{:?}", guard.state());
@@ -214,7 +221,10 @@ async fn a_server_whose_evictions_would_go_unnoticed_is_refused_with_the_setting
         let settings = || settings(&[&url], LONG).safety(safety);
         let refusing = Redlock::new(settings().build().unwrap());
         let parts = [why, "allkeys-lru", "REDLOCK_CHECKS_EVICTION=warn", "second holder"];
-        denied(&refusing, |error| parts.iter().all(|part| error.to_string().contains(part))).await;
+        denied(&refusing, "order", |error| {
+            parts.iter().all(|part| error.to_string().contains(part))
+        })
+        .await;
         let accepting = settings().check(ServerCheck::Eviction, CheckPolicy::Warn);
         let accepting = Redlock::new(accepting.build().unwrap());
         if safety == Safety::Guarded {

@@ -4,6 +4,10 @@
 //! the witness reads that count after the votes of a batch (`model --mutant M59`). If it differs, the votes do not count,
 //! and the next connection begins a quarantine. That quarantine applies only to processes that watch evictions.
 //!
+//! It also leaves a *notice* in the record. From then on each lock has an [entry](super::entries), so further evictions do
+//! not matter. The witness reads the notice instead of the count, because a process of version 0.2.2 writes no entries, and
+//! replaces the notice (`model --mutant M84`).
+//!
 //! A server without a memory limit can't evict, so it is not asked in each batch. An operator can set a limit at any time,
 //! so the limit and the count are read again if their last read is older than [`RECHECK`].
 
@@ -16,6 +20,7 @@ use super::decode::describe;
 use crate::client::resp::{Frame, Requests};
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks, ServerCheck};
+use crate::key::Key;
 use crate::quarantine::state::Incarnation;
 
 /// For how long votes rely on the answer that a server has no memory limit.
@@ -51,16 +56,25 @@ pub(super) fn failed_check(
 pub(crate) struct EvictionReads {
     pub(crate) limit: bool,
     pub(crate) count: bool,
+    pub(crate) notice: bool,
 }
 
 impl EvictionReads {
-    pub(crate) fn encode(self, requests: &mut Requests) {
+    pub(crate) fn encode(self, requests: &mut Requests, record: &Key) {
         if self.limit {
             requests.command(2).fixed(2, "$4\r\nINFO\r\n$6\r\nmemory\r\n");
         }
         if self.count {
             requests.command(2).fixed(2, "$4\r\nINFO\r\n$5\r\nstats\r\n");
         }
+        if self.notice {
+            requests.command(3).arg("HMGET").arg(record.as_bytes()).arg("evicted");
+        }
+    }
+
+    /// Whether the votes were written for another report, so that they may lack entries (`model --mutant M80`).
+    pub(crate) fn lack_notice_of(self, incarnation: &Incarnation) -> bool {
+        !self.notice && incarnation.watched_notice().is_some()
     }
 }
 
@@ -81,15 +95,18 @@ impl EvictionWatch {
         if incarnation.evictions.is_none() {
             return EvictionReads::default();
         }
+        if incarnation.notice.is_some() {
+            return EvictionReads { limit: false, count: false, notice: true };
+        }
         if self.has_new_limit || incarnation.memory.is_none_or(|memory| memory.limit > 0) {
-            return EvictionReads { limit: false, count: true };
+            return EvictionReads { limit: false, count: true, notice: false };
         }
         let now = Instant::now();
         let is_due = self.limit_asked_at.is_none_or(|asked_at| now >= asked_at + RECHECK);
         if is_due {
             self.limit_asked_at = Some(now);
         }
-        EvictionReads { limit: is_due, count: is_due }
+        EvictionReads { limit: is_due, count: is_due, notice: false }
     }
 
     /// The server has reported its state, which includes its limit.
@@ -125,6 +142,19 @@ impl EvictionWatch {
     }
 }
 
+/// Checks that the reply to `HMGET` has the notice of the incarnation.
+pub(super) fn check_notice(reply: Frame<'_>, incarnation: &Incarnation) -> Result<(), Arc<str>> {
+    match (reply, incarnation.watched_notice()) {
+        (Frame::Error(error), _) => Err(describe(error).message),
+        (Frame::Array(fields), Some(notice))
+            if fields.exactly() == Some([Frame::Bulk(notice.as_bytes())]) =>
+        {
+            Ok(())
+        }
+        _ => Err("its locks may lack entries".into()),
+    }
+}
+
 /// The number that follows `name` in a reply to `INFO`. `at` remembers the place, which changes only when an earlier
 /// number gets another length.
 fn find_number(info: &[u8], name: &[u8], at: &mut usize) -> Option<u64> {
@@ -140,17 +170,17 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::quarantine::memory_use::MemoryUse;
+    use crate::quarantine::memory_use::{MemoryUse, Policy};
 
     fn incarnation(limit: u64) -> Incarnation {
-        let memory = Some(MemoryUse { used: 1, limit });
+        let memory = Some(MemoryUse { used: 1, limit, policy: Policy::Volatile });
         Incarnation { evictions: Some(12), memory, ..Incarnation::default() }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_server_without_a_limit_is_asked_at_intervals_until_it_gets_one() {
         let (mut watch, unlimited) = (EvictionWatch::default(), incarnation(0));
-        let reads = |limit, count| EvictionReads { limit, count };
+        let reads = |limit, count| EvictionReads { limit, count, notice: false };
         assert_eq!(watch.next_reads(&unlimited), reads(true, true));
         watch.read_limit(Frame::Bulk(b"# Memory\r\nmaxmemory:0\r\n"));
         advance(RECHECK / 2).await;

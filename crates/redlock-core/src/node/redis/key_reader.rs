@@ -1,5 +1,9 @@
 //! Reads the keys of one server, for the program `redlock`.
 
+mod entries;
+mod pattern;
+
+use std::collections::HashMap;
 use std::str;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,13 +11,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use self::entries::{Entry, field_of, has_notice};
 use super::cluster_mode::check_reader;
 use super::decode::describe;
 use crate::cause::Cause;
 use crate::client::primary::cluster::ClusterFacts;
 use crate::client::resp::Frame;
 use crate::client::{Client, PrimaryConnection};
-use crate::config::{CheckedServer, Config};
+use crate::config::{CheckedServer, Config, Safety};
+use crate::key::Key;
 use crate::protocol::answer::Vote;
 use crate::protocol::votes::ServerAnswer;
 use crate::report::ServerReport;
@@ -25,11 +31,18 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 /// The last byte that is read of a value. A longer value is no token.
 const END_OF_TOKEN: usize = 128;
 
+/// A scan first reads the fields with entries, a page in each call. Its cursor is then this bit and the number of the page.
+const PAGE_CURSOR: u64 = 1 << 63;
+const FIELDS_OF_PAGE: u16 = 1_024;
+const PAGES: u16 = 64;
+
 /// A connection that only reads, for `redlock ls`, `redlock release --force` and `redlock doctor`. It is no part of the
 /// documented API, but follows Semantic Versioning, because `redlock-cli` is a separate package.
 ///
 /// It uses the login and the certificates of the configuration. Unlike the connections of a
 /// [`Redlock`](crate::Redlock), it does not check the server and writes no record to it.
+///
+/// On a server that has evicted keys, a lock counts if its key or its entry exists.
 ///
 /// A call that fails closes the connection.
 #[derive(Debug)]
@@ -38,6 +51,8 @@ pub struct KeyReader {
     /// `None` after a call that was not completed. Its replies would answer the next call.
     pub(super) connection: Option<PrimaryConnection>,
     pub(super) cluster_facts: Option<ClusterFacts>,
+    /// The record of the server, if locks have entries there.
+    record_with_entries: Option<Key>,
 }
 
 impl KeyReader {
@@ -68,6 +83,14 @@ impl KeyReader {
         pattern: &[u8],
         cursor: u64,
     ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
+        let page = (cursor == 0 || cursor >= PAGE_CURSOR).then_some(cursor as u16);
+        let cursor = match (self.record_with_entries.clone(), page) {
+            (Some(record), Some(page @ ..PAGES)) => {
+                return self.scan_page(&record, pattern, page).await;
+            }
+            (Some(_), Some(_)) => 0,
+            _ => cursor,
+        };
         let scan = async |connection: &mut PrimaryConnection| {
             let requests = connection.requests();
             requests
@@ -105,6 +128,7 @@ impl KeyReader {
     ///
     /// Dropping the future closes the connection.
     pub async fn holders(&mut self, names: &[Vec<u8>]) -> Result<Vec<ServerAnswer>, ServerReport> {
+        let entries = self.entries_of(names).await?;
         let holders = async |connection: &mut PrimaryConnection| {
             for name in names {
                 let requests = connection.requests();
@@ -112,7 +136,7 @@ impl KeyReader {
                 requests.command(2).arg("PTTL").arg(name);
             }
             let mut answers = Vec::with_capacity(names.len());
-            for _ in names {
+            for name in names {
                 let label = match connection.reply().await? {
                     Frame::Bulk(value) => label_of(value).map(Arc::from),
                     // Another program may keep a list under the name, for example.
@@ -120,7 +144,12 @@ impl KeyReader {
                     other => return Err(unexpected(other)),
                 };
                 answers.push(match connection.reply().await? {
-                    Frame::Integer(-2) => ServerAnswer::NotHeld,
+                    Frame::Integer(-2) => {
+                        entries.get(name).map_or(ServerAnswer::NotHeld, |entry| {
+                            let label = label_of(entry.token.as_str().as_bytes()).map(Arc::from);
+                            ServerAnswer::Held { label, remaining: Some(entry.left) }
+                        })
+                    }
                     // -1 for a key that never expires.
                     Frame::Integer(left) => ServerAnswer::Held {
                         label,
@@ -155,7 +184,40 @@ impl KeyReader {
                 other => Err(unexpected(other)),
             }
         };
-        self.call(token).await
+        match self.call(token).await? {
+            None => {
+                Ok(self.entries_of(&[name.to_vec()]).await?.remove(name).map(|entry| entry.token))
+            }
+            token => Ok(token),
+        }
+    }
+
+    async fn scan_page(
+        &mut self,
+        record: &Key,
+        pattern: &[u8],
+        page: u16,
+    ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
+        let fields = (0..FIELDS_OF_PAGE).map(|field| page * FIELDS_OF_PAGE + field);
+        let found =
+            self.call(async |connection| entries::read(connection, record, fields).await).await?;
+        let names = found.into_iter().map(|entry| entry.key);
+        let names = names.filter(|name| pattern::matches(pattern, name));
+        Ok((PAGE_CURSOR + u64::from(page) + 1, names.collect()))
+    }
+
+    /// The entries of these names, and maybe of others.
+    async fn entries_of(
+        &mut self,
+        names: &[Vec<u8>],
+    ) -> Result<HashMap<Vec<u8>, Entry>, ServerReport> {
+        let record = self.record_with_entries.clone().filter(|_| !names.is_empty());
+        let Some(record) = record else { return Ok(HashMap::new()) };
+        let fields: Vec<u16> = names.iter().map(|name| field_of(name)).collect();
+        let read = async |connection: &mut PrimaryConnection| {
+            entries::read(connection, &record, fields.into_iter()).await
+        };
+        Ok(self.call(read).await?.into_iter().map(|entry| (entry.key.clone(), entry)).collect())
     }
 
     async fn open(server: &CheckedServer, config: &Config) -> Result<Self, ServerReport> {
@@ -166,11 +228,16 @@ impl KeyReader {
                     server: server.address().into(),
                     connection: Some(connection),
                     cluster_facts: client.cluster_facts(),
+                    record_with_entries: None,
                 };
                 let check = async |connection: &mut PrimaryConnection| {
-                    check_reader(connection, server, config).await
+                    check_reader(connection, server, config).await?;
+                    let record = Key::internal(config.key_prefix(), "node");
+                    let is_guarded = config.settings.safety == Safety::Guarded;
+                    Ok((is_guarded && has_notice(connection, &record).await?).then_some(record))
                 };
-                reader.call(check).await.map(|()| reader)
+                reader.record_with_entries = reader.call(check).await?;
+                Ok(reader)
             }
             Err(cause) => Err(ServerReport::new(server.address(), Vote::refused(cause))),
         }

@@ -13,7 +13,7 @@ use crate::key::Key;
 use crate::node::lane::link::ScriptBy;
 use crate::protocol::op::Op;
 use crate::protocol::stage::Stage;
-use crate::quarantine::memory_use::MemoryUse;
+use crate::quarantine::memory_use::{MemoryUse, Policy};
 use crate::quarantine::observed::Observed;
 use crate::quarantine::parameters::{GuardParameters, Resharding};
 use crate::quarantine::report::{Quarantine, Reason};
@@ -159,8 +159,10 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
             evictions,
             limit,
             used,
+            policy,
+            notice,
         ] => {
-            let used = optional(used)?.unwrap_or_default();
+            let (used, policy) = (optional(used)?.unwrap_or_default(), Policy::of(policy));
             let incarnation = Incarnation {
                 id: id.into(),
                 replid: replid.into(),
@@ -171,7 +173,8 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
                 covers: optional(covers)?,
                 shortest: optional(shortest)?,
                 evictions: optional(evictions)?,
-                memory: optional(limit)?.map(|limit| MemoryUse { used, limit }),
+                memory: optional(limit)?.map(|limit| MemoryUse { used, limit, policy }),
+                notice: (!notice.is_empty()).then(|| notice.into()),
                 stage: Stage::of(stage, epoch)?,
             };
             Some((whole_number(micros)?, State::Voting(incarnation)))
@@ -189,6 +192,7 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
             stage,
             epoch,
             least,
+            evicts_record,
         ] => {
             let quarantine = Quarantine {
                 number: if number.is_empty() { 0 } else { number.parse().ok()? },
@@ -197,6 +201,7 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
                 reason: Reason::of(reason)?,
                 highest: optional(highest)?,
                 least: whole_number(least)?,
+                evicts_record: evicts_record.parse().ok()?,
                 floor: whole_number(floor)?,
                 longest: whole_number(longest)?,
                 stage: Stage::of(stage, epoch)?,
@@ -230,7 +235,7 @@ mod tests {
 
     #[test]
     fn the_state_of_an_open_server_has_its_incarnation() {
-        let reply = "open 1764000000000000 10102 1.764e+15 0 abc 7f 1 6 20 40000 30302 3 900 450";
+        let reply = "open 1764000000000000 10102 1.764e+15 0 abc 7f 1 6 20 40000 30302 3 900 450 volatile-lru text";
         let read = state(&reply.split(' ').collect::<Vec<_>>());
         let (micros, State::Voting(incarnation)) = read.unwrap() else { panic!() };
         assert_eq!(micros, 1_764_000_000_000_000);
@@ -238,14 +243,19 @@ mod tests {
         assert_eq!((&*incarnation.replid, &*incarnation.id), ("abc", "7f"));
         assert_eq!(incarnation.stage, Stage::Previous(6));
         assert_eq!(incarnation.evictions, Some(3));
-        assert_eq!(incarnation.memory, Some(MemoryUse { used: 450, limit: 900 }));
+        assert_eq!(
+            incarnation.memory,
+            Some(MemoryUse { used: 450, limit: 900, policy: Policy::Volatile })
+        );
+        assert_eq!(incarnation.notice.as_deref(), Some("text"));
     }
 
     #[test]
     fn the_state_of_a_closed_server_has_the_remaining_time_and_the_reason() {
         let number = u64::MAX.to_string();
-        let read =
-            state(&["closed", "5", "1000", "", "0", &number, "250", "flushed", "", "0", "6", "7"]);
+        let read = state(&[
+            "closed", "5", "1000", "", "0", &number, "250", "flushed", "", "0", "6", "7", "false",
+        ]);
         let (_, State::Quarantined(quarantine)) = read.unwrap() else { panic!() };
         assert_eq!((quarantine.number, quarantine.highest), (u64::MAX, None));
         assert_eq!(quarantine.left, Duration::from_millis(250));
@@ -255,10 +265,16 @@ mod tests {
     #[test]
     fn a_malformed_state_is_refused() {
         for malformed in [
-            &["open", "5", "1000", "x", "0", "abc", "7f", "0", "6", "20", "", "", "", "", ""][..],
-            &["open", "5", "1000", "7", "0", "abc", "7f", "9", "6", "20", "", "", "", "", ""],
-            &["closed", "5", "1000", "", "0", "-1", "250", "flushed", "", "0", "6", "7"],
-            &["closed", "5", "1000", "", "0", "1", "250", "bored", "", "0", "6", "7"],
+            &[
+                "open", "5", "1000", "x", "0", "abc", "7f", "0", "6", "20", "", "", "", "", "", "",
+                "",
+            ][..],
+            &[
+                "open", "5", "1000", "7", "0", "abc", "7f", "9", "6", "20", "", "", "", "", "", "",
+                "",
+            ],
+            &["closed", "5", "1000", "", "0", "-1", "250", "flushed", "", "0", "6", "7", "false"],
+            &["closed", "5", "1000", "", "0", "1", "250", "bored", "", "0", "6", "7", "false"],
             &["ajar"],
             &[],
         ] {

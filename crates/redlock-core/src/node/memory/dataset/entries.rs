@@ -1,0 +1,79 @@
+//! The double of `with_entries.lua`: the operations on locks of a server that has evicted keys.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Dataset;
+use crate::clock::millis;
+use crate::node::round::Request;
+use crate::protocol::op::Op;
+use crate::protocol::votes::ServerAnswer;
+use crate::token::label_of;
+
+impl Dataset {
+    /// Runs an operation on a key and its entry. `now` is the server's clock in milliseconds.
+    pub(crate) fn run_with_entries(&mut self, request: &Request, now: u64) -> ServerAnswer {
+        let Request { op, key, token } = request;
+        let entry = self.entries.get(key, now).cloned();
+        let left = self.entries.remaining(key, now).unwrap_or_default();
+        if let Op::Acquire { ttl, .. } | Op::Restore { ttl } = *op {
+            match (self.held.get(key, now), entry) {
+                (None, None) => return self.set_with_entry(request, millis(ttl), now),
+                (None, Some(holder)) => self.held.set(key.clone(), holder, now, now + left),
+                (Some(_), _) => {}
+            }
+            return ServerAnswer::Held { label: None, remaining: None };
+        }
+        let answer = self.compare(request, now);
+        match *op {
+            Op::Release | Op::ReleaseAndRead => {
+                for locks in [&mut self.held, &mut self.entries] {
+                    if locks.get(key, now) == Some(token) {
+                        locks.remove(key);
+                    }
+                }
+                answer
+            }
+            _ if answer != ServerAnswer::Granted => answer,
+            Op::Expire { ttl } => self.set_with_entry(request, millis(ttl), now),
+            Op::Extend { ttl } | Op::Renew { ttl } => self.extend_with_entry(request, ttl, now),
+            _ => answer,
+        }
+    }
+
+    /// `Granted` if the key or the entry has the token, and neither has another.
+    fn compare(&self, Request { key, token, .. }: &Request, now: u64) -> ServerAnswer {
+        let mut answer = ServerAnswer::NotHeld;
+        for locks in [&self.held, &self.entries] {
+            match locks.get(key, now) {
+                Some(holder) if holder != token => {
+                    return ServerAnswer::Held {
+                        label: label_of(holder.as_str().as_bytes()).map(Arc::from),
+                        remaining: locks.remaining(key, now).map(Duration::from_millis),
+                    };
+                }
+                Some(_) => answer = ServerAnswer::Granted,
+                None => {}
+            }
+        }
+        answer
+    }
+
+    /// Never shortens the lock.
+    pub(super) fn extend_with_entry(
+        &mut self,
+        request: &Request,
+        ttl: Duration,
+        now: u64,
+    ) -> ServerAnswer {
+        let left = [&self.held, &self.entries].map(|locks| locks.remaining(&request.key, now));
+        self.set_with_entry(request, left.into_iter().flatten().fold(millis(ttl), u64::max), now)
+    }
+
+    fn set_with_entry(&mut self, request: &Request, ttl: u64, now: u64) -> ServerAnswer {
+        for locks in [&mut self.held, &mut self.entries] {
+            locks.set(request.key.clone(), request.token.clone(), now, now.saturating_add(ttl));
+        }
+        ServerAnswer::Granted
+    }
+}

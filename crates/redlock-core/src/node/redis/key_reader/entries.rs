@@ -1,0 +1,84 @@
+//! Reads the entries of locks from the record of a server. `scripts/entries.lua` defines their format.
+
+use std::str;
+use std::time::Duration;
+
+use sha1::{Digest, Sha1};
+
+use super::unexpected;
+use crate::cause::Cause;
+use crate::client::PrimaryConnection;
+use crate::client::resp::Frame;
+use crate::key::Key;
+use crate::node::redis::votes::decode_time;
+use crate::token::Token;
+
+/// The entry of a lock.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) key: Vec<u8>,
+    pub(super) token: Token,
+    pub(super) left: Duration,
+}
+
+/// Whether the record has a notice that locks have entries. Without it, entries are left over from an earlier time.
+pub(super) async fn has_notice(
+    connection: &mut PrimaryConnection,
+    record: &Key,
+) -> Result<bool, Cause> {
+    connection.requests().command(3).arg("HMGET").arg(record.as_bytes()).arg("evicted");
+    let Frame::Array(fields) = connection.reply().await? else { return Ok(false) };
+    let Some([Frame::Bulk(evicted)]) = fields.exactly() else { return Ok(false) };
+    Ok(evicted.split(|byte| *byte == b' ').any(|part| part.starts_with(b"notice=")))
+}
+
+/// The number of the field that has the entry of a key.
+pub(super) fn field_of(key: &[u8]) -> u16 {
+    let hash = Sha1::digest(key);
+    u16::from_be_bytes([hash[0], hash[1]])
+}
+
+/// Returns the entries in some fields that have not ended.
+pub(super) async fn read(
+    connection: &mut PrimaryConnection,
+    record: &Key,
+    fields: impl ExactSizeIterator<Item = u16>,
+) -> Result<Vec<Entry>, Cause> {
+    let requests = connection.requests();
+    requests.command(1).arg("TIME");
+    {
+        let mut read = requests.command(2 + fields.len());
+        read.arg("HMGET").arg(record.as_bytes());
+        for field in fields {
+            read.arg(format!("entries:{field:04x}"));
+        }
+    }
+    let time = connection.reply().await?;
+    let now = decode_time(&time).ok_or_else(|| unexpected(time))? / 1_000;
+    let reply = connection.reply().await?;
+    let Frame::Array(fields) = reply else { return Err(unexpected(reply)) };
+    let fields = fields.filter_map(|field| match field {
+        Frame::Bulk(lines) => Some(lines.split(|byte| *byte == b'\n')),
+        _ => None,
+    });
+    Ok(fields.flatten().filter_map(|line| parse(line, now)).collect())
+}
+
+fn parse(line: &[u8], now: u64) -> Option<Entry> {
+    let mut parts = line.splitn(3, |byte| *byte == b' ');
+    let ends: u64 = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    let token = str::from_utf8(parts.next()?).ok()?.parse().ok()?;
+    let left = Duration::from_millis(ends.checked_sub(now)?);
+    Some(Entry { key: unescaped(parts.next()?)?, token, left })
+}
+
+fn unescaped(name: &[u8]) -> Option<Vec<u8>> {
+    let mut parts = name.split(|byte| *byte == b'%');
+    let mut key = parts.next()?.to_vec();
+    for part in parts {
+        let (code, rest) = part.split_at_checked(2)?;
+        key.push(if code == b"0A" { b'\n' } else { b'%' });
+        key.extend(rest);
+    }
+    Some(key)
+}

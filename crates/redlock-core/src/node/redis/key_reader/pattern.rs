@@ -1,0 +1,70 @@
+//! The patterns of `SCAN`, for keys that only have an entry.
+
+/// Whether a name matches a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
+pub(super) fn matches(mut pattern: &[u8], mut name: &[u8]) -> bool {
+    // What follows the last star, and the part of the name that the star has not taken.
+    let mut last_star = None;
+    while let [byte, rest @ ..] = name {
+        if let [b'*', behind @ ..] = pattern {
+            (pattern, last_star) = (behind, Some((behind, name)));
+        } else if let Some(behind) = behind_match(pattern, *byte) {
+            (pattern, name) = (behind, rest);
+        } else if let Some((behind, [_, untaken @ ..])) = last_star {
+            (pattern, name, last_star) = (behind, untaken, Some((behind, untaken)));
+        } else {
+            return false;
+        }
+    }
+    pattern.iter().all(|byte| *byte == b'*')
+}
+
+/// The rest of the pattern, if its first element matches the byte.
+fn behind_match(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    let (is_match, rest) = match pattern {
+        [] => return None,
+        [b'?', rest @ ..] => (true, rest),
+        [b'[', b'^', set @ ..] => {
+            let (is_member, rest) = find_in_set(set, byte);
+            (!is_member, rest)
+        }
+        [b'[', set @ ..] => find_in_set(set, byte),
+        [b'\\', one, rest @ ..] | [one, rest @ ..] => (*one == byte, rest),
+    };
+    is_match.then_some(rest)
+}
+
+/// Whether a set has the byte, and the pattern behind the set.
+fn find_in_set(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
+    let mut is_member = false;
+    loop {
+        let (from, to, rest) = match set {
+            [] => return (is_member, set),
+            [b']', rest @ ..] => return (is_member, rest),
+            [b'\\', one, rest @ ..] => (one, one, rest),
+            [from, b'-', to, rest @ ..] => (from.min(to), from.max(to), rest),
+            [one, rest @ ..] => (one, one, rest),
+        };
+        is_member |= (from..=to).contains(&&byte);
+        set = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_match_as_on_a_server() {
+        for (pattern, matched, unmatched) in [
+            ("order:*", "order:", "orders"),
+            ("*:*2", "a:2:12", "a:21"),
+            ("a?c", "abc", "ac"),
+            ("k#[0-9rw]*", "k#r12", "k#x"),
+            ("[^a-c]", "d", "b"),
+            (r"\*[\]]", "*]", "a]"),
+        ] {
+            assert!(matches(pattern.as_bytes(), matched.as_bytes()), "{pattern}");
+            assert!(!matches(pattern.as_bytes(), unmatched.as_bytes()), "{pattern}");
+        }
+    }
+}
