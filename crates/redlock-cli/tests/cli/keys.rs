@@ -47,7 +47,7 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     fleet.reset_stats().await;
     let listed = list(&fleet, &["--json"]).await;
     let commands = fleet.commands().await;
-    assert!(commands.keys().eq(["getrange", "pttl"]), "{commands:?}");
+    assert!(commands.keys().eq(["getrange", "hmget", "pttl"]), "{commands:?}");
     let locks_in_json = listed.json();
     assert_eq!(keys(&listed), ["job", "order:1", "order:2"], "{listed:?}");
     assert_eq!(locks_in_json["complete"], true);

@@ -1,8 +1,9 @@
-//! What `redlock doctor` says about the memory of a server.
+//! The commands on a server that is full, or nearly so.
 
-use redlock_tests::{Fleet, HANG, RedisServer, eventually};
+use redlock_core::{Config, Redlock};
+use redlock_tests::{Fleet, HANG, RedisServer, eventually, keep_entries, provision};
 
-use super::{Running, answered, ended, with_servers};
+use super::{DEADLINE, Running, answered, ended, with_servers};
 
 #[tokio::test]
 async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a_quarantine() {
@@ -35,7 +36,7 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
 
     server.config_set("maxmemory", "16mb").await;
     let report = doctor(69, "It has evicted keys").await;
-    assert!(report.contains("REDLOCK_CHECKS_EVICTION=warn"), "{report}");
+    assert!(report.contains("protected against evictions afterwards"), "{report}");
     // A process that uses locks records the quarantine.
     server.config_set("maxmemory", "0").await;
     let _waiting = Running::start(with_servers(&fleet, &["run", "job", "--", "true"]));
@@ -44,4 +45,54 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
         report.contains("It has evicted keys") && report.contains("without a limit"),
         "{report}"
     );
+}
+
+#[tokio::test]
+async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
+    let fleet = Fleet::start(1).await;
+    let config = Config::servers(fleet.urls()).label("web-1").server_deadline(DEADLINE);
+    let holder = Redlock::new(config.build().unwrap());
+    provision(&holder).await;
+    keep_entries(&fleet, &holder).await;
+    let mut guards = Vec::new();
+    for key in ["order:1", "order:50%\n", "job"] {
+        guards.push(holder.lock(key).renew(true).wait(HANG).await.unwrap());
+    }
+    let after_eviction = async |arguments: &[&str]| {
+        fleet[0].evict_all().await;
+        answered(|| with_servers(&fleet, &[arguments, &["--json"]].concat())).await.json()
+    };
+    assert_eq!(after_eviction(&["doctor"]).await["servers"][0]["memory"]["locks_protected"], true);
+    assert_eq!(after_eviction(&["inspect", "job"]).await["holder"], "web-1");
+    let listed = after_eviction(&["ls", "order:*"]).await;
+    let keys: Vec<_> =
+        listed["locks"].as_array().unwrap().iter().map(|lock| &lock["key"]).collect();
+    assert_eq!(keys, ["order:1", "order:50%\n"], "{listed}");
+    assert_eq!(listed["locks"][0]["holder"], "web-1");
+    assert_eq!(after_eviction(&["release", "job", "--force", "--yes"]).await["released"], true);
+    assert_eq!(after_eviction(&["inspect", "job"]).await["locked"], false);
+}
+
+#[tokio::test]
+async fn a_job_whose_key_may_be_evicted_is_skipped_in_one_line() {
+    let options = RedisServer::options().maxmemory(32 << 20, "allkeys-lru");
+    for evicts_record in [false, true] {
+        let fleet = Fleet::start_with(1, options.clone()).await;
+        assert_eq!(answered(|| with_servers(&fleet, &["provision"])).await.code, Some(0));
+        let job = || {
+            with_servers(
+                &fleet,
+                &["run", "--quiet", "--min-hold", "30s", "job", "--", "echo", "ran"],
+            )
+        };
+        assert_eq!(answered(job).await.stdout, "ran\n");
+        fleet[0].evict_all().await;
+        if evicts_record {
+            fleet[0].delete("{redlock}:node").await;
+        }
+        let second = ended(job()).await;
+        assert_eq!((second.code, &*second.stdout), (Some(69), ""), "{second:?}");
+        let is_explained = second.stderr.contains("may have evicted the key of the job");
+        assert!(is_explained && second.stderr.lines().count() == 1, "{second:?}");
+    }
 }

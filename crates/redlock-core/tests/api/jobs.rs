@@ -152,3 +152,25 @@ async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
     sleep(8 * SECOND).await;
     assert_eq!(cluster.server(0).holder("report"), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_job_is_skipped_at_the_first_eviction_and_not_repeated_after_later_ones() {
+    for servers in [1, 3] {
+        let (cluster, [one, other]) = service(servers).await;
+        for second_run in [ErrorKind::Unavailable, ErrorKind::Contended] {
+            assert_eq!(run(&one).await, Ok(()));
+            cluster.servers().for_each(|server| server.evict());
+            sleep(3 * SECOND).await;
+            assert_eq!(run(&other).await, Err(second_run));
+            sleep(60 * SECOND).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_runs_after_the_first_eviction_if_the_server_has_granted_no_lock_lately() {
+    let (cluster, _) = service(1).await;
+    sleep(3_600 * SECOND).await;
+    cluster.server(0).evict();
+    assert_eq!(run(&cluster.redlock()).await, Ok(()));
+}

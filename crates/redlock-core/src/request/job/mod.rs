@@ -14,10 +14,12 @@ use self::sightings::Sightings;
 use super::acquisition::or_closed;
 use super::{LockRequest, ReportOutage};
 use crate::cause::CauseKind;
+use crate::clock::micros;
 use crate::error::{ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::key::Key;
 use crate::lock::attempt::AcquireParams;
+use crate::quarantine::state::State;
 use crate::report::{ServerAnswer, ServerReport};
 
 /// How long attempts are repeated while connections open, or while machines that started together split the votes.
@@ -148,9 +150,25 @@ impl<'r> Job<'r> {
                 if let Some(sighting) = self.sightings.look(&keys, error, &request.context).await {
                     return Err(sighting.into());
                 }
+                if keys.iter().any(|key| self.may_be_evicted(key)) {
+                    return Err(LockError::skipped(
+                        "a full lock server may have evicted the key of the job",
+                    ));
+                }
             }
         }
         Ok(result)
+    }
+
+    /// Whether a server may have evicted the key of an earlier run. That key has no entry, so nothing shows the run.
+    fn may_be_evicted(&self, key: &Key) -> bool {
+        let (group, _) = self.request.context.locate(key);
+        // The counters only show roughly when a lock was granted.
+        let recent = micros(self.request.context.config.quarantine()).saturating_mul(2);
+        let since = group.states().proposals().clock().saturating_sub(recent);
+        group.reports().iter().flatten().any(|report| {
+            matches!(&report.state, State::Quarantined(quarantine) if quarantine.may_have_evicted_lock_since(since))
+        })
     }
 }
 
