@@ -1,6 +1,6 @@
-//! The default mode on a cluster and on a server with a memory limit, compared with one server without a limit.
+//! The default mode on a cluster, on a server with a memory limit and on one that has evicted keys, compared with one server without a limit.
 
-use redlock_tests::{Fleet, RedisCluster, RedisServer};
+use redlock_tests::{Fleet, RedisCluster, RedisServer, keep_entries};
 
 use crate::contender::{Contender, Library};
 use crate::goal::Bound::AtLeast;
@@ -20,6 +20,8 @@ const BUSY_FROM: usize = 64;
 /// The index of the server without a limit.
 const REFERENCE: usize = 0;
 
+const HAS_EVICTED: &str = "has evicted";
+
 const RATE: &str = "locks/one server";
 
 pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
@@ -27,16 +29,21 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     let single = Fleet::start(1).await;
     let cluster = RedisCluster::start().await;
     let evicts = RedisServer::options().maxmemory(MEMORY_LIMIT, "volatile-lru");
-    let limited = Fleet::start_with(1, evicts).await;
+    let limited = Fleet::start_with(1, evicts.clone()).await;
+    let evicted = Fleet::start_with(1, evicts).await;
     // The name, the URLs, the processes, and the least rate relative to one server.
-    let setups: [(_, _, Vec<&RedisServer>, _); 3] = [
+    let setups: [(_, _, Vec<&RedisServer>, _); 4] = [
         ("one server", single.urls(), single.iter().collect(), None),
         ("cluster", vec![cluster.url()], cluster.iter().collect(), Some(0.9)),
         ("volatile-lru", limited.urls(), limited.iter().collect(), Some(0.8)),
+        (HAS_EVICTED, evicted.urls(), evicted.iter().collect(), None),
     ];
     let mut contenders = Vec::new();
-    for (_, urls, servers, _) in &setups {
+    for (name, urls, servers, _) in &setups {
         let contender = Contender::connect(Library::Guarded, urls).await?;
+        if let (HAS_EVICTED, Contender::Ours(redlock)) = (*name, &contender) {
+            keep_entries(&evicted, redlock).await;
+        }
         warm_up(servers.iter().copied(), &contender).await?;
         contenders.push(contender);
     }

@@ -47,7 +47,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use redlock_tests::{CounterResets, Fleet, History, RedisServer, Stamp, check, check_tokens};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tempfile::TempDir;
@@ -89,7 +89,7 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         server = server.own_clock();
     }
     if options.may_evict() {
-        server = injector::evicting(server);
+        server = injector::evicting(server, options.full_cache.as_deref());
     }
     let fleet = Fleet::start_with(options.all_servers(), server.clone()).await;
     let needs_spares = options.kinds().into_iter().any(Kind::needs_a_spare);
@@ -125,12 +125,15 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         }
     };
     let sample = async || Sample::of_servers(&scene.fleet).await;
-    let (injected, resharded, samples, ()) = tokio::join!(
+    let lasts = Duration::from_secs(options.seconds);
+    let cache = OptionFuture::from(options.full_cache.as_ref().map(|_| scene.keep_full(lasts)));
+    let (injected, evicted_locks, resharded, samples, ()) = tokio::join!(
         injector::inject(&scene, Plan::of(options)),
+        cache,
         resharded,
         growth::measure(options, sample),
         // The last fault may end sooner.
-        sleep(Duration::from_secs(options.seconds)),
+        sleep(lasts),
     );
     let last = Stamp::now();
     if options.reshard {
@@ -139,6 +142,9 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     }
     callers.iter().for_each(Callers::stop_checking_locks);
     let mut finished = scene.load.finish().await;
+    if let Some(evicted_locks) = evicted_locks {
+        finished.tally.add(report::EVICTED, evicted_locks as usize);
+    }
     finished.samples.insert("servers".to_owned(), samples);
     if !options.may_leave_locks() {
         // A client waits for a suspended server for one TTL. If that is long, no key may be set after its end.

@@ -59,6 +59,10 @@ pub struct Options {
     /// The kinds of faults, separated by commas. By default all except `clock`; for HTTP and growth those that end soon.
     #[arg(long, value_enum, value_delimiter = ',', help_heading = "Faults")]
     pub only: Vec<Kind>,
+    /// Instead of other faults, a cache keeps all servers full under this `maxmemory-policy`, such as `volatile-lru`.
+    #[arg(long, value_name = "POLICY", help_heading = "Faults")]
+    #[arg(conflicts_with_all = ["cluster", "growth", "only"])]
+    pub full_cache: Option<String>,
     /// The average interval between faults.
     #[arg(long, value_parser = parse_duration, default_value = "400ms", help_heading = "Faults")]
     #[arg(default_value_ifs = [("growth", "true", "20s"), ("client", "http", "2500ms"), ("cluster", "true", "15s"), ("name", "true", "18s")])]
@@ -118,6 +122,9 @@ pub struct Options {
     /// Whether servers that lost their data are kept from voting.
     #[arg(long, value_enum, default_value_t = Switch::On, help_heading = "Mistakes that the checks have to find")]
     pub guard: Switch,
+    /// Whether clients notice evictions. With `off`, their check of evictions is `warn`.
+    #[arg(long, value_enum, default_value_t = Switch::On, help_heading = "Mistakes that the checks have to find")]
+    pub eviction_check: Switch,
     /// Whether the web services lock.
     #[arg(long, value_enum, default_value_t = Switch::On, help_heading = "Mistakes that the checks have to find")]
     pub lock: Switch,
@@ -167,6 +174,7 @@ impl Options {
         let is_steady = self.growth || self.client == Client::Http;
         let is_chosen = |kind: Kind| match self.only.is_empty() {
             false => self.only.contains(&kind),
+            true if self.full_cache.is_some() => false,
             // Latency would grow while a majority is suspended.
             true if self.growth => kind.ends_soon() && kind != Kind::StopMajority,
             true if is_steady => kind.ends_soon(),
@@ -191,7 +199,7 @@ impl Options {
 
     /// Whether the servers have a memory limit and an eviction policy.
     pub(crate) fn may_evict(&self) -> bool {
-        self.kinds().contains(&Kind::Evict)
+        self.full_cache.is_some() || self.kinds().contains(&Kind::Evict)
     }
 
     /// The number of servers in all groups.

@@ -110,6 +110,7 @@ impl Report {
             ("commands without an answer", self.tally.of(UNRELEASED), None),
             ("clients that failed", self.clients_failed, None),
             ("held locks", held, Some(1)),
+            (EVICTED, self.tally.of(EVICTED), Some(options.full_cache.is_some().into())),
             ("percent of the run with new locks", self.available_percent, Some(available)),
         ] {
             match least {
@@ -175,6 +176,9 @@ pub(crate) fn available_percent(history: &History, run: Range<Stamp>, ttl: Durat
     });
     100 * acquired.collect::<BTreeSet<_>>().len() / (period(run.end) + 1)
 }
+
+/// Keys of locks that a full cache has evicted.
+pub(crate) const EVICTED: &str = "evicted locks";
 
 /// Commands that a server had not confirmed when the client ended.
 pub(crate) const UNRELEASED: &str = "unreleased";

@@ -77,6 +77,9 @@ fn redlock(config: ConfigBuilder, options: &Options, label: &str, ahead: f64) ->
     // By default the plain mode refuses servers that may evict.
     let config = match options.guard == Switch::Off && options.may_evict() {
         true => config.check(ServerCheck::Eviction, CheckPolicy::Ignore),
+        false if options.eviction_check == Switch::Off => {
+            config.check(ServerCheck::Eviction, CheckPolicy::Warn)
+        }
         false => config,
     };
     let config = match options.max_clock_skew {

@@ -326,6 +326,40 @@ async fn records_stay_while_volatile_lru_evicts_a_cache() {
 }
 
 #[tokio::test]
+async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests() {
+    let server = RedisServer::options().maxmemory(4 << 20, "volatile-ttl").start().await;
+    let config =
+        || redlock_core::Config::servers([server.url()]).server_deadline(Duration::from_secs(4));
+    let processes = [(); 2].map(|()| Redlock::new(config().build().unwrap()));
+    redlock_tests::provision(&processes[0]).await;
+    redlock_tests::keep_entries([&server], &processes[0]).await;
+    redlock_tests::all_vote(&processes[1]).await;
+    let work = Work::default();
+    let [one, other] =
+        processes.map(|redlock| work.app(IdempotencyLayer::new(redlock, records(&server))));
+    let running = start(&work, &one, "running").await;
+    let cached = "x".repeat(10_000);
+    let cache = async || {
+        server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, 30 * TIMEOUT).await
+    };
+    eventually(TIMEOUT, "the lock to be evicted", async || {
+        cache().await;
+        server.keys().await.iter().all(|key| key.starts_with("cache:"))
+    })
+    .await;
+    assert_eq!(pay(&other, "running").await, (423, false));
+    work.gate.open();
+    assert!(running.await.unwrap());
+    for number in 0..20 {
+        for (app, replayed) in [(&one, false), (&other, true)] {
+            cache().await;
+            assert_eq!(pay(app, &number.to_string()).await, (201, replayed));
+        }
+    }
+    assert_eq!(work.times(), 21);
+}
+
+#[tokio::test]
 async fn records_do_not_fill_a_server_until_it_evicts_locks() {
     let server = RedisServer::options().maxmemory(8 << 20, "volatile-lru").start().await;
     let (records, work) = (records(&server), Work::default());

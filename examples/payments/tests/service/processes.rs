@@ -5,7 +5,8 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_tests::eventually;
+use redlock_core::{Config, Redlock};
+use redlock_tests::{RedisServer, eventually, keep_entries, provision};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -244,4 +245,39 @@ fn the_systemd_unit_waits_for_the_grace_period_and_the_release_of_locks() {
         UNIT.lines().filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
     let variables = variables.chain([("REDLOCK_SERVERS", "redis://locks")]);
     assert!(redlock_core::Config::from_vars(variables).unwrap().build().is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn payments_are_charged_once_with_their_locks_on_a_cache_that_is_always_full() {
+    let server = RedisServer::options().maxmemory(4 << 20, "volatile-ttl").start().await;
+    let operator = Redlock::new(Config::servers([server.url()]).build().unwrap());
+    provision(&operator).await;
+    keep_entries([&server], &operator).await;
+    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let mut command = command(&database);
+    command.env("REDLOCK_SERVERS", server.url()).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command.env("PAYMENTS_PROVIDER", &provider.url);
+    let services = [0, 1].map(|_| Service::start(&mut command));
+
+    let cached = "x".repeat(100_000);
+    let cache = async || {
+        server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, PATIENCE).await
+    };
+    let duplicate = async {
+        provider.requests(1).await;
+        eventually(TIMEOUT, "the locks are evicted", async || {
+            cache().await;
+            server.keys().await.iter().all(|key| key.starts_with("cache:"))
+        })
+        .await;
+        assert_eq!(services[1].pay("first", "alice", 100).await.status, 423);
+        provider.answer(201);
+    };
+    let (first, ()) = tokio::join!(services[0].pay("first", "alice", 100), duplicate);
+    assert_eq!(first.status, 201, "{first:?}");
+    for number in 0..10 {
+        cache().await;
+        assert_eq!(services[number % 2].pay(&number.to_string(), "alice", 100).await.status, 201);
+    }
+    assert_eq!(provider.requests(11).await.len(), 11);
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, cmd, pipe};
 use redlock_tests::{RedisServer, ServerOptions, Stamp};
@@ -28,11 +29,23 @@ const BATCH: u64 = 32;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Gives a server a memory limit and an eviction policy.
-pub(crate) fn evicting(server: ServerOptions) -> ServerOptions {
-    server.maxmemory(LIMIT, POLICY)
+pub(crate) fn evicting(server: ServerOptions, policy: Option<&str>) -> ServerOptions {
+    server.maxmemory(LIMIT, policy.unwrap_or(POLICY))
 }
 
 impl Scene {
+    /// Keeps all servers full for a time. Returns the number of evicted keys that were not of the cache.
+    pub(crate) async fn keep_full(&self, lasts: Duration) -> u64 {
+        let end = Instant::now() + lasts;
+        let fill = async |server| {
+            let mut cache = Cache::on(server).await?;
+            cache.write_until(end).await?;
+            cache.other_evictions().await
+        };
+        let evicted = join_all(self.fleet.iter().map(fill)).await;
+        evicted.into_iter().map(|evicted| evicted.expect("the cache can be written")).sum()
+    }
+
     /// Fills a server while it has locks, and empties the cache afterwards.
     pub(super) async fn evict(&self, fault: &Fault) -> RedisResult<()> {
         let server = &self.fleet[fault.server];
@@ -97,7 +110,10 @@ impl Cache {
             }
             self.write().await?;
         }
-        let end = Instant::now() + lasts;
+        self.write_until(Instant::now() + lasts).await
+    }
+
+    async fn write_until(&mut self, end: Instant) -> RedisResult<()> {
         while Instant::now() < end {
             self.write().await?;
             sleep(PAUSE).await;

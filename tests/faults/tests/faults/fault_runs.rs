@@ -229,6 +229,17 @@ async fn plain_locks_overlap_when_a_server_evicts_them() {
     plain_locks_overlap(Options { servers: 1, only: vec![Kind::Evict], ..Options::new() }).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cache_that_stays_full_grants_locks_that_exclude_each_other_unless_the_check_only_warns()
+{
+    let options = Options { servers: 1, full_cache: Some("volatile-ttl".into()), ..Options::new() };
+    let report = run_until(options.clone(), |report| report.available_percent > 50).await;
+    assert_eq!(report.expect("hardly any lock was acquired").problems(), Vec::<String>::new());
+    let options = Options { eviction_check: Switch::Off, ..options };
+    let report = run_until(options, |report| !report.exclusion.overlaps.is_empty()).await;
+    assert!(report.is_some(), "the checker found no overlap");
+}
+
 /// The faults follow each other closely, so some of them hit a quarantine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_on_a_cluster_exclude_each_other_while_the_owner_of_their_slot_changes() {
