@@ -13,12 +13,12 @@ pub enum Safety {
     /// token](crate::FencingToken).
     ///
     /// A server is in quarantine after a restart, a flush, a restore from a backup, or a failover and failback. The
-    /// same happens if the key `{redlock}:fence` is deleted, or if the server has [evicted](ServerCheck::Eviction) any
+    /// same happens if the key `{redlock}:fence` is deleted, or if the server [evicts](ServerCheck::Eviction) its first
     /// key. A server that is used for the first time votes at once if it has run for one `max_ttl`. The guide has a
     /// table of the [downtime](crate::guide::servers#downtime).
     ///
     /// Each server stores two extra keys under the key prefix, `{redlock}:node` and `{redlock}:fence`. Together they
-    /// take less than 150 kilobytes.
+    /// take less than 150 kilobytes, or a few megabytes on a server that has evicted keys.
     #[default]
     Guarded,
     /// The published algorithm. A server that restarts without its data votes at once, and may grant locks
@@ -46,12 +46,12 @@ pub enum ServerCheck {
     /// The server can't evict a lock without the library noticing. A server can evict keys if it has a `maxmemory`, and
     /// a `maxmemory-policy` other than `noeviction`.
     ///
-    /// With [`Refuse`](CheckPolicy::Refuse), such a server votes in the guarded mode as long as it evicts nothing. Each
-    /// eviction of any key begins a quarantine, so a cache that is always full grants no locks. The log warns when a
-    /// server is 80% full. The plain mode can't detect evictions, so it refuses a server that can evict keys. The
+    /// With [`Refuse`](CheckPolicy::Refuse), such a server votes in the guarded mode. Its first eviction begins one
+    /// quarantine, after which locks [outlast evictions](crate::guide::one_server#a-server-that-evicts-keys). The log warns
+    /// when a server is 80% full. The plain mode can't detect evictions, so it refuses a server that can evict keys. The
     /// guarded mode refuses it only if `INFO` has no `evicted_keys`.
     ///
-    /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), a full server votes as well, and an evicted
+    /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), there is no such pause, and an evicted
     /// lock can get a second holder. The quarantine after an eviction does not apply to such a process. So it can also get
     /// the evicted lock of a process that has the default policy, and only the default policy in all processes gives the
     /// guarantee.
