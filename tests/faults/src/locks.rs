@@ -135,7 +135,9 @@ impl Holder {
             // The recorded end of the validity counts, whether or not the extension succeeds.
             join_all(guards.iter().map(|guard| guard.extend(ttl))).await;
         }
-        let outstay = self.job.options.may_leave_locks() && self.chance(0.05);
+        // A full cache takes no renewed lock away, so its key would stay locked for the rest of the run.
+        let would_end = !renew || self.job.options.full_cache.is_none();
+        let outstay = would_end && self.job.options.may_leave_locks() && self.chance(0.05);
         let until = (!outstay).then_some(until);
         let holds = guards.iter().zip(&mut recorded);
         let holds = holds.map(|(guard, recorded)| self.hold(guard, recorded, until, stop.clone()));

@@ -244,7 +244,7 @@ fn the_systemd_unit_waits_for_the_grace_period_and_the_release_of_locks() {
     let variables =
         UNIT.lines().filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
     let variables = variables.chain([("REDLOCK_SERVERS", "redis://locks")]);
-    assert!(redlock_core::Config::from_vars(variables).unwrap().build().is_ok());
+    assert!(Config::from_vars(variables).unwrap().build().is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
