@@ -64,7 +64,9 @@ pub mod servers {}
 /// [`LockRequest`](crate::LockRequest), [`Lease`](crate::Lease), [`fencing`](crate::fencing).
 pub mod timing {}
 
+/// [end]: crate::guide::timing#the-end-of-the-process
 /// [min_hold]: crate::LockRequest::min_hold
+/// [name]: crate::guide::one_server#a-host-name-that-follows-the-primary
 #[doc = include_str!("scheduled_jobs.md")]
 ///
 /// ## In the API
