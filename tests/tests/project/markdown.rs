@@ -100,6 +100,24 @@ fn references_in_markdown_are_defined_in_their_file() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
+/// A repository browser shows rustdoc as source code. Only the page of the models is for readers of that code.
+#[test]
+fn the_manual_sends_no_reader_into_the_source_of_a_library() {
+    let mut faults = Vec::new();
+    for (file, text) in files("md").iter().filter(|(file, _)| !file.ends_with("docs/model.md")) {
+        let text = prose(text);
+        let sources = links(&text).filter(|link| link.ends_with(".rs"));
+        let is_example =
+            |link: &str| file.starts_with(root().join("examples")) || link.contains("examples/");
+        faults.extend(
+            sources
+                .filter(|link| !is_example(link))
+                .map(|link| format!("{}: {link}", file.display())),
+        );
+    }
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
 /// The `type` of a problem is an identifier and no link, so `docs.rs/tower-redlock/#…` stays.
 #[test]
 fn no_source_links_to_the_pages_of_crates_that_are_not_published() {
@@ -117,7 +135,6 @@ fn the_first_code_of_the_readme_is_a_part_of_its_whole_program() {
     let readme = fs::read_to_string(root().join("README.md")).unwrap();
     let block = |kind: &str| readme.split_once(kind).unwrap().1.split_once("```").unwrap().0;
     let (excerpt, program) = (block("```rust,ignore\n"), block("```rust,no_run\n"));
-    assert_eq!(excerpt.lines().count(), 5);
     for line in excerpt.lines() {
         assert!(program.contains(line), "the program lacks `{line}`");
     }

@@ -241,7 +241,7 @@ impl ConfigBuilder {
     /// With this setting, a key whose group changes is locked on a majority of both its old and its new group. The lock
     /// therefore excludes processes that know only the old groups, and processes that know only the new groups.
     /// [`epoch`](Self::epoch) must be larger than in the old configuration.
-    /// [`Redlock::finish_resharding`](crate::Redlock::finish_resharding) lists the steps.
+    /// [The guide](crate::guide::resharding) lists the steps.
     ///
     /// Each previous group must either have the same servers as one new group, or share no server with the new groups.
     ///

@@ -7,23 +7,21 @@
 
 /// [cut-off]: crate::guide::one_server#a-primary-that-is-cut-off
 /// [downtime]: crate::guide::servers#downtime
-/// [fencing]: crate::fencing
 /// [persistence]: crate::guide::servers#persistence
-/// [safety]: crate::Safety::Plain
 /// [servers]: crate::guide::servers
-/// [services]: crate::guide::one_server#services
+/// [services]: crate::guide::services
 /// [timing]: crate::guide::timing#renewal
 #[doc = include_str!("default_mode.md")]
 ///
 /// ## In the API
 ///
 /// [`Safety`](crate::Safety), [`ConfigBuilder::max_ttl`](crate::ConfigBuilder::max_ttl),
-/// [`FencingToken`](crate::FencingToken).
+/// [`fencing`](crate::fencing).
 pub mod default_mode {}
 
-/// [plain]: crate::guide::default_mode#the-plain-mode
+/// [growing]: crate::guide::resharding#from-one-server-to-three
 /// [quarantine]: crate::guide::default_mode
-/// [servers]: crate::guide::servers
+/// [services]: crate::guide::services
 /// [permissions]: crate::guide::servers#permissions
 /// [passwords]: crate::guide::servers#passwords-and-tokens-that-change
 /// [tls]: crate::guide::servers#tls
@@ -37,20 +35,34 @@ pub mod default_mode {}
 /// [`ConfigBuilder::durable`](crate::ConfigBuilder::durable), [`Safety`](crate::Safety).
 pub mod one_server {}
 
-/// [builder]: crate::ConfigBuilder
-/// [credentials]: crate::Server::credentials
+/// [eviction]: crate::guide::one_server#a-server-that-evicts-keys
+/// [one]: crate::guide::one_server
+/// [plain]: crate::guide::default_mode#the-plain-mode
+/// [sentinel]: crate::guide::one_server#sentinel
+#[doc = include_str!("services.md")]
+pub mod services {}
+
+/// [servers]: crate::guide::servers
+#[doc = include_str!("resharding.md")]
+///
+/// ## In the API
+///
+/// [`ConfigBuilder::previous`](crate::ConfigBuilder::previous), [`ConfigBuilder::epoch`](crate::ConfigBuilder::epoch),
+/// [`Redlock::finish_resharding`](crate::Redlock::finish_resharding).
+pub mod resharding {}
+
 /// [cut-off]: crate::guide::one_server#a-primary-that-is-cut-off
-/// [durable]: crate::ConfigBuilder::durable
 /// [eviction]: crate::guide::one_server#a-server-that-evicts-keys
 /// [one]: crate::guide::one_server
 /// [quarantine]: crate::guide::default_mode
-/// [resharding]: crate::Redlock::finish_resharding
-/// [growing]: crate::guide::one_server#from-one-server-to-three
+/// [resharding]: crate::guide::resharding#more-or-fewer-groups
+/// [growing]: crate::guide::resharding#from-one-server-to-three
 #[doc = include_str!("servers.md")]
 ///
 /// ## In the API
 ///
-/// [`Config`](crate::Config), [`ServerCheck`](crate::ServerCheck),
+/// [`ConfigBuilder`](crate::ConfigBuilder), [`ServerCheck`](crate::ServerCheck),
+/// [`Server::credentials`](crate::Server::credentials),
 /// [`Redlock::provision`](crate::Redlock::provision), [`Redlock::ready`](crate::Redlock::ready),
 /// [`Redlock::health`](crate::Redlock::health).
 pub mod servers {}
@@ -65,7 +77,6 @@ pub mod servers {}
 pub mod timing {}
 
 /// [end]: crate::guide::timing#the-end-of-the-process
-/// [min_hold]: crate::LockRequest::min_hold
 /// [name]: crate::guide::one_server#a-host-name-that-follows-the-primary
 #[doc = include_str!("scheduled_jobs.md")]
 ///

@@ -73,27 +73,10 @@ impl Redlock {
     /// Ends a resharding: the servers refuse processes with the [`previous`](crate::ConfigBuilder::previous)
     /// groups, and accept processes with the new ones alone.
     ///
-    /// To move keys to other groups while all services run:
-    ///
-    /// 1. Start the new servers.
-    /// 2. Lock a key in one process with the new groups, with [`previous`](crate::ConfigBuilder::previous) and with a
-    ///    larger [`epoch`](crate::ConfigBuilder::epoch), such as `redlock run first-contact -- true`. Otherwise a process
-    ///    that lacks `previous` could be the first one, and the servers would accept it.
-    /// 3. Replace all processes, one after the other, by processes with these settings.
-    /// 4. Call this in one process. It takes one [`max_ttl`](crate::ConfigBuilder::max_ttl), and about 2 seconds more for
-    ///    each server.
-    /// 5. Replace all processes by processes without `previous`. Then stop the old servers for good.
-    ///
-    /// Until step 4, the servers refuse processes that have the new groups but no `previous`. After step 4, they
-    /// refuse processes that have only the old groups. In [`Safety::Plain`](crate::Safety::Plain), servers can't
-    /// refuse processes and this call does nothing, so stop old processes and clients of other libraries yourself.
-    ///
-    /// - **To go back** before step 4, deploy the old configuration again. After step 4, finish the remaining step,
-    ///   and then move the keys back in a second resharding.
-    /// - **If a server is gone for good,** start an empty one at its address. Step 4 needs all servers.
-    /// - **If a majority of a group loses its data** between step 2 and 5, the group may accept only processes with
-    ///   `previous`. Repeat step 4 then. If its servers stay in quarantine, start such a process.
-    /// - **A token from [`into_token`](crate::Guard::into_token)** can't be used by a process of a later step.
+    /// This is step 4 of [moving locks to other servers](crate::guide::resharding), so follow the earlier steps first. Call
+    /// it in one process, after all processes have the new groups and `previous`. It takes one
+    /// [`max_ttl`](crate::ConfigBuilder::max_ttl), and about 2 seconds more for each server. In
+    /// [`Safety::Plain`](crate::Safety::Plain), it does nothing.
     ///
     /// ```no_run
     /// # async fn finish() -> Result<(), Box<dyn std::error::Error>> {
