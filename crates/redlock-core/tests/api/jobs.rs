@@ -174,3 +174,20 @@ async fn a_job_runs_after_the_first_eviction_if_the_server_has_granted_no_lock_l
     cluster.server(0).evict();
     assert_eq!(run(&cluster.redlock()).await, Ok(()));
 }
+
+/// An empty server is like a cache on which the first process of a deployment begins its quarantine.
+#[tokio::test(start_paused = true)]
+async fn an_eviction_during_another_quarantine_skips_a_job_only_if_the_server_has_had_locks() {
+    for (has_had_locks, expected) in [(true, Err(ErrorKind::Unavailable)), (false, Ok(()))] {
+        let (cluster, [one, _]) = service(1).await;
+        let server = cluster.server(0);
+        if has_had_locks {
+            server.restart()
+        } else {
+            server.restart_empty()
+        }
+        sleep(5 * SECOND).await;
+        server.evict();
+        assert_eq!(run(&one).await, expected);
+    }
+}
