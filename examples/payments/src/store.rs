@@ -80,6 +80,8 @@ pub(crate) struct Account {
     balance_cents: i64,
     /// The number of charged payments.
     charges: i64,
+    /// The number of withdrawals.
+    withdrawals: i64,
 }
 
 /// An entry of the ledger. A withdrawal has no `payment_id`.
@@ -251,7 +253,8 @@ pub(crate) async fn account(
 ) -> Result<Account> {
     let account = query_as(
         "SELECT id AS account, balance_cents,
-                (SELECT count(*) FROM ledger WHERE account = accounts.id AND payment IS NOT NULL) AS charges
+                (SELECT count(*) FROM ledger WHERE account = accounts.id AND payment IS NOT NULL) AS charges,
+                (SELECT count(*) FROM ledger WHERE account = accounts.id AND payment IS NULL) AS withdrawals
          FROM accounts WHERE id = $1",
     );
     let account = account.bind(id).fetch_optional(database).await?;

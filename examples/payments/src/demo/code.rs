@@ -11,10 +11,11 @@ use serde::Serialize;
 const BEGIN: &str = "// ANCHOR: ";
 const END: &str = "// ANCHOR_END: ";
 
-const SOURCES: [(&str, &str); 5] = [
+const SOURCES: [(&str, &str); 6] = [
     ("src/app.rs", include_str!("../app.rs")),
     ("src/payments.rs", include_str!("../payments.rs")),
     ("src/demo/account_lock.rs", include_str!("account_lock.rs")),
+    ("src/demo/data_loss.rs", include_str!("data_loss.rs")),
     ("src/demo/redis_servers.rs", include_str!("redis_servers.rs")),
     ("src/demo/without_lock.rs", include_str!("without_lock.rs")),
 ];

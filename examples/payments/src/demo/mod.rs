@@ -3,6 +3,7 @@
 mod account_lock;
 mod bursts;
 mod code;
+mod data_loss;
 pub(crate) mod redis_servers;
 mod servers;
 mod without_lock;
@@ -27,7 +28,7 @@ pub(crate) struct Demo {
     pub(crate) url: String,
     pub(crate) http: reqwest::Client,
     pub(crate) locks: Locks,
-    /// Whether the routes exist that book a repeated request again. See `Settings::is_local_demo`.
+    /// Whether the routes exist that book a repeated request again or lose data. See `Settings::is_local_demo`.
     pub(crate) is_local: bool,
 }
 
@@ -53,6 +54,7 @@ pub(crate) fn routes(app: &App) -> Result<Router<App>, LockError> {
     if !app.demo.is_local {
         return Ok(routes);
     }
+    let routes = routes.route("/demo/data-loss", post(data_loss::run));
     Ok(routes.merge(account_lock::routes(&app.redlock)?).merge(without_lock::routes(app)))
 }
 

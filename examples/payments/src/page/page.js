@@ -75,7 +75,7 @@ async function run(button, list, title, send) {
   // A disabled button would lose the focus.
   button.ariaDisabled = "true";
   const order = { account: $("account").value, amount_cents: Math.round($("amount").value * 100) };
-  const [tone, headline, text] = await send(order, answers, received).catch(() => ["bad", NO_ANSWER, ""]);
+  const [tone, headline, text] = await send(order, answers, received, responses).catch(() => ["bad", NO_ANSWER, ""]);
   button.ariaDisabled = "false";
   entry.className = tone;
   verdict.replaceChildren(create("strong", "", headline), ` ${text}`);
@@ -132,6 +132,18 @@ for (const button of document.querySelectorAll("[data-pay]")) {
     run(button, $("payments"), title, (...rest) => pay(button.dataset.pay, withoutLock, ...rest));
   };
 }
+for (const button of document.querySelectorAll("[data-loss]")) {
+  const without_quarantine = button.dataset.loss === "plain";
+  const title = without_quarantine ? "Plain Redlock, without the quarantine" : "With the quarantine, which takes 4 seconds here";
+  button.onclick = () => run(button, $("losses"), title, async (_order, _answers, _received, responses) => {
+    const answer = await post("/demo/data-loss", { without_quarantine });
+    if (answer.status !== 200) return failure([answer]);
+    const { steps, two_holders } = answer.body;
+    responses.append(...steps.map(({ at_ms, text }) => create("p", "moment", create("span", "note", seconds(at_ms)), text)));
+    if (two_holders) return ["bad", "Two holders.", "A and B could both withdraw the same money."];
+    return ["good", "One holder at a time.", "Nobody else got the lock while A held it."];
+  });
+}
 $("try").onclick = () => run($("try"), $("tries"), "One payment, with the lock", (...rest) => pay("once", false, ...rest));
 $("without-lock").onchange = showPaymentCode;
 $("form").onsubmit = (event) => event.preventDefault();
@@ -167,7 +179,8 @@ async function showLedger() {
   const name = $("account").value;
   const [account, entries] = await Promise.all([get(`/accounts/${name}`), get(`/accounts/${name}/ledger`)]);
   if (name !== $("account").value) return;
-  $("balance").textContent = `${name} has ${euros(account.balance_cents)} after ${count(account.charges, "charge")}.`;
+  const bookings = `${count(account.charges, "charge")} and ${count(account.withdrawals, "withdrawal")}`;
+  $("balance").textContent = `${name} has ${euros(account.balance_cents)} after ${bookings}.`;
   const rows = entries.map(({ payment_id, amount_cents }) => {
     const isDuplicate = duplicates.has(payment_id);
     const text = payment_id ? `${isDuplicate ? "duplicate" : "payment"} …${payment_id.slice(-6)}` : "withdrawal";
@@ -241,17 +254,18 @@ async function start() {
   $("account").replaceChildren(...accounts.map((name) => create("option", "", name)));
   showCode("withdraw-code", "The code behind this button", ["account_lock"]);
   showPaymentCode();
+  showCode("loss-code", "The code behind these buttons", ["data_loss"]);
   showCode("servers-code", "The code that connects to the servers", ["servers"]);
   $("servers-code").hidden = locks !== "own";
   $("try-buttons").hidden = locks === "memory";
   $("servers-hint").append(...{
-    memory: ["The locks are in memory now. To try this, restart the demo with ", create("code", "", "cargo run -p payments -- --with-redis 3")],
+    memory: ["If Redis is installed, this command adds three servers that you can stop and start: ", create("code", "", "cargo run -p payments -- --with-redis 3")],
     servers: ["A lock needs the votes of a majority of the servers. Stop one of your servers, and try a payment."],
     own: ["A lock needs the votes of a majority of the servers. Stop one server, then two, and try a payment each time. A stopped server loses its data."],
   }[locks]);
   for (const button of document.querySelectorAll("[data-pay]")) button.disabled = false;
   for (const note of document.querySelectorAll(".not-local")) note.hidden = local_demo;
-  $("withdraw").disabled = $("without-lock").disabled = !local_demo;
+  for (const control of document.querySelectorAll("#withdraw, #without-lock, [data-loss]")) control.disabled = !local_demo;
   listen();
   if (locks !== "memory") watchServers(locks === "own");
   await showLedger();

@@ -3,6 +3,8 @@
 use std::collections::HashSet;
 use std::process::Command;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use redlock_tests::eventually;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -10,6 +12,7 @@ use serde_json::{Value, json};
 use crate::support::{Database, Provider, Service, TIMEOUT, answer, command, fleet};
 
 const WITHOUT_LOCK: &str = "/demo/payments-without-lock";
+const DATA_LOSS: &str = "/demo/data-loss";
 const WITHDRAWALS: &str = "/demo/accounts/alice/withdrawals";
 
 fn payment() -> Value {
@@ -54,6 +57,48 @@ async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_wi
 }
 
 #[tokio::test]
+async fn twenty_copies_right_after_the_start_get_one_201_and_nineteen_423() {
+    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let service = Service::start(command(&database).env("PAYMENTS_PROVIDER", &provider.url));
+    let mut copies: FuturesUnordered<_> = (0..20).map(|_| service.pay("k", "alice", 1)).collect();
+    for _ in 0..19 {
+        assert_eq!(copies.next().await.unwrap().status, 423);
+    }
+    provider.answer(201);
+    assert_eq!(copies.next().await.unwrap().status, 201);
+    assert_eq!(service.balance().await, (99_999, 1));
+}
+
+#[tokio::test]
+async fn without_redis_a_loss_of_data_gives_a_second_holder_only_without_the_quarantine() {
+    let database = Database::sqlite();
+    let service = Service::start(command(&database).env("PATH", ""));
+    let lose = async |body: Value| service.post(DATA_LOSS, "k", &body).await;
+    // On a busy machine, the lease of A may end, or A may put its lock back before B asks.
+    let guarded = eventually(TIMEOUT, "A keeps its lock through the quarantine", async || {
+        let report = lose(json!({})).await.body;
+        assert_ne!(report["two_holders"], true, "{report}");
+        let steps = report["steps"].as_array().into_iter().flatten();
+        let steps: Vec<_> = steps.map(|step| step["text"].as_str().unwrap()).collect();
+        steps.ends_with(&[
+            "B is refused: the server is in quarantine.",
+            "B is refused: the server votes again, and A has put its lock back.",
+            "A still holds the lock.",
+            "A releases the lock, and B gets it.",
+        ])
+    });
+    let others = async {
+        eventually(TIMEOUT, "two holders in the plain mode", async || {
+            lose(json!({ "without_quarantine": true })).await.body["two_holders"] == true
+        })
+        .await;
+        assert_eq!(service.pay("k", "alice", 1).await.status, 201);
+        assert_eq!(lose(json!({ "quarantine": false })).await.status, 422);
+    };
+    tokio::join!(guarded, others);
+}
+
+#[tokio::test]
 async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_twice() {
     let (fleet, database, provider) = (fleet().await, Database::sqlite(), Provider::start().await);
     provider.answer(201);
@@ -70,6 +115,7 @@ async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_tw
         for (path, body, status) in [
             (WITHOUT_LOCK, payment(), 404),
             (WITHDRAWALS, json!({ "amount_cents": 1 }), 404),
+            (DATA_LOSS, json!({}), 404),
             ("/demo/bursts", burst, 422),
         ] {
             assert_eq!(service.post(path, "k", &body).await.status, status, "{variable}: {path}");
@@ -109,7 +155,7 @@ async fn the_code_on_the_page_is_a_few_lines_of_the_source_files() {
     let database = Database::sqlite();
     let excerpts = Service::start(&mut command(&database)).get("/demo/code").await.body;
     let excerpts = excerpts.as_object().unwrap();
-    assert_eq!(excerpts.len(), 7);
+    assert_eq!(excerpts.len(), 8);
     for (name, excerpt) in excerpts {
         let script = include_str!("../../src/page/page.js");
         assert!(script.contains(&format!("\"{name}\"")), "the page does not show `{name}`");

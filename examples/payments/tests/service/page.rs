@@ -3,10 +3,13 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use redlock_tests::eventually;
+use serde_json::json;
+use tempfile::TempDir;
+use thirtyfour::ChromeCapabilities;
 use thirtyfour::common::capabilities::chromium::ChromiumLikeCapabilities;
 use thirtyfour::prelude::*;
 use tokio::time::timeout;
@@ -34,6 +37,47 @@ const ARGUMENTS: [&str; 9] = [
     "--no-first-run",
     "--remote-debugging-pipe",
 ];
+
+/// Returns the words of code that stand on two lines, and a note if the page is wider than the screen.
+const BROKEN_WORDS: &str = r#"
+const broken = document.documentElement.scrollWidth > screen.width ? ["the page is too wide"] : [];
+for (const code of document.querySelectorAll("pre, code")) {
+  const texts = document.createTreeWalker(code, NodeFilter.SHOW_TEXT);
+  for (let text; (text = texts.nextNode()); ) {
+    for (const word of text.data.matchAll(/\S+/g)) {
+      const range = new Range();
+      range.setStart(text, word.index);
+      range.setEnd(text, word.index + word[0].length);
+      if (new Set([...range.getClientRects()].map(({ top }) => top)).size > 1) broken.push(word[0]);
+    }
+  }
+}
+return broken;
+"#;
+
+/// Starts a browser, and returns it with its supervisor and the folder of its profile.
+async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
+    let profile = tempfile::tempdir().unwrap();
+    let mut driver = Command::new("sh");
+    driver.args(["-c", SUPERVISOR]).env("TMPDIR", profile.path());
+    let mut driver = driver.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let port = lines.find_map(|line| {
+        let port = line.split_once("started successfully on port ")?.1;
+        Some(port.trim_end_matches('.').to_owned())
+    });
+    for argument in ARGUMENTS {
+        chromium.add_arg(argument).unwrap();
+    }
+    // As root, Chromium starts only without its sandbox.
+    if std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0) {
+        chromium.add_arg("--no-sandbox").unwrap();
+    }
+    let driver_url = format!("http://127.0.0.1:{}", port.expect("chromedriver starts"));
+    // chromedriver would fail to print if this end of the pipe were closed.
+    std::thread::spawn(move || lines.count());
+    (WebDriver::new(driver_url, chromium).await.unwrap(), driver, profile)
+}
 
 /// Waits until an element of the page contains this text.
 async fn see(browser: &WebDriver, id: &str, text: &str) {
@@ -64,8 +108,16 @@ async fn press_until(browser: &WebDriver, label: &str, id: &str, text: &str) {
 
 async fn update_screenshot(browser: &WebDriver) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/images/demo.png");
-    browser.execute("document.activeElement.blur(); scrollTo(0, 0)", []).await.unwrap();
+    press(browser, "Lose the data under a lock").await;
+    see(browser, "losses", "One holder at a time.").await;
+    // The picture ends below the result of the third part.
+    let height = "document.activeElement.blur(); $('pay-code').open = false; scrollTo(0, 0);
+        return Math.round($('losses').getBoundingClientRect().bottom) + 8 + outerHeight - innerHeight";
+    let height = browser.execute(height, []).await.unwrap().convert().unwrap();
+    browser.set_window_rect(0, 0, 1100, height).await.unwrap();
+    browser.execute("scrollTo(0, 0)", []).await.unwrap();
     browser.screenshot(&file).await.unwrap();
+    browser.execute("$('pay-code').open = true", []).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,26 +126,7 @@ async fn the_page_shows_each_lock_with_its_code_and_the_double_charge_without_it
     let mut command = command(&database);
     command.args(["--with-redis", "3"]).env("PAYMENTS_PROVIDER_DELAY", "500ms");
     let service = Service::start(&mut command);
-    let profile = tempfile::tempdir().unwrap();
-    let mut driver = Command::new("sh");
-    driver.args(["-c", SUPERVISOR]).env("TMPDIR", profile.path());
-    let mut driver = driver.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let port = lines.find_map(|line| {
-        let port = line.split_once("started successfully on port ")?.1;
-        Some(port.trim_end_matches('.').to_owned())
-    });
-    let mut chromium = DesiredCapabilities::chrome();
-    for argument in ARGUMENTS {
-        chromium.add_arg(argument).unwrap();
-    }
-    // As root, Chromium starts only without its sandbox.
-    if std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0) {
-        chromium.add_arg("--no-sandbox").unwrap();
-    }
-    let driver_url = format!("http://127.0.0.1:{}", port.expect("chromedriver starts"));
-    let browser = WebDriver::new(driver_url, chromium).await.unwrap();
-
+    let (browser, mut driver, _profile) = open(DesiredCapabilities::chrome()).await;
     browser.set_window_rect(0, 0, 1100, 1160).await.unwrap();
     browser.goto(&service.url).await.unwrap();
     see(&browser, "balance", "alice has €1,000.00").await;
@@ -105,7 +138,7 @@ async fn the_page_shows_each_lock_with_its_code_and_the_double_charge_without_it
     press(&browser, "Pay 20 times at once").await;
     see(&browser, "payments", "Charged once: €1.99.").await;
     see(&browser, "pay-code", "IdempotencyLayer::new").await;
-    see(&browser, "balance", "after 1 charge.").await;
+    see(&browser, "balance", "after 1 charge and ").await;
 
     let switch = browser.find(By::Id("without-lock")).await.unwrap();
     switch.click().await.unwrap();
@@ -130,6 +163,32 @@ async fn the_page_shows_each_lock_with_its_code_and_the_double_charge_without_it
     see(&browser, "majority", "Start Redis 1, even without data.").await;
     press(&browser, "Try a payment").await;
     see(&browser, "tries", "1 × 503 unavailable").await;
+    browser.quit().await.unwrap();
+    driver.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_code() {
+    let database = Database::sqlite();
+    let service = Service::start(command(&database).env("PATH", ""));
+    assert_eq!(service.pay("payment", "alice", 100).await.status, 201);
+    for key in ["first", "second"] {
+        assert_eq!(service.withdraw(key, "alice", 100).await.status, 200);
+    }
+    let mut phone = DesiredCapabilities::chrome();
+    let screen = json!({ "deviceMetrics": { "width": 320, "height": 640, "touch": false } });
+    phone.add_experimental_option("mobileEmulation", screen).unwrap();
+    let (browser, mut driver, _profile) = open(phone).await;
+    browser.goto(&service.url).await.unwrap();
+    see(&browser, "balance", "alice has €997.00 after 1 charge and 2 withdrawals.").await;
+    let header = browser.find(By::Tag("header")).await.unwrap().text().await.unwrap();
+    assert!(header.contains("tower-redlock"), "{header}");
+
+    press_until(&browser, "The same without the quarantine", "losses", "Two holders.").await;
+    press_until(&browser, "Lose the data under a lock", "losses", "One holder at a time.").await;
+    see(&browser, "losses", "the server is in quarantine").await;
+    see(&browser, "loss-code", "flush()").await;
+    assert_eq!(browser.execute(BROKEN_WORDS, []).await.unwrap().json(), &json!([]));
     browser.quit().await.unwrap();
     driver.wait().unwrap();
 }

@@ -29,7 +29,7 @@ async fn a_repeated_payment_or_withdrawal_is_booked_once_and_gets_the_same_answe
             assert_eq!((paid.status, paid.replayed, &paid.body), (201, replayed, &payment));
             assert_eq!(service.get(&format!("/payments/{id}")).await.body, payment);
             let withdrawn = service.withdraw(key, "alice", 1000).await;
-            let account = json!({ "account": "alice", "balance_cents": 97_001, "charges": 1 });
+            let account = json!({ "account": "alice", "balance_cents": 97_001, "charges": 1, "withdrawals": 1 });
             assert_eq!((withdrawn.status, withdrawn.replayed), (200, replayed));
             assert_eq!(withdrawn.body, account);
             let ledger = service.get("/accounts/alice/ledger").await.body;
