@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlock_core::{ErrorKind, LockError};
 use tokio::time::{Instant, sleep};
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 const PAUSE_MILLIS: RangeInclusive<u64> = 20..=100;
 
@@ -18,7 +18,7 @@ pub(crate) async fn retry_until<T>(
     mut attempt: impl AsyncFnMut() -> T,
     mut is_final: impl FnMut(&T) -> bool,
 ) -> T {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + RETRY_PERIOD;
     loop {
         let result = attempt().await;
         if is_final(&result) || Instant::now() >= end {

@@ -83,7 +83,7 @@ impl Guards {
         join_all(self.0.into_iter().map(Guard::release)).await
     }
 
-    /// Turns the lock of a [writer](crate::LockRequest::write) into that of a reader, without a gap in which
+    /// Turns the lock of a [writer](crate::LockRequest::write) into a reader's lock, without a gap in which
     /// another writer could have it. Guards of [`lock_all`](crate::Redlock::lock_all) stay as they are.
     ///
     /// There is no way back, because two readers that became writers would wait for each other.

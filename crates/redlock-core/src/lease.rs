@@ -175,7 +175,7 @@ impl Lease {
         }
     }
 
-    /// Returns the [`FencingToken`] of this lock, which is larger than those of all earlier locks of the key.
+    /// Returns the [`FencingToken`] of this lock, which is larger than the tokens of all earlier locks of the key.
     /// For a permit or a reader, only tokens of the same slot can be compared. `None` in
     /// [`Safety::Plain`](crate::Safety::Plain).
     #[must_use]

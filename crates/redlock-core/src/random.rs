@@ -11,12 +11,12 @@ use smallvec::SmallVec;
 const LEN: usize = 16;
 
 /// The number of tokens for which bytes are drawn in advance.
-const AT_ONCE: usize = 8;
+const TOKENS_PER_DRAW: usize = 8;
 
 /// Bytes are drawn in advance for locks that a thread acquires within this time, because each call to the system costs
 /// about a microsecond. A restored snapshot of the machine uses them a second time, as it does with the tokens of all
 /// locks that are held or requested at that moment.
-const KEPT: Duration = Duration::from_millis(1);
+const DRAW_LIFETIME: Duration = Duration::from_millis(1);
 
 /// Returns random bytes that no other token has.
 pub(crate) fn token_bytes() -> Result<[u8; LEN], Error> {
@@ -34,7 +34,7 @@ fn draw<const N: usize>() -> Result<[u8; N], Error> {
 
 /// The bytes that a thread has drawn in advance.
 struct Drawn {
-    unused: SmallVec<[[u8; LEN]; AT_ONCE]>,
+    unused: SmallVec<[[u8; LEN]; TOKENS_PER_DRAW]>,
     at: Option<Instant>,
     /// A child process would use the bytes of its parent. `None`: the system can't report forks.
     fork_guard: Option<ForkGuard>,
@@ -49,14 +49,14 @@ impl Default for Drawn {
 impl Drawn {
     fn next(&mut self, now: Instant) -> Result<[u8; LEN], Error> {
         let is_forked = self.fork_guard.as_mut().is_none_or(ForkGuard::detected_fork);
-        if is_forked || self.at.is_none_or(|at| now.duration_since(at) >= KEPT) {
+        if is_forked || self.at.is_none_or(|at| now.duration_since(at) >= DRAW_LIFETIME) {
             self.unused.clear();
             self.at = Some(now);
             // Possibly the only lock for some time.
             return draw();
         }
         if self.unused.is_empty() {
-            self.unused.extend_from_slice(draw::<{ AT_ONCE * LEN }>()?.as_chunks().0);
+            self.unused.extend_from_slice(draw::<{ TOKENS_PER_DRAW * LEN }>()?.as_chunks().0);
             self.at = Some(now);
         }
         self.unused.pop().ok_or(Error::UNEXPECTED)
@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(bytes.len(), 1_000);
         let unused = drawn.unused.clone();
         assert!(!unused.is_empty());
-        let later = drawn.next(start + KEPT).unwrap();
+        let later = drawn.next(start + DRAW_LIFETIME).unwrap();
         assert!(!unused.contains(&later) && drawn.unused.is_empty());
     }
 }

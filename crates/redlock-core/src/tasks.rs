@@ -48,7 +48,7 @@ impl TaskRuntime {
         fork_guard.is_some_and(|fork_guard| fork_guard.clone().detected_fork())
     }
 
-    /// Notes that this process has the tasks.
+    /// Records that this process has the tasks.
     pub(crate) fn watch_forks(&self) {
         self.fork_guard.get_or_init(|| ForkGuard::try_new().ok());
     }

@@ -54,7 +54,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
 /// - With axum's `nest_service`, `/p` and `/p/` reach the same handler and have two keys. Use a key function
 ///   of your own there.
 ///
-/// With the feature `axum`, the path is that of `OriginalUri`, so that nested routers lock the whole path.
+/// With the feature `axum`, the path comes from `OriginalUri`, so that nested routers lock the whole path.
 /// The outermost router sets it once. A layer that rewrites the URI inside that router does not change the
 /// key. Rewrite the URI outside of the outermost router instead, or use a key function that reads
 /// `parts.uri.path()`.

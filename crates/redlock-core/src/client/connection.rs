@@ -22,7 +22,7 @@ use crate::config::{CheckedServer, Login};
 const READ_SIZE: usize = 16 << 10;
 
 /// The time for finding out whether a server that ended a connection without a reply is a proxy.
-const PROXY_CHECK: Duration = Duration::from_millis(500);
+const PROXY_CHECK_DEADLINE: Duration = Duration::from_millis(500);
 
 /// A connection on which the user is logged in.
 #[derive(Debug)]
@@ -77,7 +77,8 @@ impl Connection {
             let may_be_proxy = connection.answered == 0 && !server.has_pool();
             // Boxed, because the future is large.
             let is_proxy = may_be_proxy
-                && timeout(PROXY_CHECK, Box::pin(Self::is_proxy(&server))).await == Ok(true);
+                && timeout(PROXY_CHECK_DEADLINE, Box::pin(Self::is_proxy(&server))).await
+                    == Ok(true);
             return Err(if is_proxy { Cause::proxy() } else { cause });
         }
         let renewal = login.and_then(|login| login.renewal);

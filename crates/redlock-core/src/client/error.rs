@@ -208,7 +208,7 @@ fn explain(error: &TlsError) -> Option<(&'static str, &'static str)> {
     use AlertDescription as Alert;
     use CertificateError as Certificate;
     Some(match error {
-        // A wrong signature is that of another authority with the same name.
+        // A wrong signature comes from another authority with the same name.
         TlsError::InvalidCertificate(Certificate::UnknownIssuer | Certificate::BadSignature) => (
             "the certificate of the server is signed by an unknown authority",
             "set tls_ca_file, or ca in a URL",

@@ -25,13 +25,13 @@ use crate::clock::{Moment, system_now};
 use crate::config::{CheckedServer, Endpoint};
 
 /// The longest wait of one caller.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LOOKUP_WAIT: Duration = Duration::from_secs(30);
 
 /// The longest wait for a lookup if the name had an address before. It is far shorter than a lease.
-const SHORT_PATIENCE: Duration = Duration::from_millis(500);
+const KNOWN_NAME_WAIT: Duration = Duration::from_millis(500);
 
 /// How long a result is kept for the next caller. An address can change.
-const FRESH: Duration = Duration::from_secs(30);
+const RESULT_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The lookups that run, and results that no caller has taken.
 static LOOKUPS: Mutex<Vec<Lookup>> = Mutex::new(Vec::new());
@@ -44,11 +44,11 @@ struct Lookup {
     process: u32,
     /// A caller waits for it. Others begin their own, because a name can lead to several servers in turn.
     is_awaited: bool,
-    answer: watch::Receiver<Option<Answer>>,
+    answer: watch::Receiver<Option<Resolution>>,
 }
 
 #[derive(Clone, Debug)]
-struct Answer {
+struct Resolution {
     addresses: Result<Vec<SocketAddr>, Cause>,
     /// The resolver reached no name server, so the error says nothing about the name.
     is_missing: bool,
@@ -61,12 +61,12 @@ pub(crate) struct Route {
     pub(crate) addresses: Vec<SocketAddr>,
     /// `None` if no lookup was needed.
     pub(crate) name: Option<Name>,
-    /// The resolver gave no answer, and the addresses are those of an earlier one.
+    /// The resolver gave no answer, and the addresses come from an earlier answer.
     pub(crate) is_last_known: bool,
 }
 
 impl Route {
-    /// Notes the run of the server at the end of the route, or refuses it.
+    /// Records the run of the server at the end of the route, or refuses it.
     ///
     /// Another server may have got a last known address, and would grant locks that others hold. So only the run that
     /// the name has led to is accepted there, as if the connection to it had never broken.
@@ -127,14 +127,14 @@ pub(crate) async fn refresh(name: &Name, max_age: Duration) -> Option<(Moment, V
     let is_recent =
         name.last_answer().is_some_and(|(asked_at, _)| system_now().since(asked_at) < max_age);
     if !is_recent && let Ok((mut answer, began)) = join_lookup(name) {
-        let patience = SHORT_PATIENCE.saturating_sub(began.elapsed());
+        let patience = KNOWN_NAME_WAIT.saturating_sub(began.elapsed());
         drop(timeout(patience, answer.wait_for(Option::is_some)).await);
     }
     name.last_answer()
 }
 
 /// Returns the answer and the start of the latest lookup that runs for the name, or of a new one.
-fn join_lookup(name: &Name) -> io::Result<(watch::Receiver<Option<Answer>>, Instant)> {
+fn join_lookup(name: &Name) -> io::Result<(watch::Receiver<Option<Resolution>>, Instant)> {
     let mut lookups = LOOKUPS.lock();
     lookups.retain(Lookup::is_useful);
     let running = lookups.iter().filter(|lookup| lookup.name == *name && lookup.is_running());
@@ -165,7 +165,7 @@ impl Lookup {
             }
             let kind = if is_missing { CauseKind::SlowResolver } else { CauseKind::UnknownHost };
             let addresses = addresses.map_err(|error| Cause::new(kind, error.to_string()));
-            answered.send_replace(Some(Answer { addresses, is_missing, at: Instant::now() }));
+            answered.send_replace(Some(Resolution { addresses, is_missing, at: Instant::now() }));
         })?;
         Ok(Self { name: name.clone(), began, process: process::id(), is_awaited: true, answer })
     }
@@ -180,8 +180,9 @@ impl Lookup {
     /// Whether a caller can still get a result, and no better one is known.
     fn is_useful(&self) -> bool {
         // With a last known address, nothing is lost by asking again.
-        let is_fresh = |answer: &Answer| {
-            answer.at.elapsed() < FRESH && (!answer.is_missing || self.name.addresses().is_none())
+        let is_fresh = |answer: &Resolution| {
+            answer.at.elapsed() < RESULT_LIFETIME
+                && (!answer.is_missing || self.name.addresses().is_none())
         };
         let has_result =
             || self.is_running() || self.answer.borrow().as_ref().is_some_and(is_fresh);
@@ -191,7 +192,7 @@ impl Lookup {
 
 /// A lookup for which a caller waits. When the caller leaves, the next one gets it.
 struct Awaited {
-    answer: watch::Receiver<Option<Answer>>,
+    answer: watch::Receiver<Option<Resolution>>,
     began: Instant,
     is_taken: bool,
 }
@@ -215,9 +216,9 @@ impl Awaited {
     }
 
     async fn route(mut self, name: Name) -> Result<Route, Cause> {
-        let mut answer = self.within(SHORT_PATIENCE.saturating_sub(self.began.elapsed())).await;
+        let mut answer = self.within(KNOWN_NAME_WAIT.saturating_sub(self.began.elapsed())).await;
         if answer.is_none() && name.addresses().is_none() {
-            answer = self.within(PATIENCE).await;
+            answer = self.within(LOOKUP_WAIT).await;
         }
         if answer.as_ref().is_none_or(|answer| answer.is_missing)
             && let Some(addresses) = name.addresses()
@@ -229,12 +230,12 @@ impl Awaited {
     }
 
     /// Takes the result, unless the lookup still runs after this time.
-    async fn within(&mut self, patience: Duration) -> Option<Answer> {
+    async fn within(&mut self, patience: Duration) -> Option<Resolution> {
         let answered = timeout(patience, self.answer.wait_for(Option::is_some)).await.ok()?;
         self.is_taken = true;
         answered.ok().and_then(|answer| answer.clone()).or_else(|| {
             let failed = Cause::other("the lookup of its host name failed");
-            Some(Answer { addresses: Err(failed), is_missing: true, at: Instant::now() })
+            Some(Resolution { addresses: Err(failed), is_missing: true, at: Instant::now() })
         })
     }
 }
@@ -264,7 +265,7 @@ fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
 fn is_no_answer(error: &io::Error) -> bool {
     /// `WSATRY_AGAIN`. On Windows, answers have an error code as well.
     const TRY_AGAIN: i32 = 11_002;
-    // The standard library has only the text of `EAI_AGAIN`: that of glibc and the BSDs, or that of musl.
+    // The standard library has only the message of `EAI_AGAIN`, in the wording of glibc and the BSDs, or of musl.
     let text = error.to_string();
     error.raw_os_error().is_some_and(|code| cfg!(unix) || code == TRY_AGAIN)
         || ["Temporary failure", "Try again"].iter().any(|again| text.contains(again))

@@ -16,7 +16,7 @@ use crate::config::{CheckedServer, Endpoint, Login};
 /// The largest number of addresses of one host name that are compared.
 pub(super) const MAX_ADDRESSES: usize = 4;
 
-/// Connections to a host name with one address, which may be that of a load balancer.
+/// Connections to a host name with one address, which may belong to a load balancer.
 const TRIES: usize = 2;
 
 /// The deadline for asking the server at one address.

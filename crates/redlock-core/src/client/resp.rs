@@ -233,7 +233,7 @@ impl<'b> Header<'b> {
         Ok(Some(Self { kind, text, len: end + 3, number }))
     }
 
-    /// The length of the text behind the line, with its end.
+    /// The length of the string after the header line, with its line end.
     fn body(&self) -> usize {
         match (self.kind, usize::try_from(self.number)) {
             (b'$' | b'!' | b'=', Ok(len)) => len.saturating_add(2),

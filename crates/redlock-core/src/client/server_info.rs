@@ -49,7 +49,7 @@ impl ServerInfo {
     }
 
     /// An id that is certain to change when client ids begin again. `None` for a server that hides its replication id,
-    /// because its run id may be that of a database behind a proxy, and never change.
+    /// because its run id may belong to a database behind a proxy, and never change.
     pub(crate) fn scope_of_client_ids(&self) -> Option<Arc<str>> {
         let is_random = |id: &&str| id.len() == RANDOM_ID_LENGTH && id.bytes().any(|c| c != b'0');
         let replication_id = self.field("master_replid").filter(is_random)?;

@@ -25,9 +25,8 @@ use std::time::Duration;
 /// of a millisecond.
 const CLOCK_PRECISION: Duration = Duration::from_millis(2);
 
-/// The number of times that `max_clock_skew` counts. Two processes compare their clocks with that of a
-/// server: the holder, and the one that finds the key expired. Each of the two clocks and each of the two
-/// comparisons may be wrong by that much.
+/// The number of times that `max_clock_skew` counts. Two processes compare their clocks with the clock of a server: the holder,
+/// and the one that finds the key expired. Each of the two clocks and each of the two comparisons may be wrong by that much.
 const SKEWS: u32 = 4;
 
 /// The largest difference between clocks during one lease.

@@ -83,7 +83,7 @@ pub(super) fn is_certainly_template(text: &str) -> bool {
     text.contains(NO_VALUE) || placeholders(text).any(is_certain)
 }
 
-/// Returns a password or the name of a user, which can have any characters except for a line end behind it.
+/// Returns a password or the name of a user, which can have any characters except for a trailing line end.
 pub(super) fn secret(text: &str) -> &str {
     text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
 }

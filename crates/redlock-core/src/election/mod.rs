@@ -82,7 +82,7 @@ impl Redlock {
 }
 
 impl Election {
-    /// Sets the time after which another process may lead if the leader fails. Its limits are those of
+    /// Sets the time after which another process may lead if the leader fails. The time has the same limits as
     /// [`LockRequest::ttl`](crate::LockRequest::ttl).
     ///
     /// Default: the configured TTL, which is 10 seconds by default.

@@ -19,7 +19,7 @@ use crate::protocol::votes::Majority;
 /// The keys that are left to expire.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// Whether they include the key of each holder that does not release its lock itself.
+    /// Set by `shutdown`: every lock that its holder has not released is left to expire.
     includes_all: AtomicBool,
     count: AtomicUsize,
     /// The keys that the standby has to renew, until it takes them.

@@ -26,7 +26,7 @@ use crate::tasks::TaskRuntime;
 
 /// Leases are renewed within this time after a server votes again, each at a random moment. Renewing all
 /// at once would be a burst.
-const SOON: Duration = Duration::from_secs(1);
+const RENEWAL_SPREAD: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Renewer {
@@ -133,7 +133,7 @@ impl Renewer {
     pub(crate) fn renew_group(self: &Arc<Self>, group: &Group) {
         let (now, locks) = (self.clock.now(), self.locks());
         for lock in locks.iter().filter(|lock| lock.claim.group.includes(group)) {
-            lock.validity.lock().renew_by(now + SOON.mul_f64(fastrand::f64()));
+            lock.validity.lock().renew_by(now + RENEWAL_SPREAD.mul_f64(fastrand::f64()));
             self.reschedule(lock);
         }
     }
@@ -171,7 +171,7 @@ impl Renewer {
         self.earlier.notify_one();
     }
 
-    /// The locks whose renewal is overdue, for the standby. Notes when it wakes up next.
+    /// The locks whose renewal is overdue, for the standby. Records when it wakes up next.
     pub(super) fn take_overdue(&self) -> Vec<Arc<HeldLock>> {
         let schedule = self.schedule.lock();
         let now = self.clock.now();

@@ -51,10 +51,10 @@ pub(crate) struct Standby {
     is_closed: AtomicBool,
     /// When the next renewal may be overdue.
     wakes_at: Mutex<Moment>,
-    /// Notified when it has to wake up sooner.
+    /// Notified when the standby has to wake up sooner.
     sooner: Notify,
     round_limit: Arc<RoundLimit>,
-    /// The servers to which it connects before a renewal is overdue.
+    /// The servers to which the standby connects before a renewal is overdue.
     nodes: Vec<Weak<dyn Node>>,
     /// Set by the first lock that is renewed.
     is_needed: AtomicBool,
@@ -78,12 +78,12 @@ impl Standby {
         }
     }
 
-    /// Sets when it wakes up next.
+    /// Sets when the standby wakes up next.
     pub(super) fn wake_at(&self, moment: Moment) {
         *self.wakes_at.lock() = moment;
     }
 
-    /// Makes it look for overdue renewals at `moment` at the latest.
+    /// Makes the standby check for overdue renewals at `moment` at the latest.
     pub(super) fn wake_by(&self, moment: Moment) {
         let mut wakes_at = self.wakes_at.lock();
         if moment < *wakes_at {
@@ -92,19 +92,19 @@ impl Standby {
         }
     }
 
-    /// Makes it connect to the servers, because a lock is renewed.
+    /// Makes the standby connect to the servers, because a lock is renewed.
     pub(crate) fn connect(&self) {
         if !self.is_needed.load(Ordering::Relaxed) && !self.is_needed.swap(true, Ordering::AcqRel) {
             self.sooner.notify_one();
         }
     }
 
-    /// Makes it look for kept keys.
+    /// Makes the standby check for kept keys.
     pub(super) fn wake_up(&self) {
         self.sooner.notify_one();
     }
 
-    /// Ends it.
+    /// Ends the standby.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.sooner.notify_one();

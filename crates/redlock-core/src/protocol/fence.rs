@@ -63,7 +63,7 @@ pub enum FenceBasis {
     /// [`max_ttl`](crate::ConfigBuilder::max_ttl).
     ///
     /// New servers that [`Redlock::provision`](crate::Redlock::provision) set up never report this, because
-    /// they have no earlier tokens. Their counters begin at the time too, and so above those of servers that they replace.
+    /// they have no earlier tokens. Their counters begin at the time too, and so above the counters of the replaced servers.
     Clock,
 }
 

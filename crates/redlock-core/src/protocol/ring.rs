@@ -11,7 +11,7 @@ use twox_hash::XxHash3_64;
 const REPLICAS: u32 = 512;
 
 /// The smallest number of groups with which Ketama points of different groups coincide.
-const KETAMA_COLLIDES: usize = 12;
+const MIN_COLLIDING_GROUPS: usize = 12;
 
 /// The scheme that assigns keys to groups of servers.
 ///
@@ -57,10 +57,10 @@ impl Ring {
 
     /// Logs that the shares of the groups are uneven, if they are.
     pub(crate) fn warn_if_uneven(&self, groups: usize) {
-        if self.scheme == RingScheme::Ketama && groups >= KETAMA_COLLIDES {
+        if self.scheme == RingScheme::Ketama && groups >= MIN_COLLIDING_GROUPS {
             tracing::warn!(
                 groups,
-                "the Ketama ring spreads keys unevenly over {KETAMA_COLLIDES} and more groups; \
+                "the Ketama ring spreads keys unevenly over {MIN_COLLIDING_GROUPS} and more groups; \
                  use RingScheme::Xxh3 unless Elixir services share these locks"
             );
         }

@@ -54,12 +54,12 @@ pub struct ReportedStage {
     pub is_kept: bool,
 }
 
-/// Returns the stage for the servers of a group that lost their data: that of a majority that kept its data. `None`
+/// Returns the stage for the servers of a group that lost their data: the stage of a majority that kept its data. `None`
 /// is a server that did not answer.
 ///
 /// One server that accepts the next configuration is enough, because the previous one is locked out everywhere then.
 /// If a majority lost its data, a majority of every other group can show that as well (`others_accept_next`). Otherwise
-/// the counters that this group kept may still be smaller than those of the others. If too little is known, only
+/// the counters that this group kept may still be smaller than the counters of the other groups. If too little is known, only
 /// processes that know both configurations are accepted.
 #[must_use]
 pub fn stage_of_lost(servers: &[Option<ReportedStage>], others_accept_next: bool) -> Stage {

@@ -1,10 +1,10 @@
 //! How full a server is, and what it does when it is full.
 
 /// The share of its limit, in percent, from which a server is nearly full.
-const NEARLY_FULL: u64 = 80;
+const NEARLY_FULL_PERCENT: u64 = 80;
 
 /// The share below which it has room again. It is smaller, so that a server at the threshold is logged only once.
-const HAS_ROOM: u64 = 70;
+const HAS_ROOM_PERCENT: u64 = 70;
 
 /// The memory of a server, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl MemoryUse {
     }
 
     pub(crate) fn is_nearly_full(self, was_nearly_full: bool) -> bool {
-        self.percent() >= if was_nearly_full { HAS_ROOM } else { NEARLY_FULL }
+        self.percent() >= if was_nearly_full { HAS_ROOM_PERCENT } else { NEARLY_FULL_PERCENT }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The parameters of the guarded mode.
+//! The parameters of the default mode.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::protocol::answer::Vote;
 use crate::protocol::op::Op;
 use crate::protocol::votes::ServerAnswer;
 
-/// The parameters of the guarded mode, the same for all servers.
+/// The parameters of the default mode, the same for all servers.
 #[derive(Clone, Debug)]
 pub(crate) struct GuardParameters {
     /// The key of a server's record, which holds its last quarantine or incarnation.
@@ -156,8 +156,8 @@ impl GuardParameters {
         self.asked.fetch_max(self.lifetime(ttl), Ordering::Relaxed);
     }
 
-    /// Whether the server may have forgotten a lock that is still held, and no longer than those of this process. Another
-    /// process with a shorter `max_ttl` has ended its quarantine then.
+    /// Whether a process with a shorter `max_ttl` ended the quarantine while locks with the TTL of this process may still be
+    /// held.
     pub(crate) fn opened_early(&self, report: &Report) -> bool {
         matches!(&report.state, State::Voting(open) if open.covers.is_some_and(|ms| ms < self.quarantine))
     }

@@ -78,7 +78,7 @@ impl Promotion {
         seen.rivals.retain(|(rival, _)| *rival != address);
     }
 
-    /// The addresses of the previous primaries for which reclaims wait. `usual_length` is that of a quarantine without a
+    /// The addresses of the previous primaries for which reclaims wait. `usual_length` is the length of a quarantine without a
     /// promotion, in milliseconds.
     pub(crate) fn rivals(&self, usual_length: u64) -> Vec<IpAddr> {
         let length = Duration::from_millis(self.length(usual_length));

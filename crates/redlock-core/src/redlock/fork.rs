@@ -29,7 +29,7 @@ impl ProcessContext {
     #[cold]
     fn in_child(&self) -> &Arc<Context> {
         let Contexts { first, of_child } = &*self.0;
-        // Locks in the memory of a child would not exclude those of its parent.
+        // Locks in the memory of a child would not exclude the locks of its parent.
         let has_servers = first.config.all_groups().any(|group| !group.servers().is_empty());
         if !has_servers || first.closing.initialized() {
             return first;

@@ -39,7 +39,7 @@ impl Metric {
         Self { name, label, keys: OnceLock::new() }
     }
 
-    /// Counts an event. `value` is that of the second label.
+    /// Counts an event. `value` is the value of the second label.
     pub(super) fn count(&'static self, value: &'static str, lock: &'static str) {
         let key = self.key(value, lock);
         reporter::record(move || {

@@ -15,13 +15,16 @@ use crate::idempotency::{EXPIRES_IN, REPLAYED};
 /// The size in bytes of the largest problem details that are read.
 const MAX_PROBLEM: usize = 4096;
 
-pub(super) enum Answer<B> {
+pub(super) enum RetryDecision<B> {
     Final(Response<ResponseBody<B>>),
     /// Another try may succeed after this time.
     Retry(Response<ResponseBody<B>>, Duration),
 }
 
-pub(super) async fn classify<B>(response: Response<B>, has_key: bool) -> Result<Answer<B>, BoxError>
+pub(super) async fn classify<B>(
+    response: Response<B>,
+    has_key: bool,
+) -> Result<RetryDecision<B>, BoxError>
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
@@ -32,7 +35,7 @@ where
     // With a key, the service can continue the work of a handler that it has stopped.
     let may_continue = has_key && response.status() == StatusCode::INTERNAL_SERVER_ERROR;
     if is_stored || !may_continue && !is_temporary(response.status()) {
-        return Ok(Answer::Final(response));
+        return Ok(RetryDecision::Final(response));
     }
     let problem = problem(&mut response).await?;
     // The service chooses the part of the URI before the name.
@@ -42,7 +45,7 @@ where
     if kind == Some("outcome-unknown")
         || may_continue && !matches!(kind, Some("lock-lost" | "closing"))
     {
-        return Ok(Answer::Final(response));
+        return Ok(RetryDecision::Final(response));
     }
     let millis = problem["retry_after_ms"].as_f64().filter(|millis| *millis >= 0.0);
     let millis = millis.map(|millis| seconds(millis / 1000.0));
@@ -50,9 +53,9 @@ where
     // Without a key, a 409 is usually a conflict that the caller must resolve. With one, it may mean that an
     // earlier try is still running.
     if response.status() == StatusCode::CONFLICT && !has_key && after.is_none() {
-        return Ok(Answer::Final(response));
+        return Ok(RetryDecision::Final(response));
     }
-    Ok(Answer::Retry(response, after.unwrap_or_default()))
+    Ok(RetryDecision::Retry(response, after.unwrap_or_default()))
 }
 
 fn is_temporary(status: StatusCode) -> bool {
@@ -122,8 +125,8 @@ mod tests {
         }
         let response = response.body(Full::<Bytes>::from(body.to_owned())).unwrap();
         let (response, after) = match classify(response, has_key).await.unwrap() {
-            Answer::Final(response) => (response, None),
-            Answer::Retry(response, after) => (response, Some(after.as_secs_f32())),
+            RetryDecision::Final(response) => (response, None),
+            RetryDecision::Retry(response, after) => (response, Some(after.as_secs_f32())),
         };
         assert_eq!(response.body().size_hint().exact(), Some(body.len() as u64));
         assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), body);

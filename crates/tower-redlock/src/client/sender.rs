@@ -14,7 +14,7 @@ use redlock_core::{FencingToken, Lease, LockError};
 use tokio::time::{Instant, sleep, timeout};
 use tower_service::Service;
 
-use super::answer::{Answer, classify};
+use super::answer::{RetryDecision, classify};
 use super::body::{ResponseBody, read_if_small};
 use super::error::{RetryError, TimedOut};
 use super::layer::Settings;
@@ -91,8 +91,8 @@ impl<S> Sender<S> {
             let request = Request::from_parts(parts.clone(), ReqBody::from(body.clone()));
             let answer = async { classify(self.attempt(request).await?, has_key).await };
             let (outcome, asked_pause) = match while_locked(lease, within(limit, answer)).await? {
-                Ok(Answer::Final(response)) if self.is_last_try() => return Ok(response),
-                Ok(Answer::Final(mut response)) => {
+                Ok(RetryDecision::Final(response)) if self.is_last_try() => return Ok(response),
+                Ok(RetryDecision::Final(mut response)) => {
                     let read = read_if_small(&mut response, limit.saturating_sub(began.elapsed()));
                     match while_locked(lease, read).await {
                         // The response is final, even if the lock has ended since.
@@ -101,7 +101,7 @@ impl<S> Sender<S> {
                         Ok(Err(cut)) => (Err(cut), Duration::ZERO),
                     }
                 }
-                Ok(Answer::Retry(response, after)) => (Ok(response), after),
+                Ok(RetryDecision::Retry(response, after)) => (Ok(response), after),
                 Err(error) => (Err(error), Duration::ZERO),
             };
             let Some(pause) = self.pause(asked_pause) else { return outcome };

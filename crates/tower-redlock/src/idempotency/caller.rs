@@ -17,7 +17,7 @@ pub(super) enum Callers {
     Credentials,
     /// All requests have the same caller.
     Shared,
-    /// All requests have the caller of a request without credentials, which is that of most webhooks by default.
+    /// All requests have the caller of a request without credentials, as most webhooks have by default.
     Anonymous,
 }
 

@@ -197,7 +197,7 @@ impl PendingRecord {
         record
     }
 
-    /// Returns the attempt to store. Its start is that of the first attempt whose outcome is unknown.
+    /// Returns the attempt to store. It keeps the start of the first attempt whose outcome is unknown.
     pub(super) fn attempt(&self) -> Attempt {
         let now = unix_seconds(Duration::ZERO);
         let started_at = self.earlier.map_or(now, |earlier| earlier.started_at);

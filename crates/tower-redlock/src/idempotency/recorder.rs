@@ -186,7 +186,7 @@ impl Recording {
         self.identities.is_one() && self.earlier.is_none()
     }
 
-    /// Notes that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
+    /// Remembers that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
     fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
         publish_expiry(expires_at, response);
         if self.has_one_entry() {

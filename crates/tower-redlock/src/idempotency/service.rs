@@ -146,7 +146,7 @@ where
         Box::pin(async move {
             let mut response = handled.await?;
             if is_outermost {
-                // A handler may pass the response on, and that of its own request is recorded as well.
+                // Remove the mark: if a handler forwards this response, the layer around that handler must still store it.
                 Mark::take(&mut response);
             }
             Ok(response)

@@ -30,10 +30,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 static REPEATED: Semaphore = Semaphore::const_new(1000);
 
 /// Stores the attempt in a task. If the store needs too long, the request is rejected, and the task removes the attempt
-/// as soon as it is stored. Otherwise a retry would count as that of an interrupted request.
+/// as soon as it is stored. Otherwise a retry would find an interrupted request.
 ///
 /// `has_looked`: the request has looked its entry up under the lock. Otherwise it needs a fencing token, because after an
-/// error only the token tells its own attempt, which is removed, from that of an interrupted request.
+/// error only the token tells its own attempt, which is removed, from the attempt of an interrupted request.
 pub(super) async fn begin_in_time<T: RecordStore>(
     store: &Arc<T>,
     record: &PendingRecord,

@@ -58,7 +58,7 @@ struct HeldLocks {
 }
 
 impl HeldLocks {
-    /// Notes that the client has read all earlier frames. A server that stops waits for the body from now on.
+    /// Records that the client has read all earlier frames. A server that stops waits for the body from now on.
     fn read(&self) {
         if self.is_unread.is_closed() && self.owner.has_locks() {
             Detached::track_body(is_sent(self.is_unread.subscribe()));

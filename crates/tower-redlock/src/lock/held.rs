@@ -110,7 +110,7 @@ impl Held {
         }
     }
 
-    /// Notes that the handler has returned. A shutdown waits until the result is dropped.
+    /// Records that the handler has returned. A shutdown waits until the result is dropped.
     pub(super) fn responded(&mut self) -> Option<TaskTrackerToken> {
         self.has_responded = true;
         self.counted.take()
@@ -128,7 +128,7 @@ impl Held {
         self.ended
     }
 
-    /// Notes that a handler requests a lock in its body. Returns whether it is the first time.
+    /// Records that a handler requests a lock in its body. Returns whether it is the first time.
     pub(super) fn handler_locks(&mut self) -> bool {
         !mem::replace(&mut self.handler_has_called, true)
     }

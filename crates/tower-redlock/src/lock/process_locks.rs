@@ -11,7 +11,7 @@ use redlock_core::Key;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// The number of requests that may wait for one key. It is that of [`redlock_core`] by default.
+/// The number of requests that may wait for one key. It equals the default of [`redlock_core`].
 const MAX_WAITERS: usize = 1024;
 
 /// The semaphore permits of each key. One of N holders takes `PERMITS / N`. The number is large, so the remainder

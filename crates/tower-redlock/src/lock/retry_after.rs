@@ -14,7 +14,7 @@ use crate::rejection::{Rejection, RejectionKind, is_ours};
 const PART_OF_AGE: u32 = 4;
 
 /// The number of locked keys whose age a layer remembers.
-const REMEMBERED: usize = 128;
+const MOST_KEYS: usize = 128;
 
 /// A key counts as locked between two refused requests that are this close, plus half of its age.
 const LONGEST_GAP: Duration = Duration::from_secs(5);
@@ -100,19 +100,19 @@ struct Refusals {
 
 impl Default for LockedKeys {
     fn default() -> Self {
-        let places = (0..REMEMBERED).map(|_| Mutex::default()).collect();
+        let places = (0..MOST_KEYS).map(|_| Mutex::default()).collect();
         Self { hasher: RandomState::new(), places }
     }
 }
 
 impl LockedKeys {
-    /// Notes that a request has got these keys.
+    /// Records that a request has got these keys.
     pub(super) fn granted(&self, keys: &[Key]) {
         let (hash, place) = self.place(keys);
         place.lock().take_if(|refusals| refusals.hash == hash);
     }
 
-    /// Notes that a request has found these keys locked. Returns for how long they have been.
+    /// Records that a request has found these keys locked. Returns for how long they have been.
     fn refused(&self, keys: &[Key]) -> Duration {
         let ((hash, place), now) = (self.place(keys), Instant::now());
         let mut place = place.lock();
@@ -127,7 +127,7 @@ impl LockedKeys {
 
     fn place(&self, keys: &[Key]) -> (u64, &Mutex<Option<Refusals>>) {
         let hash = self.hasher.hash_one(keys);
-        (hash, &self.places[hash as usize % REMEMBERED])
+        (hash, &self.places[hash as usize % MOST_KEYS])
     }
 }
 
@@ -142,7 +142,7 @@ struct HoldTime {
 }
 
 impl HoldTimes {
-    /// The weights are those of RFC 6298, section 2.
+    /// The weights come from RFC 6298, section 2.
     pub(super) fn add(&self, held: Duration) {
         // A sample is enough for an estimate, so that requests do not wait for each other here.
         let Some(mut recent) = self.0.try_lock() else { return };

@@ -326,7 +326,7 @@ impl LockScope {
         self.shared.held.lock()
     }
 
-    /// This scope, and those of the layers around it.
+    /// This scope, and the scopes of the outer layers.
     pub(super) fn and_outer(&self) -> impl Iterator<Item = &Self> {
         successors(Some(self), |scope| scope.shared.outer.as_ref())
     }

@@ -1,4 +1,4 @@
-//! What requests change while they run: the state of one layer, and that of all layers of one `Redlock`.
+//! What requests change while they run: the state of one layer, and the state of all layers of one `Redlock`.
 
 use std::collections::BTreeMap;
 use std::ptr;

@@ -88,10 +88,10 @@ impl OnUnavailable {
 impl Settings {
     /// Returns whether the policy applies to a lock of this many keys that failed with this error.
     pub(super) fn falls_back(&self, keys: usize, access: Access, error: &LockError) -> bool {
-        // The error is that of one group of servers. Another group may vote, and its keys may be locked.
+        // The error comes from one group of servers. Another group may vote, and its keys may be locked.
         // Each holder of a shared key has a key of its own on the servers.
         let is_one_key = keys == 1 && access == Access::Exclusive;
-        // A key that moves needs two groups, and the error is that of one.
+        // A key that moves needs two groups, and the error comes from only one group.
         let config = self.redlock.config();
         let is_one_group =
             (is_one_key || config.groups().count() == 1) && config.previous().next().is_none();

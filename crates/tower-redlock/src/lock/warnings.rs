@@ -14,7 +14,7 @@ use super::settings::{Disconnect, Settings};
 use super::timer::sleep;
 
 /// The shortest time between two warnings of one kind that clients can cause.
-const PAUSE: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A hold is unusually long from this time on, and from this multiple of the layer's estimate.
 const LONG_HOLD: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ impl LastWarning {
     /// Returns whether to log a warning, and notes its time if so.
     fn is_due(&self) -> bool {
         let mut last = self.0.lock();
-        let is_due = last.is_none_or(|last| last.elapsed() >= PAUSE);
+        let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
         if is_due {
             *last = Some(Instant::now());
         }

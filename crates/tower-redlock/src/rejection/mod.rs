@@ -1,4 +1,4 @@
-//! The responses to rejected requests: a problem (RFC 9457), a gRPC status, or that of the application.
+//! The responses to rejected requests: a problem (RFC 9457), a gRPC status, or a response of the application.
 
 mod body;
 mod grpc;

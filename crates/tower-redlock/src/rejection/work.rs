@@ -18,7 +18,7 @@ use super::{Mark, Rejection, RejectionKind, Responder};
 #[derive(Clone)]
 pub(crate) struct Work {
     known: Arc<Mutex<Known>>,
-    /// The client takes each 4xx as final, also that of a layer below.
+    /// The client takes each 4xx as final, also a 4xx of a layer below.
     pub(super) needs_503: bool,
 }
 
@@ -41,13 +41,13 @@ impl Work {
         Self { known: Arc::default(), needs_503: responder.refuses_with_503() }
     }
 
-    /// Notes that the handler asks for a lock in its body, so an earlier refusal has not stopped it.
+    /// Records that the handler asks for a lock in its body, so an earlier refusal has not stopped it.
     pub(crate) fn goes_on(&self) {
         let mut known = self.known.lock();
         (known.is_refused, known.has_asked) = (false, true);
     }
 
-    /// Notes whether an argument waits for its lock, which is no work.
+    /// Records whether an argument waits for its lock, which is no work.
     #[cfg(feature = "axum")]
     pub(crate) fn set_locking(&self, is_locking: bool) {
         self.known.lock().is_locking = is_locking;
@@ -58,7 +58,7 @@ impl Work {
         self.known.lock().has_waited_before
     }
 
-    /// Notes the rejection of the handler's first lock.
+    /// Records the rejection of the handler's first lock.
     pub(crate) fn refused(&self, rejection: &Rejection) {
         self.known.lock().is_refused = rejection.nothing_done;
     }

@@ -1,4 +1,4 @@
-//! A server among those of one `Redlock`, such as an API port and a metrics port. The last one closes the `Redlock`.
+//! One of the servers that share a `Redlock`, such as an API port and a metrics port. The last server closes the `Redlock`.
 
 use std::future::pending;
 use std::mem::replace;
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::lock::{Registry, Shutdown};
 
 /// The time in which the other servers of a process notice the same signal.
-const SAME_SIGNAL: Duration = Duration::from_secs(5);
+const SIGNAL_SPREAD: Duration = Duration::from_secs(5);
 
 /// Counts a server until it is dropped.
 pub(super) struct Member {
@@ -36,7 +36,7 @@ impl Member {
         member
     }
 
-    /// Notes that the server was asked to stop.
+    /// Records that the server was asked to stop.
     pub(super) fn stop(&mut self) {
         self.enter(Phase::Finishing);
     }
@@ -56,7 +56,7 @@ impl Member {
         handlers.close();
         // A server that goes on admits new handlers, so there may never be a moment without one.
         let others_go_on = async {
-            sleep(SAME_SIGNAL).await;
+            sleep(SIGNAL_SPREAD).await;
             if self.all_stop() {
                 pending().await
             }

@@ -32,10 +32,10 @@ pub(super) const CONNECT_WAIT: Duration = LONGEST_CONNECT_DEADLINE;
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The shortest time between the starts of two attempts to connect.
-const PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long before a connection expires its replacement begins.
-const LEAD: Duration = Duration::from_secs(1);
+const REPLACEMENT_LEAD: Duration = Duration::from_secs(1);
 
 /// The time from a failed replacement to the next one. A connection to the wrong server is kept for as long.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -49,11 +49,11 @@ const TICKS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_s
 /// The time of the first call since the task last ran.
 pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
 
-type Answer = oneshot::Sender<Result<Reply, CallError>>;
+type ReplySender = oneshot::Sender<Result<Reply, CallError>>;
 
 pub(super) struct Call {
     pub(super) command: Arc<[Vec<u8>]>,
-    pub(super) answer: Answer,
+    pub(super) answer: ReplySender,
 }
 
 pub(super) struct Driver {
@@ -73,7 +73,7 @@ pub(super) struct Driver {
 /// A connection, and the callers that wait for its replies.
 struct Line {
     connection: PrimaryConnection,
-    awaited: VecDeque<Answer>,
+    awaited: VecDeque<ReplySender>,
     /// The time of the last reply, or of the first call after it.
     heard_at: Instant,
     opened_at: Instant,
@@ -180,13 +180,14 @@ impl Driver {
         let is_due = match &self.current {
             // The connections of a pool expire so soon that only a call replaces them.
             Some(line) => {
-                line.expires_within(LEAD) && (is_needed || !self.route.server().has_pool())
+                line.expires_within(REPLACEMENT_LEAD)
+                    && (is_needed || !self.route.server().has_pool())
             }
             None => is_needed,
         };
         if is_due
             && self.attempt.is_none()
-            && self.attempted_at.is_none_or(|at| at.elapsed() >= PAUSE)
+            && self.attempted_at.is_none_or(|at| at.elapsed() >= CONNECT_INTERVAL)
         {
             let (mut route, hint) = (self.route.clone(), std::mem::take(&mut self.hint));
             self.attempted_at = Some(Instant::now());
@@ -218,7 +219,8 @@ impl Driver {
             }
             (Err(error), Some(old)) => {
                 // An attempt that ends late, as after the process was suspended, gives the old connection no more time.
-                old.expires_at = Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + LEAD);
+                old.expires_at =
+                    Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + REPLACEMENT_LEAD);
                 if !std::mem::replace(&mut old.has_warned, true) {
                     reporter::warn!(
                         server = %self.route.server().address(), %error,

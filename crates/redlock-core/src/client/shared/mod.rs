@@ -29,7 +29,7 @@ use crate::config::{CheckedServer, Config, ConfigError, Server};
 const REPLY_WAIT: Duration = Duration::from_secs(120);
 
 /// A task that has ignored a call for this long is replaced. Its runtime may exist and no longer run.
-const STALLED: Duration = Duration::from_secs(4);
+const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The longest life of a connection that may lead to a proxy. It is half of the default `max_ttl`.
 const LONGEST_AGE: Duration = Duration::from_secs(15);
@@ -176,7 +176,7 @@ impl SharedConnection {
         let mut task = self.task.lock();
         if let Some(Task { calls, waiting_since, .. }) = &*task
             && !calls.is_closed()
-            && waiting_since.lock().get_or_insert_with(Instant::now).elapsed() < STALLED
+            && waiting_since.lock().get_or_insert_with(Instant::now).elapsed() < STALL_TIMEOUT
         {
             return Ok(calls.clone());
         }

@@ -1,7 +1,7 @@
 //! Where the next connection of a shared connection leads.
 //!
 //! Usually that is the primary, as the client finds it for any other connection. A cluster can't be asked for it if the URL
-//! is that of a single server, or if the user may not run `CLUSTER NODES`. The route then follows the `MOVED` of a seed.
+//! names a single server, or if the user may not run `CLUSTER NODES`. The route then follows the `MOVED` of a seed.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(super) struct Route {
     /// The target of the last redirect.
     owner: Option<CheckedServer>,
     has_connected: bool,
-    /// The life of a connection to an address, which may be that of a proxy.
+    /// The life of a connection to an address, which may belong to a proxy.
     age: Duration,
 }
 

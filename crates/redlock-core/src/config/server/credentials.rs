@@ -110,7 +110,7 @@ impl Server {
         F: Future<Output = Result<Credentials, E>> + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
-        let call = move || -> Answer {
+        let call = move || -> CredentialsFuture {
             let answer = provider();
             Box::pin(async { answer.await.map_err(|error| error.into().to_string()) })
         };
@@ -122,11 +122,11 @@ impl Server {
     }
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<Credentials, String>> + Send>>;
+type CredentialsFuture = Pin<Box<dyn Future<Output = Result<Credentials, String>> + Send>>;
 
 /// The application's source of credentials.
 pub(crate) struct Provider {
-    call: Box<dyn Fn() -> Answer + Send + Sync>,
+    call: Box<dyn Fn() -> CredentialsFuture + Send + Sync>,
     /// Calls without an answer.
     waiting: AtomicUsize,
 }

@@ -62,8 +62,8 @@ impl Server {
         Self { sentinels: sentinels.into_iter().map(with_port).collect(), ..self }
     }
 
-    /// Returns the texts that identify the server. Two servers are the same if they have one in common. The name of a
-    /// primary is only unique among those of the same Sentinels.
+    /// Returns the strings that identify the server. Two servers are the same if they have one in common. The name of a
+    /// primary is only unique among the primaries of the same Sentinels.
     pub(in crate::config) fn identities(&self) -> Vec<String> {
         if self.is_cluster() {
             return self.endpoint.seeds().iter().map(ToString::to_string).collect();
@@ -76,7 +76,7 @@ impl Server {
         sentinels.map(|sentinel| format!("{identity} of {}", sentinel.identity())).collect()
     }
 
-    /// Whether its address is that of the present primary.
+    /// Whether Sentinels supply the address of the present primary.
     pub(crate) fn is_found_by_sentinels(&self) -> bool {
         matches!(self.endpoint, Endpoint::Sentinel { .. })
     }

@@ -192,7 +192,7 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
             return Err(D::Error::custom(file.refuse(unknown_field(name), true)));
         }
         deserializer.deserialize_any(ValueVisitor(|value: Value| {
-            // The line would be that of the end of a list.
+            // For a list, the error would name its last line.
             let has_line = !matches!(value, Value::List(_) | Value::Fields(_));
             file.set(name, value).map_err(|error| file.refuse(error, has_line))
         }))

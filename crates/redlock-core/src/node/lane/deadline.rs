@@ -15,7 +15,7 @@ const ROUND_TRIPS_TO_CONNECT: u32 = 10;
 
 /// The least time of a server that is alone in its group, where nobody else can answer. It may stall, for example when a
 /// large Redis begins to save its data, or when a packet is lost.
-const ALONE: Duration = Duration::from_millis(500);
+const SINGLE_SERVER_DEADLINE: Duration = Duration::from_millis(500);
 
 /// The deadline for the answers of one server. Unless the user has set it, it is longer for a server that is far away or
 /// alone.
@@ -31,7 +31,7 @@ pub(crate) struct ServerDeadline {
 
 impl ServerDeadline {
     pub(crate) fn new(config: &Config, is_alone: bool) -> Self {
-        let least = if is_alone { ALONE } else { Duration::ZERO };
+        let least = if is_alone { SINGLE_SERVER_DEADLINE } else { Duration::ZERO };
         let most = config.longest_server_deadline;
         Self::between(config.server_deadline.max(least).min(most), most)
     }

@@ -15,7 +15,7 @@ use crate::panic::{caught, caught_now};
 use crate::telemetry::server_error;
 
 /// A server that leaves two batches without an answer within this time is down.
-const HANGS_APART: Duration = Duration::from_secs(1);
+const REPEATED_HANG_PERIOD: Duration = Duration::from_secs(1);
 
 /// The task of a lane. It owns the connection.
 pub(crate) struct Driver<C: Connector> {
@@ -151,7 +151,7 @@ impl<C: Connector> Driver<C> {
             Failure::Hung => self.hung_at.replace(Instant::now()),
             _ => None,
         };
-        hung_before.is_none_or(|hung_before| hung_before.elapsed() >= HANGS_APART)
+        hung_before.is_none_or(|hung_before| hung_before.elapsed() >= REPEATED_HANG_PERIOD)
     }
 
     /// Sends batches until the lane is closed or the connection fails.

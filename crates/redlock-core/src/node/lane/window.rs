@@ -1,7 +1,7 @@
 //! The window of a lane: the number of batches that may be in flight at once.
 //!
 //! A command that waits for a place in the window loses up to a round trip. But each batch costs the client and the server a
-//! system call and, in the guarded mode, a witness. So the window is wide while both have time to spare, and narrow when they
+//! system call and, in the default mode, a witness. So the window is wide while both have time to spare, and narrow when they
 //! are busy, which makes the batches fewer and larger.
 //!
 //! The round trips show which is the case. The shortest round trip of a small batch is the *distance* of the server. The
@@ -25,10 +25,10 @@ const SHORTEST_SPACING: Duration = Duration::from_micros(40);
 const LONGEST_SPACING: Duration = Duration::from_micros(350);
 
 /// A shorter round trip consists mostly of the work of the client and the server, so more batches only add work.
-const NEAR: Duration = Duration::from_micros(120);
+const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(120);
 
 /// The queueing time is an average over about this number of batches.
-const AVERAGED: u32 = 16;
+const AVERAGED_BATCHES: u32 = 16;
 
 /// A batch with at most this number of commands measures the distance.
 const SMALL_BATCH: usize = 2;
@@ -53,10 +53,10 @@ impl Window {
         let distance = self.distance();
         // Limited, so that one long pause does not narrow the window for long.
         let queueing = round_trip.saturating_sub(distance).min(2 * distance);
-        self.queueing = (self.queueing * (AVERAGED - 1) + queueing) / AVERAGED;
+        self.queueing = (self.queueing * (AVERAGED_BATCHES - 1) + queueing) / AVERAGED_BATCHES;
         let spacing = (self.queueing / 2).clamp(SHORTEST_SPACING, LONGEST_SPACING);
         let places = (distance.as_micros() / spacing.as_micros()).min(MAX_WINDOW);
-        self.size = if distance < NEAR { 1 } else { places as usize };
+        self.size = if distance < LOCAL_ROUND_TRIP { 1 } else { places as usize };
     }
 
     /// The shortest of the recent round trips.
@@ -71,7 +71,7 @@ impl Window {
 
     /// Whether the server is as near as one on the same machine.
     pub(crate) fn is_near(&self) -> bool {
-        self.distance() < NEAR && self.size() == 1
+        self.distance() < LOCAL_ROUND_TRIP && self.size() == 1
     }
 
     pub(crate) fn size(&self) -> usize {

@@ -1,6 +1,6 @@
 //! Servers that may evict keys: whether a new connection accepts one, and the reads that notice an eviction.
 //!
-//! In the guarded mode an eviction is a loss of data. The quarantine script keeps the server's count of evicted keys, and
+//! In the default mode an eviction is a loss of data. The quarantine script keeps the server's count of evicted keys, and
 //! the witness reads that count after the votes of a batch (`model --mutant M59`). If it differs, the votes do not count,
 //! and the next connection begins a quarantine. That quarantine applies only to processes that watch evictions.
 //!
@@ -9,7 +9,7 @@
 //! replaces the notice (`model --mutant M84`).
 //!
 //! A server without a memory limit can't evict, so it is not asked in each batch. An operator can set a limit at any time,
-//! so the limit and the count are read again if their last read is older than [`RECHECK`].
+//! so the limit and the count are read again if their last read is older than [`RECHECK_INTERVAL`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::key::Key;
 use crate::quarantine::state::Incarnation;
 
 /// For how long votes rely on the answer that a server has no memory limit.
-const RECHECK: Duration = Duration::from_millis(50);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Decides about a server that has failed [`ServerCheck::Eviction`]. Returns `None` if its evictions will be noticed.
 /// Otherwise returns the string for the operator.
@@ -102,7 +102,7 @@ impl EvictionWatch {
             return EvictionReads { limit: false, count: true, notice: false };
         }
         let now = Instant::now();
-        let is_due = self.limit_asked_at.is_none_or(|asked_at| now >= asked_at + RECHECK);
+        let is_due = self.limit_asked_at.is_none_or(|asked_at| now >= asked_at + RECHECK_INTERVAL);
         if is_due {
             self.limit_asked_at = Some(now);
         }
@@ -183,10 +183,10 @@ mod tests {
         let reads = |limit, count| EvictionReads { limit, count, notice: false };
         assert_eq!(watch.next_reads(&unlimited), reads(true, true));
         watch.read_limit(Frame::Bulk(b"# Memory\r\nmaxmemory:0\r\n"));
-        advance(RECHECK / 2).await;
+        advance(RECHECK_INTERVAL / 2).await;
         assert_eq!(watch.next_reads(&unlimited), reads(false, false));
         assert_eq!(watch.next_reads(&incarnation(9)), reads(false, true));
-        advance(RECHECK / 2).await;
+        advance(RECHECK_INTERVAL / 2).await;
         assert_eq!(watch.next_reads(&unlimited), reads(true, true));
         watch.read_limit(Frame::Bulk(b"# Memory\r\nmaxmemory:9\r\n"));
         assert_eq!(watch.next_reads(&unlimited), reads(false, true));

@@ -1,6 +1,6 @@
-//! Servers that hide what the guarded mode needs, as the proxies of some managed services do.
+//! Servers that hide what the default mode needs, as the proxies of some managed services do.
 //!
-//! The guarded mode detects a loss of data by the replication id, which a script has to read. A server that hides the
+//! The default mode detects a loss of data by the replication id, which a script has to read. A server that hides the
 //! id works only in the plain mode, and often fails other checks too. Its first error therefore names all settings at
 //! once.
 

@@ -22,7 +22,7 @@ const SCRIPT: &str = include_str!("scripts/quoted_prefix.lua");
 const UNUSED_AFTER: Duration = Duration::from_secs(25 * 60 * 60);
 
 /// The time that the other processes have to write their record again, after a restart has deleted it.
-const PRECEDENCE: Duration = Duration::from_secs(5);
+const HEAD_START: Duration = Duration::from_secs(5);
 
 /// The check of one server.
 #[derive(Debug)]
@@ -99,7 +99,7 @@ impl QuotedPrefix {
         *seen = match (*seen, records > 0) {
             (_, true) => Seen::InUse,
             (Seen::InUse, false) => Seen::Gone { since: Instant::now() },
-            (Seen::Gone { since }, false) if since.elapsed() < PRECEDENCE => Seen::Gone { since },
+            (Seen::Gone { since }, false) if since.elapsed() < HEAD_START => Seen::Gone { since },
             (Seen::Gone { .. } | Seen::Never, false) => Seen::Never,
         };
         match *seen {

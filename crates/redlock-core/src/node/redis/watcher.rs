@@ -28,7 +28,7 @@ use crate::tasks::{TaskRuntime, reporter};
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 
 /// How long the connection is kept while no key is watched.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reply to `PTTL` for a key that does not exist. `GET` would return the whole value of another program.
 const NO_KEY: Frame<'_> = Frame::Integer(-2);
@@ -185,7 +185,7 @@ impl Watcher {
         let mut in_flight: VecDeque<Read> = VecDeque::new();
         let idle = async {
             loop {
-                sleep(IDLE).await;
+                sleep(IDLE_TIMEOUT).await;
                 if self.watched.lock().is_empty() {
                     return;
                 }

@@ -44,7 +44,7 @@ impl RoundLimit {
         Self { limit, waits: Mutex::default(), begun: Notify::new() }
     }
 
-    /// Notes that a caller begins to wait.
+    /// Records that a caller begins to wait.
     pub(super) fn wait_for(&self, round: &Arc<Round>) -> Wait<'_> {
         let mut waits = self.waits.lock();
         let looks = waits.looks;

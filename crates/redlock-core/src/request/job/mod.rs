@@ -23,7 +23,7 @@ use crate::quarantine::state::State;
 use crate::report::{ServerAnswer, ServerReport};
 
 /// How long attempts are repeated while connections open, or while machines that started together split the votes.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The pause between attempts during an outage, which can end at any time.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
@@ -114,7 +114,7 @@ impl<'r> Job<'r> {
                 ErrorKind::Contended => error.has_holder() && replace(&mut was_denied, true),
                 _ => !is_outage(&error),
             };
-            if is_final || began.elapsed() >= PATIENCE {
+            if is_final || began.elapsed() >= RETRY_PERIOD {
                 break error;
             }
             self.pause(Duration::ZERO).await?;

@@ -17,7 +17,7 @@ use crate::report::{ServerAnswer, ServerReport};
 
 /// A key that stays for this long is a real lock. The failed attempts of other waiting machines leave a key only for a
 /// moment.
-const LASTING: Duration = Duration::from_secs(1);
+const MIN_LOCK_AGE: Duration = Duration::from_secs(1);
 
 /// A lock that was found during a quarantine.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ impl Sightings {
             let place = (key.clone(), server.clone(), Arc::clone(holder));
             let longest = self.longest.entry(place).or_default();
             *longest = remaining.max(*longest);
-            let has_lasted = longest.saturating_sub(remaining) >= LASTING;
+            let has_lasted = longest.saturating_sub(remaining) >= MIN_LOCK_AGE;
             let copies = held.clone().filter(|(_, other, _)| *other == holder).count();
             let is_on_majority = copies > servers.len() / 2;
             // No attempt sets a key on a server in quarantine.

@@ -22,7 +22,7 @@ use crate::store_call::in_time;
 
 /// The start that marks an attempt as an alias: the end of the year 9999. A store lists it after all interrupted
 /// requests, and the recovery of a released version treats it as a recent attempt, and skips it.
-const NEVER: u64 = 253_402_300_799;
+const ALIAS_START: u64 = 253_402_300_799;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::idempotency) struct Alias(pub(in crate::idempotency) RecordId);
@@ -38,7 +38,7 @@ pub(in crate::idempotency) enum Earlier {
 
 impl Alias {
     pub(in crate::idempotency) fn is(attempt: &Attempt) -> bool {
-        attempt.started_at == NEVER
+        attempt.started_at == ALIAS_START
     }
 
     pub(in crate::idempotency) fn lock_key(self) -> Key {
@@ -76,7 +76,7 @@ impl Alias {
         scope: &LockScope,
     ) -> Result<(), Rejection> {
         let target = Fingerprint::from_bytes(target.to_bytes());
-        let alias = Attempt::new(target, NEVER, record.attempt().expires_at);
+        let alias = Attempt::new(target, ALIAS_START, record.attempt().expires_at);
         match in_time(store.begin(&self.0, alias, existing, scope.token(&self.lock_key()))).await {
             Ok(WriteResult::Stored) => Ok(()),
             Ok(WriteResult::Superseded) => {

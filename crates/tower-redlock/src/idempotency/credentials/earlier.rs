@@ -4,7 +4,7 @@
 //! retry may still reach an instance with the earlier rules, so the earlier id gets a stand-in: an [`Alias`] of the new id
 //! while the request has no response, and then a copy of the record. Such an instance refuses the retry because of the
 //! alias, whose fingerprint fits no request, or replays the copy. A layer that names its callers ignores both, because
-//! they may be those of another caller.
+//! both may belong to another caller.
 
 use http::HeaderValue;
 

@@ -42,8 +42,8 @@ const NOT_CREDENTIALS: [&str; 7] =
 /// except by the versions up to 0.2.2, which know no notes. Its name and its values are a stored format.
 pub(in crate::idempotency) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 
-/// The note of a response to a request without any credentials. Its fingerprint is that of the payload, so that older
-/// versions replay it. But so are all fingerprints that 0.2.1 has stored, also for users with cookies.
+/// The note of a response to a request without any credentials. Its fingerprint covers only the payload, so that older versions
+/// replay the response. The note is needed because 0.2.1 has stored such fingerprints also for users with cookies.
 const OF_GUEST: &str = "guest";
 
 /// The note of the response to a named caller, under the id that its request had [earlier](super::earlier).
@@ -111,7 +111,7 @@ impl Owner {
         stored == self.fingerprint(payload) || (stored == payload && !is_of_guest)
     }
 
-    /// Returns whether the record is that of a named caller, and the key does not prove that it has sent this request.
+    /// Returns whether the record belongs to a named caller, and the key does not prove that this caller has sent this request.
     pub(in crate::idempotency) fn may_not_be_caller_of(self, record: &Record) -> bool {
         has_note(record, COPY) && !self.has_random_key
     }

@@ -36,7 +36,7 @@ use crate::BoxError;
 const PAGE: usize = 250;
 
 /// The pause after each page of a cleanup, as a multiple of the time that the page took.
-const PAUSE: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 
 /// A store of records in Redis or Valkey. It needs the feature `bb8-redis`.
 ///
@@ -101,7 +101,7 @@ impl RedisRecords {
     }
 
     /// Connects to a server, and checks its settings. The URL is any that [locks take](redlock_core::Server), such as
-    /// `rediss://user:password@host:6379/0`, or that of Sentinels or of a cluster. Other URLs of the crate `redis`
+    /// `rediss://user:password@host:6379/0`, or the URL of Sentinels or of a cluster. Other URLs of the crate `redis`
     /// work [with a warning](crate::guide::redis_records#urls-of-version-022).
     ///
     /// # Errors
@@ -181,7 +181,7 @@ impl RedisRecords {
             if self.delete_page().await?.is_none() {
                 return Ok(());
             }
-            sleep(started.elapsed() * PAUSE).await;
+            sleep(started.elapsed() * PAUSE_FACTOR).await;
         }
     }
 
@@ -266,7 +266,7 @@ impl RecordStore for RedisRecords {
         let (reply, is_repeated) = match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
             // The first try may have stored the attempt. So a refusal of the second one must not become the result, and only
-            // a token tells this attempt from that of another request.
+            // a token tells this attempt from the attempt of another request.
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) if token.is_some() => {
                 (run().await.map_err(|_| lost)?, true)
             }

@@ -20,7 +20,7 @@ use crate::BoxError;
 use crate::store_call::STORE_WAIT;
 
 /// The time for which a statement waits for a connection before the store asks for the reason.
-const PATIENCE: Duration = Duration::from_secs(1);
+const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 
 /// The shortest time between two extra connections of a store, and the time limit for each.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -108,7 +108,7 @@ impl Refusals {
 
     async fn keep_asking(&self, options: &impl ConnectOptions<Connection: Sized>) -> Infallible {
         loop {
-            sleep(PATIENCE).await;
+            sleep(DIAGNOSIS_DELAY).await;
             if self.takes_turn() {
                 // Boxed, because the future is large and seldom needed.
                 let _late = timeout(INTERVAL, Box::pin(self.ask(options))).await;

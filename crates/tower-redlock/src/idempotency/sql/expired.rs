@@ -16,13 +16,13 @@ use crate::BoxError;
 const PIECES: (i64, i64) = (100, 3_200);
 
 /// After a statement that took longer, the next one deletes less, because the records may be large.
-const LONG: Duration = Duration::from_secs(1);
+const TARGET_DURATION: Duration = Duration::from_secs(1);
 
 /// The time limit for one statement.
 const PIECE_WAIT: Duration = Duration::from_secs(30);
 
 /// The pause after a statement, as a multiple of its duration.
-const PAUSE: u32 = 9;
+const PAUSE_FACTOR: u32 = 9;
 
 /// Starts a cleanup if one is due.
 pub(super) fn delete_sometimes(pool: &Pool, state: &Arc<State>) {
@@ -43,8 +43,8 @@ async fn delete(pool: Pool, state: Weak<State>) -> Result<(), BoxError> {
             break;
         }
         let took = started.elapsed();
-        piece = if took < LONG { 2 * piece } else { piece / 2 }.clamp(smallest, largest);
-        sleep(took * PAUSE).await;
+        piece = if took < TARGET_DURATION { 2 * piece } else { piece / 2 }.clamp(smallest, largest);
+        sleep(took * PAUSE_FACTOR).await;
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ pub use self::pool::RecordPool;
 use self::row::now;
 use self::run::State;
 pub(super) use self::run::is_refused;
-use self::statement::{Answer, Statement};
+use self::statement::{Statement, StatementResult};
 pub use self::transaction::{RecordConnection, SaveError};
 use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory};
 use super::record::Record;
@@ -249,7 +249,7 @@ impl SqlRecords {
         }
     }
 
-    async fn run(&self, statement: Statement) -> Result<Answer, sqlx::Error> {
+    async fn run(&self, statement: Statement) -> Result<StatementResult, sqlx::Error> {
         self.pool.run(&self.state, statement).await
     }
 

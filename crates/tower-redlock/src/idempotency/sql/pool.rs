@@ -7,7 +7,7 @@ use sqlx::PgPool;
 use sqlx::SqlitePool;
 
 use super::run::{State, run};
-use super::statement::{Answer, Statement};
+use super::statement::{Statement, StatementResult};
 use super::url::{is_postgres, is_sqlite_in_memory};
 
 /// The pools that [`SqlRecords::from_pool`](super::SqlRecords::from_pool) accepts: an `AnyPool`, a `PgPool` with the feature
@@ -73,8 +73,8 @@ impl Pool {
         &self,
         state: &State,
         statement: Statement,
-    ) -> Result<Answer, sqlx::Error> {
-        // Boxed, because the futures are large, and those of handlers contain them.
+    ) -> Result<StatementResult, sqlx::Error> {
+        // Boxed, because the futures are large, and the futures of handlers contain them.
         match self {
             Self::Any(pool) => Box::pin(run(pool, state, statement)).await,
             #[cfg(feature = "postgres")]

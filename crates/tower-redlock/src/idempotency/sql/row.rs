@@ -61,7 +61,7 @@ macro_rules! delete_expired {
     };
 }
 
-/// Inserts a row. Replaces an existing one if the rules of `RecordStore` allow it, or if it is that of an earlier run of
+/// Inserts a row. Replaces an existing row if the rules of `RecordStore` allow that, or if the row comes from an earlier run of
 /// this statement, whose answer was lost.
 const WRITE: &str = "INSERT INTO idempotency_records \
     (id, fingerprint, status, headers, body, trailers, kept, token, unfinished_since, expires_at) \
@@ -145,7 +145,7 @@ pub(super) fn write(
             .number(saturated(attempt.started_at)),
     };
     let write = write.number(expires_at).number(now()?).number(max_replaced);
-    // Only a token tells the row of an earlier run from that of another request.
+    // Only a token tells the row of an earlier run from the row of another request.
     Ok(if token == 0 { write.number(0) } else { write.is_repeated() })
 }
 

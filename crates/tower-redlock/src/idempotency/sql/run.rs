@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::super::cleanup::Cleanup;
 use super::connecting::Refusals;
 use super::pooler;
-use super::statement::{Answer, Preparation, RunStatement, Statement};
+use super::statement::{Preparation, RunStatement, Statement, StatementResult};
 use crate::BoxError;
 
 /// Runs of one statement, the first one included.
@@ -23,7 +23,7 @@ const MAX_RUNS: u32 = 5;
 const READ_ONLY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The longest time for a late answer.
-const LATE: Duration = Duration::from_secs(10);
+const LATE_ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// Each statement is atomic by itself, so no isolation level makes it safer, and others make it fail.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
@@ -62,7 +62,7 @@ pub(super) async fn run<DB>(
     pool: &Pool<DB>,
     state: &State,
     mut statement: Statement,
-) -> Result<Answer, sqlx::Error>
+) -> Result<StatementResult, sqlx::Error>
 where
     DB: Database<Connection: RunStatement>,
 {
@@ -77,7 +77,7 @@ async fn run_until_answered<DB>(
     state: &State,
     statement: &mut Statement,
     unknown_write: &mut Option<sqlx::Error>,
-) -> Result<Answer, sqlx::Error>
+) -> Result<StatementResult, sqlx::Error>
 where
     DB: Database<Connection: RunStatement>,
 {
@@ -152,7 +152,7 @@ where
 async fn run_in_transaction<DB>(
     connection: &mut DB::Connection,
     statement: &Statement,
-) -> Result<Answer, sqlx::Error>
+) -> Result<StatementResult, sqlx::Error>
 where
     DB: Database<Connection: RunStatement>,
 {
@@ -170,7 +170,7 @@ fn close_idle<DB: Database>(pool: &Pool<DB>) {
     }
 }
 
-/// A connection of the pool. If nobody waits for its answer any more, it keeps its place in the pool for [`LATE`], and is then
+/// A connection of the pool. If nobody waits for its answer any more, it keeps its place in the pool for [`LATE_ANSWER_WAIT`], and is then
 /// closed. The pool would wait without a limit, and a database that died without closing its connections would use it up.
 /// But a server that only stalls runs the statement of a closed connection to its end, and each request would leave one there.
 struct Lent<DB: Database<Connection: RunStatement>> {
@@ -207,7 +207,7 @@ impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
         let Ok(runtime) = Handle::try_current() else { return drop(late.detach()) };
         let mut closed = self.pool.close_event();
         runtime.spawn(async move {
-            let answered = closed.do_until(timeout(LATE, late.ping())).await;
+            let answered = closed.do_until(timeout(LATE_ANSWER_WAIT, late.ping())).await;
             if !matches!(answered, Ok(Ok(Ok(())))) {
                 drop(late.detach());
             }

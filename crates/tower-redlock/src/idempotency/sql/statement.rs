@@ -150,12 +150,12 @@ pub enum Preparation {
 /// The answer to a statement.
 #[derive(Debug, Default)]
 #[expect(unnameable_types, reason = "a sealed trait has a method with this type")]
-pub struct Answer {
+pub struct StatementResult {
     pub(super) changed: u64,
     pub(super) rows: Vec<Stored>,
 }
 
-impl Answer {
+impl StatementResult {
     /// Returns whether the primary may have another answer.
     pub(super) fn may_be_outdated(&self) -> bool {
         self.rows.iter().any(Stored::may_be_outdated)
@@ -178,7 +178,7 @@ pub trait RunStatement: Send {
         &mut self,
         statement: &Statement,
         preparation: Preparation,
-    ) -> impl Future<Output = Result<Answer, sqlx::Error>> + Send;
+    ) -> impl Future<Output = Result<StatementResult, sqlx::Error>> + Send;
 }
 
 /// The same steps for each kind of connection, whose queries and rows have different types.
@@ -188,7 +188,7 @@ macro_rules! run {
             &mut self,
             statement: &Statement,
             preparation: Preparation,
-        ) -> Result<Answer, sqlx::Error> {
+        ) -> Result<StatementResult, sqlx::Error> {
             let is_postgres = self.is_postgres();
             let query = || statement.query::<$database>(is_postgres, preparation);
             let (mut changed, mut rows) = (0, Vec::new());
@@ -204,7 +204,7 @@ macro_rules! run {
                     self.execute(sqlx::raw_sql(script)).await?;
                 }
             }
-            Ok(Answer { changed, rows })
+            Ok(StatementResult { changed, rows })
         }
     };
 }
@@ -264,7 +264,7 @@ impl<DB: Database<Connection: RunStatement>> RunStatement for Transaction<'_, DB
         &mut self,
         statement: &Statement,
         preparation: Preparation,
-    ) -> Result<Answer, sqlx::Error> {
+    ) -> Result<StatementResult, sqlx::Error> {
         (**self).run(statement, preparation).await
     }
 }

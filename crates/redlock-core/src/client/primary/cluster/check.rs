@@ -30,10 +30,10 @@ use crate::tasks::{reporter, run_on_thread};
 
 /// The age up to which answers are good enough for a new connection. It is also the shortest time from one question
 /// to the next at the same address.
-const RECENT: Duration = Duration::from_millis(100);
+const MAX_ANSWER_AGE: Duration = Duration::from_millis(100);
 
 /// How long the thread goes on without a connection that needs it. It covers the pause between two attempts to connect.
-const LINGER: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The checks that are in use, each with the identity of its cluster and its slot.
 static CHECKS: Mutex<Vec<Registered>> = Mutex::new(Vec::new());
@@ -112,7 +112,7 @@ impl SharedCheck {
         cluster: &CheckedServer,
     ) -> Result<(Moment, watch::Receiver<Status>), Cause> {
         let status = self.status.subscribe();
-        let since = system_now().earlier_by(RECENT);
+        let since = system_now().earlier_by(MAX_ANSWER_AGE);
         self.ask_again_before(since);
         self.is_due.notify_one();
         let mut thread = self.thread.lock();
@@ -162,7 +162,7 @@ impl SharedCheck {
                 if is_due && asked.insert(target.clone()) {
                     let (target, connection) = (target.clone(), idle.remove(target));
                     let pause = paused_until.get(&target).copied();
-                    paused_until.insert(target.clone(), pause.unwrap_or(now) + RECENT);
+                    paused_until.insert(target.clone(), pause.unwrap_or(now) + MAX_ANSWER_AGE);
                     questions.push(async move {
                         if let Some(until) = pause {
                             sleep_until(until).await;
@@ -189,10 +189,10 @@ impl SharedCheck {
                     let now = system_now();
                     if self.status.receiver_count() > 0 {
                         needed_at = now;
-                    } else if now.since(needed_at) >= LINGER {
+                    } else if now.since(needed_at) >= IDLE_TIMEOUT {
                         return drop(running);
                     }
-                    self.ask_again_before(now.earlier_by(RECENT));
+                    self.ask_again_before(now.earlier_by(MAX_ANSWER_AGE));
                 }
             }
         }

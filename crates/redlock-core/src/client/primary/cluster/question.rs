@@ -62,7 +62,7 @@ async fn aliases_of(seed: &CheckedServer) -> Vec<NodeAddress> {
     all.map(|one| NodeAddress { host: one.ip().to_string(), port: one.port() }).collect()
 }
 
-/// Fails if the connection leads to another node than that of the target.
+/// Fails if the connection leads to another node than the target names.
 pub(super) async fn view_of(
     node: &CheckedServer,
     Target { address, id }: &Target,

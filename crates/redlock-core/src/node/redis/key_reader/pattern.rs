@@ -33,7 +33,7 @@ fn behind_match(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     is_match.then_some(rest)
 }
 
-/// Whether a set has the byte, and the pattern behind the set.
+/// Whether a set has the byte, and the pattern after the set.
 fn find_in_set(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_member = false;
     loop {
