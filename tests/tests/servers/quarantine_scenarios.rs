@@ -33,6 +33,17 @@ async fn the_script_and_its_double_follow_every_scenario() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
+/// Dragonfly has Lua 5.4.
+#[tokio::test]
+async fn the_script_needs_no_lua_that_converts_strings_in_math_max() {
+    let strict = "local function strict(pick) return function(...) \
+          for _, one in ipairs({...}) do assert(type(one) == 'number', 'a string') end return pick(...) \
+        end end \
+        local math = {floor = math.floor, huge = math.huge, min = strict(math.min), max = strict(math.max)}";
+    let failures = failures(&RedisServer::start().await, &format!("{strict} {}", script())).await;
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
 #[tokio::test]
 async fn the_scenarios_detect_mistakes_in_the_script() {
     let server = RedisServer::start().await;
@@ -45,10 +56,10 @@ async fn the_scenarios_detect_mistakes_in_the_script() {
         (" or not is_open() and has_rival_primary", ""),
         ("now + 2 * asked", "now + asked"),
         ("if accepted.is_outsider then return false end", ""),
-        ("tonumber(record.least) or 0, request.value", "request.value"),
+        ("tonumber(record.least) or 0, tonumber(request.value)", "tonumber(request.value)"),
         ("record.why == 'new' or tonumber(record.begun)", "tonumber(record.begun)"),
         (" and record.why ~= 'clock'", ""),
-        ("math.max(length, now - since)", "1e15"),
+        ("math.max(tonumber(length), now - since)", "1e15"),
         ("if caller_follows_snapshot() then", "if false then"),
         (" or not record_is_foreign() then", " then"),
         ("return is_same_config(request.config, next_config)", "return true"),

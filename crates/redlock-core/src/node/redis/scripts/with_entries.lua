@@ -46,7 +46,7 @@ end
 
 -- Never shortens the lock, because a late extension must not cut off one that was confirmed since.
 function OPERATIONS.extend(key, entry, token, ttl)
-  return OPERATIONS.expire(key, entry, token, integer(math.max(ttl, entry.left, call('PTTL', key))))
+  return OPERATIONS.expire(key, entry, token, integer(math.max(tonumber(ttl), entry.left, call('PTTL', key))))
 end
 
 -- Removes the key and the entry, each only if it has the token: `model --mutant M87`.
