@@ -11,9 +11,14 @@ use crate::random::token_bytes;
 /// The longest label, in bytes.
 pub(crate) const MAX_LABEL_LEN: usize = 64;
 
+/// The token of a slot ends in one of these marks, and the number of the slot in three digits. Each mark stands beside
+/// the name of such slots before their number.
+const SLOT_MARKS: [(&str, &str); 2] = [("ff0", ""), ("ff1", "r")];
+
 /// The token of a lock, which is the value of its key on the servers. It is cheap to clone.
 ///
 /// A token is the label of the holder, a colon, and 128 random bits in hexadecimal, new for every attempt.
+/// For a permit or a reader, 24 of these bits name its slot instead.
 /// Any process that has the token can extend and release the lock. A lock is handed off to another process
 /// in this way, and `Debug` hides the random half for the same reason.
 ///
@@ -40,6 +45,27 @@ impl Token {
         before.iter_mut().zip(label.bytes()).for_each(|(to, byte)| *to = byte);
         let len = before.len() + lower::encode(&random, digits).map_or(0, <[u8]>::len);
         Ok(Self(str::from_utf8(&text[..len]).unwrap_or_default().into()))
+    }
+
+    /// The same token for the lock on `key`. If that is a slot, such as `KEY#3` or `KEY#r3`, the token names it, and keeps
+    /// the form that earlier versions read.
+    pub(crate) fn naming_slot_of(self, key: &[u8]) -> Self {
+        let is_digit = |byte: &&u8| byte.is_ascii_digit();
+        let (rest, number) =
+            key.split_at(key.len() - key.iter().rev().take_while(is_digit).count());
+        let mark = SLOT_MARKS.iter().find(|(_, name)| {
+            rest.strip_suffix(name.as_bytes()).is_some_and(|rest| rest.ends_with(b"#"))
+        });
+        let (Some((mark, _)), 1..=3) = (mark, number.len()) else { return self };
+        let kept = self.0.get(..self.0.len().saturating_sub(6)).unwrap_or_default();
+        Self(format!("{kept}{mark}{:0>3}", String::from_utf8_lossy(number)).into())
+    }
+
+    /// The slot that the token names, such as `3` or `r3`. Only a hint, because a random token can end like this too.
+    pub(crate) fn slot(&self) -> Option<String> {
+        let (rest, number) = self.0.split_at_checked(self.0.len().checked_sub(3)?)?;
+        let (_, name) = SLOT_MARKS.iter().find(|(mark, _)| rest.ends_with(mark))?;
+        Some(format!("{name}{}", number.parse::<u16>().ok()?))
     }
 
     /// The token of commands that are not about a lock.
@@ -139,6 +165,19 @@ mod tests {
         assert_eq!(random.len(), 32);
         assert!(random.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)));
         assert_ne!(token, Token::generate("web-1/4711").unwrap());
+    }
+
+    #[test]
+    fn only_the_token_of_a_slot_names_it() {
+        let token: Token = "web:00112233445566778899aabbccddeeff".parse().unwrap();
+        for (key, slot) in [("k#0", "0"), ("k#999", "999"), ("k#1#r12", "r12")] {
+            let named = token.clone().naming_slot_of(key.as_bytes());
+            assert_eq!((named.label(), named.slot().as_deref()), ("web", Some(slot)));
+        }
+        for key in ["k", "7", "k#", "k#r", "k#w", "k#1000", "order:r7"] {
+            assert_eq!(token.clone().naming_slot_of(key.as_bytes()), token, "{key}");
+        }
+        assert_eq!((token.slot(), "a".parse::<Token>().unwrap().slot()), (None, None));
     }
 
     #[test]

@@ -344,3 +344,18 @@ async fn without_retries_a_key_that_this_process_holds_is_an_error_at_once() {
     assert!(error.retry_after().is_some());
     assert!(began.elapsed() < Duration::from_millis(10));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_token_of_a_permit_or_a_reader_works_with_the_shared_key() {
+    let redlock = Redlock::in_memory();
+    let other = redlock.lock("pool").permits(2).await.unwrap();
+    for request in [redlock.lock("pool").permits(2), redlock.lock("pool").read()] {
+        let token = request.await.unwrap().into_token().to_string().parse().unwrap();
+        assert!(redlock.is_held_by("pool", &token).await.unwrap());
+        assert!(!redlock.is_held_by("another", &token).await.unwrap());
+        redlock.extend("pool", &token, Duration::from_secs(20)).await.unwrap();
+        assert_eq!(redlock.unlock("pool", &token).await.unwrap(), Released::Released);
+        assert_eq!(redlock.unlock("pool", &token).await.unwrap(), Released::AlreadyExpired);
+    }
+    assert_eq!(other.release().await, Released::Released);
+}
