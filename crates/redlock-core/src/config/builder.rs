@@ -419,6 +419,8 @@ impl ConfigBuilder {
             self.settings.safety,
             self.effective_key_prefix(),
         )?;
+        // After the servers, because a mistake in the URL of a cluster looks like another server beside it.
+        self.check_cluster_settings().map_err(|error| self.name_variables(error))?;
         let config = Config { previous, ..self.finish(groups) };
         check_fingerprints(source, &config)?;
         Ok(config)

@@ -224,7 +224,7 @@ impl ConfigBuilder {
                 };
             }
         }
-        match restored.check_settings() {
+        match restored.check_settings().and_then(|()| restored.check_cluster_settings()) {
             Err(same) if same == error && !names.is_empty() => error.of(names.join(" and ")),
             _ => error,
         }

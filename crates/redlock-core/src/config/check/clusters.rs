@@ -17,7 +17,7 @@ impl ConfigBuilder {
     }
 
     /// Checks the settings that a cluster restricts.
-    pub(super) fn check_cluster_settings(&self) -> Result<(), ConfigError> {
+    pub(in crate::config) fn check_cluster_settings(&self) -> Result<(), ConfigError> {
         if !self.has_cluster() {
             return Ok(());
         }
@@ -164,6 +164,28 @@ mod tests {
         assert_eq!(addresses(&config), [["cluster:a:6379/0"], ["cluster:c:6379/0"]]);
         let error = groups("redis+cluster://a,redis+cluster://b").unwrap_err();
         assert!(error.to_string().contains("all seeds in one URL"), "{error}");
+    }
+
+    #[test]
+    fn other_spellings_of_a_cluster_lead_to_its_url_and_show_no_password() {
+        for list in [
+            "redis-cluster://a:1?node=b:2",
+            "rediscluster://a:1",
+            "redis://a:1,b:2,c:3",
+            "redis://a,b,c",
+            "a:1,b:2",
+            "redis://a:1?addr=b:2",
+            "redis://a,redis://b,redis://c,redis://d",
+            "redis+cluster://a;b",
+            "redis+cluster://a:1/0,b:2/0",
+            "redis+cluster://a:1,redis://b:2",
+            "redis+cluster://s3cret:1;s3cret?x=y@a",
+        ] {
+            let error = build(&[(SERVERS_VARIABLE, list)]).unwrap_err();
+            assert!(error.field().starts_with(SERVERS_VARIABLE), "{list}: {error}");
+            assert!(error.fix().contains("redis+cluster://node1"), "{list}: {error}");
+            assert!(!error.to_string().contains("s3cret"), "{error}");
+        }
     }
 
     #[test]

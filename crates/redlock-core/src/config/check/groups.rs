@@ -71,17 +71,24 @@ pub(in crate::config) fn check_groups(
         let fix = "a cluster needs a group of servers: name at least one";
         return Err(ConfigError::new(source.field(), "(empty)", fix));
     }
+    // All servers come first. A separator in a wrong place leaves a part that is no URL, and the other parts may be
+    // pieces of a password.
+    let check_servers = |(index, group): (usize, &Group)| {
+        let check = |(server_index, server): (usize, &Server)| match server.check() {
+            Ok(server) => Ok(server.with_slot_of(key_prefix)),
+            Err(error) => Err(error.of(source.server(index, server_index))),
+        };
+        group.servers().iter().enumerate().map(check).collect()
+    };
+    let servers: Vec<Vec<_>> =
+        groups.iter().enumerate().map(check_servers).collect::<Result<_, _>>()?;
     let mut servers_seen = FirstSeen::new();
     let mut names_seen = FirstSeen::new();
     let mut checked = Vec::with_capacity(groups.len());
-    for (index, group) in groups.iter().enumerate() {
+    for (index, (group, servers)) in groups.iter().zip(servers).enumerate() {
         let field = source.group(index);
-        let mut servers = Vec::with_capacity(group.servers().len());
         for (server_index, server) in group.servers().iter().enumerate() {
-            let field = source.server(index, server_index);
-            servers
-                .push(server.check().map_err(|error| error.of(&field))?.with_slot_of(key_prefix));
-            check_is_new(server, field, &mut servers_seen)?;
+            check_is_new(server, source.server(index, server_index), &mut servers_seen)?;
         }
         check_is_alone(&field, group.servers())?;
         check_cluster_group(&field, group, groups.len() == 1)?;
@@ -224,7 +231,8 @@ fn check_count(field: &str, servers: usize) -> Result<(), ConfigError> {
     }
     if servers.is_multiple_of(2) {
         return error(format!(
-            "an even number of servers tolerates no more failures than one server fewer: name {} or {}",
+            "an even number of servers tolerates no more failures than one server fewer: name {} or {}; if they are \
+             the nodes of a cluster, write one URL, as in redis+cluster://node1,node2",
             servers - 1,
             servers + 1
         ));

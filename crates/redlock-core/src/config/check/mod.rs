@@ -54,7 +54,6 @@ impl ConfigBuilder {
         check_interval("reconnection_interval", self.settings.reconnection_interval)?;
         check_key_prefix(&self.key_prefix)?;
         self.check_durable()?;
-        self.check_cluster_settings()?;
         if let Some(label) = &self.label {
             check_label(label)?;
         }

@@ -18,7 +18,9 @@ pub(super) fn checked_host(host: &str) -> Result<String, String> {
     let name = host.strip_suffix('.').unwrap_or(host);
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.contains(',') {
-        return Err("write each server as a separate string".into());
+        let fix =
+            "write each server as a separate string, or redis+cluster://node1,node2 for a cluster";
+        return Err(fix.into());
     }
     if name.is_empty() || !name.chars().all(is_name) {
         return Err("it is not a host: use a name or an IP address here, or a whole URL with \

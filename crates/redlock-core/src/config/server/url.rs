@@ -43,7 +43,8 @@ const SHOWN_SCHEMES: [&str; 19] = [
 /// The characters that end the hosts of a URL.
 const AFTER_HOSTS: [char; 3] = ['/', '?', '#'];
 
-const URL_FIX: &str = "write redis://host:6379/0, rediss:// for TLS or redis+unix:///path, an IPv6 address in \
+const URL_FIX: &str = "write redis://host:6379/0, rediss:// for TLS, redis+cluster://node1,node2 for a cluster, \
+                       redis+sentinel://s1,s2,s3/NAME for Sentinels or redis+unix:///path, an IPv6 address in \
                        brackets, and percent-encode @ : / ? # % , ; in the password";
 
 const SENTINEL_FIX: &str =
@@ -136,6 +137,8 @@ impl Server {
                 "ca" => server.tls_ca_file(parse_path(&value)?),
                 "cert" => server.tls_cert_file(parse_path(&value)?),
                 "key" => server.tls_key_file(parse_path(&value)?),
+                // Other clients name the further nodes of a cluster like this.
+                "addr" | "node" => return Err(CLUSTER_FIX.into()),
                 _ => return Err(PARAMETERS_FIX.into()),
             };
         }

@@ -20,8 +20,11 @@ use crate::store_call::{STORE_WAIT, no_answer};
 pub(super) async fn connect(url: &str) -> io::Result<Place> {
     let url = url.trim().trim_matches(['"', '\'']);
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
+    // The question mark may then be part of a password, and so may the host in front of it.
+    let may_cut_password = query.contains('@');
     // The client chooses the protocol itself.
-    let parameters: Vec<_> = query.split('&').filter(|one| !one.starts_with("protocol=")).collect();
+    let is_kept = |one: &&str| !one.starts_with("protocol=") || one.contains('@');
+    let parameters: Vec<_> = query.split('&').filter(is_kept).collect();
     let server = Server::from(match parameters.join("&") {
         query if query.is_empty() => address.into(),
         query => format!("{address}?{query}"),
@@ -51,8 +54,9 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
                 format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
             // Version 0.2.2 ignored the parameters of a host. Unlike a pool, this client follows the redirects of a cluster.
             let host = format!("{}://host", scheme.trim_end_matches("+cluster"));
-            let same = (host.into_connection_info().is_ok() && !url.contains('#'))
-                .then(|| SharedConnection::to(&address.into()).ok());
+            let same =
+                (host.into_connection_info().is_ok() && !url.contains('#') && !may_cut_password)
+                    .then(|| SharedConnection::to(&address.into()).ok());
             (io::Error::new(io::ErrorKind::InvalidInput, error), same.flatten())
         }
     };
@@ -62,7 +66,7 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
                 tracing::warn!(reason = %objection, "`RedisRecords` connects as version 0.2.2 did, and ignores the parameters that it ignored");
                 return Ok(place);
             }
-            Err(error) if is_unsuitable(&error) => {}
+            Err(error) if is_unsuitable(&error) || may_cut_password => {}
             Err(error) => {
                 return Err(io::Error::new(error.kind(), format!("{error} ({objection})")));
             }

@@ -233,3 +233,15 @@ async fn records_need_no_server_that_knows_hello() {
     let connected = RedisRecords::connect(&server.url()).await.unwrap();
     assert!(connected.find(&id(1)).await.unwrap().is_some());
 }
+
+#[tokio::test]
+async fn no_error_shows_a_password_whose_start_looks_like_an_address() {
+    let port = redlock_tests::free_port().unwrap();
+    for scheme in ["redis", "redis+cluster"] {
+        for name in ["x", "protocol"] {
+            let url = format!("{scheme}://:a@127.0.0.1:{port}?{name}=b@127.0.0.1:1");
+            let error = RedisRecords::connect(&url).await.unwrap_err().to_string();
+            assert!(!error.contains(&port.to_string()) && error.contains("%3F"), "{error}");
+        }
+    }
+}
