@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{
-    CauseKind, Config, GroupHealth, KeyReader, LockError, Redlock, ServerAnswer, ServerFacts,
-    ServerReport,
+    CauseKind, CheckPolicy, Config, GroupHealth, KeyReader, LockError, Redlock, ServerAnswer,
+    ServerCheck, ServerFacts, ServerReport,
 };
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use self::advice::{advice, advice_on_distance, advice_on_epoch};
+use self::advice::{SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
 use self::memory::advice_on_eviction;
 use self::resharding::refuse_unprepared;
 use crate::failure::{Failure, UNAVAILABLE};
+use crate::list::held_keys;
 use crate::report::{Report, printable};
 use crate::retry::{apart, retry_until};
 use crate::run::RESTART;
@@ -33,6 +34,8 @@ struct Seen {
     round_trip: Duration,
     /// `None` if the server was too slow to report them.
     facts: Option<ServerFacts>,
+    /// Whether its address leads to different servers.
+    is_one_of_several: bool,
 }
 
 /// A server in the report.
@@ -50,14 +53,24 @@ const SETTLING: Duration = Duration::from_secs(2);
 /// Waits until all servers vote, for at most `max_ttl` plus 30 seconds. A quarantine ends only while a process with
 /// write access is connected, so `redlock` must not be read-only.
 pub(crate) async fn wait_for_all(redlock: &Redlock) {
-    let all_vote = async {
-        while !redlock.health().await.is_ok_and(|groups| groups.iter().all(all_vote)) {
-            sleep(apart()).await;
+    let waiting = async {
+        loop {
+            match redlock.health().await {
+                Ok(groups) if groups.iter().all(all_vote) => return sleep(SETTLING).await,
+                Ok(groups) if groups.iter().all(is_settled) => return,
+                _ => sleep(apart()).await,
+            }
         }
-        sleep(SETTLING).await;
     };
     // After a timeout, the report shows which servers still do not vote.
-    let _all_vote_or_not = timeout(RESTART + redlock.config().max_ttl(), all_vote).await;
+    let _all_vote_or_not = timeout(RESTART + redlock.config().max_ttl(), waiting).await;
+}
+
+/// Whether no further server of a group can begin to vote before somebody changes a setting.
+fn is_settled(group: &GroupHealth) -> bool {
+    let causes = group.servers.iter().filter_map(ServerReport::cause);
+    let (refused, all) = (causes.filter(|cause| cause.is_permanent()).count(), group.servers.len());
+    refused + group.voting() == all || refused > all / 2
 }
 
 /// Whether `doctor` may start and end quarantines as a service does. This lets a shell loop such as `until redlock
@@ -99,13 +112,20 @@ pub(crate) async fn report(redlock: &Redlock) -> Result<Report, Failure> {
     let (groups, connected) = tokio::join!(health, KeyReader::connect(config));
     let mut groups = groups?;
     let seen = look_at(connected.into_iter().flatten().flatten(), config).await;
+    for server in groups.iter_mut().flat_map(|group| &mut group.servers) {
+        // The few connections of a process can all reach the primary by chance.
+        if seen.get(&server.server).is_some_and(|seen| seen.is_one_of_several) {
+            server.answer = ServerAnswer::Refused("its address leads to several servers".into());
+        }
+    }
     let dangers = refuse_unprepared(&mut groups, &seen, config);
 
     let mut servers: Vec<&ServerReport> = groups.iter().flat_map(|group| &group.servers).collect();
     servers.sort_by_key(|server| severity(&server.answer));
     let servers = servers.into_iter();
-    // If no server votes, the servers may all be new.
-    let may_be_new = groups.iter().all(|group| group.voting() == 0);
+    let is_quarantined =
+        |server: &ServerReport| matches!(server.answer, ServerAnswer::Quarantined { .. });
+    let may_be_new = servers.clone().all(is_quarantined) && held_keys(config).await.is_empty();
     let mut findings: Vec<Finding<'_>> = servers
         .map(|server| Finding::of(server, seen.get(&server.server), config, may_be_new))
         .collect();
@@ -162,7 +182,9 @@ async fn look_at(
     let seen = servers.map(async |mut server| {
         let round_trip = server.round_trip().unwrap_or_default();
         let facts = server.describe(config).await.ok();
-        (server.server().to_owned(), Seen { round_trip, facts })
+        let is_one_of_several = config.check(ServerCheck::Identity) == CheckPolicy::Refuse
+            && server.has_several_servers().await;
+        (server.server().to_owned(), Seen { round_trip, facts, is_one_of_several })
     });
     join_all(seen).await.into_iter().collect()
 }
@@ -174,10 +196,12 @@ impl<'r> Finding<'r> {
         config: &Config,
         may_be_new: bool,
     ) -> Self {
-        let facts = seen.and_then(|seen| seen.facts.clone()).unwrap_or_default();
+        let mut facts = seen.and_then(|seen| seen.facts.clone()).unwrap_or_default();
+        facts.warnings.extend(memory::warning_on_records(&facts));
         let is_late = matches!(server.answer, ServerAnswer::TimedOut | ServerAnswer::NoAnswer)
             || matches!(server.cause(), Some(CauseKind::TimedOut | CauseKind::TlsTimedOut));
         let particular = match &server.answer {
+            _ if seen.is_some_and(|seen| seen.is_one_of_several) => Some(SEVERAL_SERVERS.into()),
             ServerAnswer::Quarantined { .. } => {
                 advice_on_epoch(&facts, config.epoch()).or_else(|| advice_on_eviction(&facts))
             }

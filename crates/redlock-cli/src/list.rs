@@ -26,7 +26,7 @@ pub(crate) struct List {
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    format: Format,
+    pub(crate) format: Format,
 }
 
 /// The names of locked keys on one server.
@@ -45,8 +45,14 @@ struct Lock {
 }
 
 impl List {
-    /// Prints the locks, and returns the exit code. All commands to the servers are read-only.
-    pub(crate) async fn execute(&self, config: &Config) -> Result<u8, Failure> {
+    /// Lists the locks. All commands to the servers are read-only.
+    pub(crate) async fn report(&self, config: &Config) -> Result<Report, Failure> {
+        let (locks, is_complete) = self.locks(config).await?;
+        Ok(report(&locks, is_complete))
+    }
+
+    /// Returns the locks, and whether the list is complete.
+    async fn locks(&self, config: &Config) -> Result<(Vec<Lock>, bool), Failure> {
         let prefix = config.key_prefix();
         let deadline = Instant::now() + self.timeout;
         let groups = KeyReader::connect(config).await.into_iter();
@@ -63,7 +69,7 @@ impl List {
         locks.dedup_by(|other, first| other.key == first.key);
         is_complete &= locks.len() <= self.limit;
         locks.truncate(self.limit);
-        report(&locks, is_complete).print(&self.format)
+        Ok((locks, is_complete))
     }
 
     /// Returns the locks on a group of servers, and whether the list is complete.
@@ -147,6 +153,18 @@ impl List {
         }
         Ok(Search { server, names: found, is_complete: true })
     }
+}
+
+/// The keys of the locks that a short search finds, with their prefix. Empty if the user may not search.
+pub(crate) async fn held_keys(config: &Config) -> Vec<Vec<u8>> {
+    let (timeout, format) = (Duration::from_secs(2), Format { json: false });
+    let list = List { pattern: "*".into(), limit: 1_000, timeout, format };
+    // Each server counts, because the holder may not have reached a majority yet.
+    let deadline = Instant::now() + timeout;
+    let patterns = [[&*escaped(config.key_prefix()), b"*"].concat()];
+    let servers = KeyReader::connect(config).await.into_iter().flatten();
+    let searches = join_all(servers.map(|server| list.search(server, &patterns, deadline))).await;
+    searches.into_iter().flatten().flat_map(|search| search.names).collect()
 }
 
 /// The label and the remaining time, if the answer is about a lock of this library.

@@ -6,6 +6,7 @@ mod finish_resharding;
 mod inspect;
 mod list;
 mod pages;
+mod prefix;
 mod provision;
 mod release;
 mod report;
@@ -15,7 +16,6 @@ mod run;
 mod servers;
 mod watch;
 
-use std::io::{Write, stderr};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -26,8 +26,9 @@ use tokio::runtime::Builder;
 
 use crate::failure::Failure;
 use crate::list::List;
+use crate::prefix::Prefix;
 use crate::release::Release;
-use crate::report::{Format, print};
+use crate::report::{Format, Report, print, print_message};
 use crate::ring::Ring;
 use crate::run::Run;
 use crate::servers::Servers;
@@ -134,7 +135,7 @@ enum Command {
         /// Wait until all servers vote, for example before you restart the next server
         ///
         /// This option writes to the servers as a service does, so use the same settings as your services. It waits for
-        /// at most --max-ttl plus 30 seconds.
+        /// at most --max-ttl plus 30 seconds, and not for a server that no retry can reach, as with a wrong password.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -146,8 +147,8 @@ enum Command {
     /// --max-ttl. This command declares that the servers have never been used, and skips that wait. Run it once, when
     /// you create the servers.
     ///
-    /// Never run it after a restart, a flush or any other loss of data. It can't tell an emptied server from a new
-    /// server, so two processes could then hold the same lock.
+    /// Never run it after a restart, a flush or any other loss of data. It refuses with 75 if it finds held locks.
+    /// Otherwise it can't tell an emptied server from a new server, so two processes could then hold the same lock.
     Provision {
         #[command(flatten)]
         format: Format,
@@ -191,8 +192,7 @@ fn main() -> ExitCode {
     };
     ExitCode::from(ended.unwrap_or_else(|failure| {
         if !failure.message.is_empty() {
-            // `eprintln` would panic if standard error is closed or full.
-            let _printed = writeln!(stderr(), "redlock: {}", failure.message);
+            print_message(&failure.message);
         }
         failure.raise();
         failure.code
@@ -214,38 +214,42 @@ impl Cli {
         match &self.command {
             Command::Run(run) => self.locking(async |redlock| run.execute(redlock).await).await,
             Command::Inspect { key, format } => {
-                let report = async |redlock: &Redlock| inspect::report(key, redlock).await;
-                self.looking(async |redlock| report(redlock).await?.print(format)).await
+                let report = self.looking(async |redlock| inspect::report(key, redlock).await);
+                self.print_reading(report, format).await
             }
             Command::Watch { keys } => {
+                let prefix = Prefix::look_up(&self.config()?).await;
+                print_message(&format!("{}watching with {}", prefix.notice(), prefix.name()));
                 self.looking(async |redlock| watch::watch(keys, redlock).await).await
             }
-            Command::List(list) => list.execute(&self.config()?).await,
+            Command::List(list) => {
+                self.print_reading(list.report(&self.config()?), &list.format).await
+            }
             Command::Doctor { wait: true, format } => {
-                let report = async |redlock: &Redlock| {
+                let report = async |redlock: &Redlock, _: &Prefix| {
                     doctor::wait_for_all(redlock).await;
                     doctor::report(redlock).await
                 };
-                self.locking(async |redlock| report(redlock).await?.print(format)).await
+                self.print_writing(report, format).await
             }
             Command::Doctor { wait: false, format } => {
-                let print = async |redlock: &Redlock| doctor::report(redlock).await?.print(format);
-                self.looking(async |looking| match doctor::may_end_quarantines(looking).await {
-                    true => self.locking(print).await,
-                    false => print(looking).await,
-                })
-                .await
+                let report = self.looking(async |looking| {
+                    match doctor::may_end_quarantines(looking).await {
+                        true => self.locking(doctor::report).await,
+                        false => doctor::report(looking).await,
+                    }
+                });
+                self.print_reading(report, format).await
             }
-            Command::Provision { format } => {
-                let report = provision::report;
-                self.locking(async |redlock| report(redlock).await?.print(format)).await
-            }
+            Command::Provision { format } => self.print_writing(provision::report, format).await,
             Command::FinishResharding { format } => {
-                let report = finish_resharding::report;
-                self.locking(async |redlock| report(redlock).await?.print(format)).await
+                let report =
+                    async |redlock: &Redlock, _: &Prefix| finish_resharding::report(redlock).await;
+                self.print_writing(report, format).await
             }
             Command::Release(release) => {
-                self.locking(async |redlock| release.execute(redlock).await).await
+                let report = async |redlock: &Redlock, _: &Prefix| release.report(redlock).await;
+                self.print_writing(report, &release.format).await
             }
             Command::Ring(ring) => ring.execute(&self.config()?),
             Command::Completions { shell } => pages::completions(*shell),
@@ -260,27 +264,49 @@ impl Cli {
         })
     }
 
-    /// Runs a command that uses the lock service, and closes the service.
-    async fn locking(
+    /// Prints the report of a read-only command, with its key prefix.
+    async fn print_reading(
         &self,
-        command: impl AsyncFnOnce(&Redlock) -> Result<u8, Failure>,
+        report: impl Future<Output = Result<Report, Failure>>,
+        format: &Format,
     ) -> Result<u8, Failure> {
+        let config = self.config()?;
+        let (prefix, report) = tokio::join!(Prefix::look_up(&config), Box::pin(report));
+        prefix.add_to(report)?.print(format)
+    }
+
+    /// Prints the report of a command that writes to the servers, with its key prefix.
+    async fn print_writing(
+        &self,
+        report: impl AsyncFnOnce(&Redlock, &Prefix) -> Result<Report, Failure>,
+        format: &Format,
+    ) -> Result<u8, Failure> {
+        let prefix = Prefix::look_up(&self.config()?).await;
+        let report = self.locking(async |redlock| report(redlock, &prefix).await).await;
+        prefix.add_to(report)?.print(format)
+    }
+
+    /// Runs a command that uses the lock service, and closes the service.
+    async fn locking<T>(
+        &self,
+        command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         with(self.config()?, command).await
     }
 
     /// Like `locking`, but for a read-only command.
-    async fn looking(
+    async fn looking<T>(
         &self,
-        command: impl AsyncFnOnce(&Redlock) -> Result<u8, Failure>,
-    ) -> Result<u8, Failure> {
+        command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         with(self.config()?.only_looks(), command).await
     }
 }
 
-async fn with(
+async fn with<T>(
     config: Config,
-    command: impl AsyncFnOnce(&Redlock) -> Result<u8, Failure>,
-) -> Result<u8, Failure> {
+    command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let redlock = Redlock::new(config);
     let ended = command(&redlock).await;
     redlock.close(GRACE).await;

@@ -31,12 +31,11 @@ pub(crate) struct Release {
     #[arg(long, requires = "force")]
     yes: bool,
     #[command(flatten)]
-    format: Format,
+    pub(crate) format: Format,
 }
 
 impl Release {
-    /// Returns the exit code.
-    pub(crate) async fn execute(&self, redlock: &Redlock) -> Result<u8, Failure> {
+    pub(crate) async fn report(&self, redlock: &Redlock) -> Result<Report, Failure> {
         let key = &self.key;
         let token = self.token.as_deref().map(str::parse::<Token>).transpose();
         let token = token.map_err(|error| Failure::new(USAGE, format!("--token: {error}")))?;
@@ -85,8 +84,9 @@ impl Release {
             _ => (code, format!("{} {result}", printable(key))),
         };
         let names: Vec<_> = slots.iter().map(|(slot, _)| slot).collect();
-        let json = json!({ "key": key, "released": code == 0 && inspection.held, "slots": names });
-        Report { code, text, json }.print(&self.format)
+        let was_held = inspection.held || released == Released::Released && self.token.is_some();
+        let json = json!({ "key": key, "released": code == 0 && was_held, "slots": names });
+        Ok(Report { code, text, json })
     }
 
     /// Asks whether the holder was stopped, unless `--yes` is given.

@@ -1,7 +1,7 @@
 //! The output of commands that report: text, or JSON with `--json`.
 
 use std::fmt::Write as _;
-use std::io::{self, ErrorKind, Write, stdout};
+use std::io::{self, ErrorKind, Write, stderr, stdout};
 
 use clap::Args;
 use serde_json::Value;
@@ -26,7 +26,11 @@ pub(crate) struct Report {
 impl Report {
     /// Prints the report, and returns the exit code.
     pub(crate) fn print(self, format: &Format) -> Result<u8, Failure> {
-        let text = if format.json { printable(&self.json.to_string()) } else { self.text };
+        let text = if format.json {
+            printable(&self.json.to_string())
+        } else {
+            printable_lines(&self.text)
+        };
         print(|out| writeln!(out, "{text}"))?;
         Ok(self.code)
     }
@@ -41,6 +45,16 @@ pub(crate) fn print(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Res
         }
         _ => Ok(()),
     }
+}
+
+/// Like [`printable`], but keeps line breaks. Messages quote settings and servers, which may have any characters.
+fn printable_lines(text: &str) -> String {
+    text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
+}
+
+/// Prints a message on standard error. `eprintln` would panic if that is closed or full.
+pub(crate) fn print_message(message: &str) {
+    let _printed = writeln!(stderr(), "redlock: {}", printable_lines(message));
 }
 
 /// Escapes control characters as JSON does, because a key may contain terminal escape sequences.

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 use redlock_core::{CauseKind, Config, ServerAnswer, ServerFacts, ServerReport};
 
+/// The advice for an address that leads now to one server and now to another.
+pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the primary, and not to its replicas. If \
+                                          Sentinels choose the primary, use redis+sentinel://s1,s2,s3/NAME.";
+
 /// Advises a longer server deadline if a round trip takes more than half of the deadline.
 pub(super) fn advice_on_distance(round_trip: Duration, config: &Config) -> Option<String> {
     let deadline = config.server_deadline();
@@ -75,7 +79,11 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
         }
         CauseKind::WrongLogin => "Correct the user and password in the server's URL.",
         CauseKind::SentinelLogin => {
-            "Add the password of the Sentinels to the URL, as in redis+sentinel://s1,s2,s3/NAME?sentinel_password=PASSWORD."
+            "Set sentinel_password to the password of the Sentinels, as in redis+sentinel://s1,s2,s3/NAME?sentinel_password=PASSWORD."
+        }
+        CauseKind::Database => {
+            "Correct or remove the database number in the server's URL. `redis-cli CONFIG GET databases` shows how many \
+             it has."
         }
         CauseKind::ProtectedMode => "Set a password on the server, and add it to its URL.",
         CauseKind::Permission => {
@@ -99,8 +107,8 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
             "Correct the name in the URL, as in redis+sentinel://s1,s2,s3/NAME."
         }
         CauseKind::NoClusterMajority => {
-            "More than half of the primaries have to run, agree, and be reachable from this machine. \
-             `redis-cli --cluster check` shows their state."
+            "More than half of the primaries have to run, agree, and be reachable from this machine at the \
+             addresses that they announce in CLUSTER NODES. `redis-cli --cluster check` shows their state."
         }
         CauseKind::UnassignedSlot => {
             "Assign all slots, for example with `redis-cli --cluster fix`."

@@ -10,7 +10,7 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
         None => format!("memory {} without a limit", megabytes(memory.used)),
     };
     match memory.evicted_keys {
-        _ if memory.keeps_entries => {
+        _ if memory.keeps_entries && !memory.evicts_all_keys => {
             format!("{used}, it has evicted keys and locks are protected against that")
         }
         Some(evicted @ 1..) => format!("{used}, evicted_keys {evicted}"),
@@ -26,8 +26,8 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
              used as a cache."
         }
         MemoryFacts { evicts_all_keys: true, .. } => {
-            "New locks pause for one max_ttl at its first eviction, and whenever it evicts the keys of this library. Set \
-             `maxmemory-policy volatile-lru`, which never evicts those keys."
+            "New locks pause for one max_ttl at its first eviction, and whenever it evicts the keys of this library. \
+             Scheduled jobs then skip their runs. Set `maxmemory-policy volatile-lru`, which never evicts those keys."
         }
         MemoryFacts { keeps_entries: true, .. } => return None,
         _ => {
@@ -35,6 +35,15 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
         }
     };
     Some(format!("Its memory is {percent}% full. {effect}"))
+}
+
+/// The warning if `RedisRecords` refuses the server, which locks can still use.
+pub(super) fn warning_on_records(facts: &ServerFacts) -> Option<(&'static str, String)> {
+    let memory = facts.memory.filter(|_| facts.has_records)?;
+    let warning = "Its policy may evict idempotency records, so services refuse new requests that need one. Set \
+                   `maxmemory-policy` to `noeviction` or `volatile-lru`.";
+    (memory.evicts_all_keys && memory.limit.is_some())
+        .then(|| ("evictable records", warning.into()))
 }
 
 pub(super) fn json(memory: MemoryFacts) -> Value {

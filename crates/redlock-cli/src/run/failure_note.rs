@@ -1,13 +1,13 @@
 //! The note that a scheduled job has failed. The key looks the same whether the job failed or succeeded, so after a
 //! failure the machine locks a second key, `KEY#failed`, for the rest of `--min-hold`.
 
-use std::io::{Write, stderr};
 use std::time::Duration;
 
 use redlock_core::Redlock;
 
 use crate::inspect::holder;
 use crate::release::tokens;
+use crate::report::print_message;
 
 /// How long to wait for the note of a previous failure to expire. That note expires a moment after the job's key.
 const NOTE_WAIT: Duration = Duration::from_millis(250);
@@ -20,11 +20,10 @@ fn failure_key(key: &str) -> String {
 pub(super) async fn note_failure(key: &str, rest: Duration, redlock: &Redlock) {
     let noted = redlock.lock(failure_key(key)).min_hold(rest).wait(NOTE_WAIT).await;
     if let Some(error) = noted.err().filter(|error| !error.is_contended()) {
-        let _printed = writeln!(
-            stderr(),
-            "redlock: can't record that the command failed, so a start within {rest:.0?} will not report the \
+        print_message(&format!(
+            "can't record that the command failed, so a start within {rest:.0?} will not report the \
              failure: {error}"
-        );
+        ));
     }
 }
 

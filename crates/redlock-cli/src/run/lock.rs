@@ -1,6 +1,5 @@
 //! Acquires the lock for `redlock run`, and turns the errors of the library into exit codes.
 
-use std::io::{Write, stderr};
 use std::time::Duration;
 
 use redlock_core::{Guard, LockError, LockRequest, Redlock};
@@ -8,7 +7,7 @@ use redlock_core::{Guard, LockError, LockRequest, Redlock};
 use super::Run;
 use super::failure_note::failed_on;
 use crate::failure::{Failure, LOCKED};
-use crate::report::printable;
+use crate::report::{print_message, printable};
 
 /// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may follow.
 pub(crate) const RESTART: Duration = Duration::from_secs(30);
@@ -97,8 +96,7 @@ impl Run {
 }
 
 fn report_outage(error: &LockError, left: Duration) {
-    let _printed =
-        writeln!(stderr(), "redlock: waiting for the lock servers, {left:.0?} at most: {error}");
+    print_message(&format!("waiting for the lock servers, {left:.0?} at most: {error}"));
 }
 
 /// Whether another process holds the key, or all permits are taken. A value that never expires does not count as a

@@ -1,7 +1,7 @@
 //! The process of the command, and all processes that it starts.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, IsTerminal, Write, stderr, stdin};
+use std::io::{self, IsTerminal, stdin};
 use std::mem::replace;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 use super::descendants::Descendants;
 use super::program::find;
 use crate::failure::{Failure, USAGE};
-use crate::report::printable;
+use crate::report::{print_message, printable};
 
 /// The longest interval between checks whether all processes have ended.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -136,17 +136,17 @@ impl Process {
         }
         if !replace(&mut self.has_reported_wait, true) {
             let line = format!(
-                "redlock: the command has ended; holding the lock for its remaining processes{}, which get KILL in \
+                "the command has ended; holding the lock for its remaining processes{}, which get KILL in \
                  {:.0?} (--kill-after)",
                 self.names(),
                 until(kill_after)
             );
             // On another thread, because standard error may be a pipe that is full.
-            let printed = spawn_blocking(move || writeln!(stderr(), "{line}"));
+            let printed = spawn_blocking(move || print_message(&line));
             let _printed_or_late = timeout(PAUSE, printed).await;
         }
         if timeout(until(kill_after), self.all_ended()).await.is_err() && !self.kill().await {
-            let _printed = writeln!(stderr(), "redlock: {MAY_STILL_RUN}");
+            print_message(MAY_STILL_RUN);
         }
     }
 

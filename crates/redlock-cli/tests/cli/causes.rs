@@ -2,7 +2,9 @@
 
 use std::process::Stdio;
 
-use redlock_tests::{HANG, RedisCluster, RedisServer, eventually};
+use redlock_tests::{
+    FakeServer, HANG, Proxy, RedisCluster, RedisServer, Reply, Sentinels, eventually, free_port,
+};
 use tokio::process::Command;
 
 use super::{SECRET, ended};
@@ -24,6 +26,16 @@ async fn advises(servers: &str, fleet: &str, advice: &str) {
     .await;
 }
 
+/// Runs a command until it ends with `code` and prints `part`. Returns all that it has printed.
+async fn says(servers: &str, arguments: &[&str], code: i32, part: &str) -> String {
+    eventually(HANG, part, async || {
+        let told = ended(redlock(servers, "shop", arguments)).await;
+        let text = told.stdout + &told.stderr;
+        if told.code == Some(code) && text.contains(part) { Ok(text) } else { Err(text) }
+    })
+    .await
+}
+
 #[tokio::test]
 async fn the_advice_of_doctor_does_not_depend_on_the_name_of_a_fleet() {
     let server = RedisServer::start().await;
@@ -41,7 +53,10 @@ async fn doctor_tells_sentinels_that_need_a_password_from_sentinels_that_are_dow
     // The login comes before the first command that only a Sentinel has.
     let sentinel = RedisServer::options().password(SECRET).start().await;
     let url = format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port());
-    advises(&url, "shop", "Add the password of the Sentinels").await;
+    advises(&url, "shop", "Set sentinel_password").await;
+    let wrong = format!("{url}?sentinel_password=wrong");
+    let text = says(&wrong, &["doctor"], 69, "it rejects the user or the password").await;
+    assert!(!text.contains("Add") && !text.contains("colon"), "{text}");
     sentinel.kill();
     advises(&url, "shop", "Start the Sentinels").await;
 }
@@ -65,5 +80,97 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
             ended(redlock(&url, "shop", &["run", "--server-wait", "1h", "job", "--", "true"]))
                 .await;
         assert!(run.code == Some(69) && run.stderr.contains(reason), "{run:?}");
+    }
+}
+
+#[tokio::test]
+async fn doctor_does_not_wait_for_a_permanent_cause_and_has_the_next_step() {
+    let (server, sentinels) = tokio::join!(RedisServer::start(), Sentinels::start());
+    for (url, step) in [
+        (format!("redis://127.0.0.1:{}/99", server.port()), "Correct or remove the database"),
+        (sentinels.urls().remove(0), "use redis+sentinel://"),
+    ] {
+        let text = says(&url, &["doctor", "--wait", "--max-ttl", "1h"], 69, step).await;
+        assert!(!text.contains("REDLOCK_CHECKS"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn redis_6_0_is_refused_in_the_default_mode_only() {
+    let server = RedisServer::start().await;
+    let old = FakeServer::in_front_of(&server, |command| {
+        let is_asked = command.name() == "INFO" && command.args() == ["server"];
+        is_asked.then(|| Reply::Bulk("redis_version:6.0.16".into()))
+    });
+    says(&old.url(), &["doctor"], 69, "use 6.2 or later, or the plain mode").await;
+    says(&old.url(), &["doctor", "--safety", "plain"], 0, "keys can be locked").await;
+}
+
+#[tokio::test]
+async fn a_script_that_fails_to_end_the_quarantine_is_the_reason() {
+    let server = RedisServer::start().await;
+    let failing = FakeServer::in_front_of(&server, |command| {
+        let opens = command.args().windows(2).any(|pair| pair == ["command", "open"]);
+        opens.then(|| Reply::Error("ERR attempt to compare number with string".into()))
+    });
+    says(&failing.url(), &["provision"], 69, "ERR attempt to compare").await;
+}
+
+#[tokio::test]
+async fn doctor_is_never_green_for_an_address_of_a_primary_and_its_replica() {
+    let (primary, replica) = tokio::join!(RedisServer::start(), RedisServer::start());
+    replica.follow(primary.port()).await;
+    let balancer = Proxy::in_front_of(&primary).await;
+    let mut servers = vec![&primary; 7];
+    servers.push(&replica);
+    balancer.lead_new_connections_to(&servers);
+    for _ in 0..3 {
+        let report =
+            ended(redlock(&balancer.url(), "shop", &["doctor", "--safety", "plain"])).await;
+        assert_eq!(report.code, Some(69), "{report:?}");
+    }
+    says(&balancer.url(), &["doctor"], 69, "leads only to the primary").await;
+}
+
+#[tokio::test]
+async fn doctor_names_announced_addresses_that_it_can_not_reach() {
+    let cluster = RedisCluster::options().shards(1).replicas(0).password(SECRET).start().await;
+    let (url, closed) = (cluster.url(), free_port().unwrap().to_string());
+    let text = says(&url.replace(SECRET, "wrong"), &["doctor"], 69, "WRONGPASS").await;
+    assert!(!text.contains("list several nodes"), "{text}");
+    for node in cluster.iter() {
+        node.config_set("cluster-announce-ip", "127.0.0.1").await;
+        node.config_set("cluster-announce-port", &closed).await;
+    }
+    let warning = format!("can't reach 127.0.0.1:{closed}, which the cluster announces");
+    says(&url, &["doctor", "--safety", "plain"], 0, &warning).await;
+}
+
+#[tokio::test]
+async fn doctor_counts_idempotency_records_and_warns_if_they_may_be_evicted() {
+    let server = RedisServer::start().await;
+    server.run(&["ZADD", "{redlock}:records:expiry", "1", "a", "1", "b"]).await;
+    server.run(&["ZADD", "{redlock}:records:unfinished", "1", "b"]).await;
+    says(&server.url(), &["provision"], 0, "the servers").await;
+    let counts = "idempotency records 2, unfinished records 1";
+    let text = says(&server.url(), &["doctor"], 0, counts).await;
+    assert!(!text.contains("Warning"), "{text}");
+    server.config_set("maxmemory", "1gb").await;
+    server.config_set("maxmemory-policy", "allkeys-lru").await;
+    says(&server.url(), &["doctor"], 0, "Warning: Its policy may evict idempotency records").await;
+}
+
+#[tokio::test]
+async fn control_characters_of_servers_and_settings_do_not_reach_the_terminal() {
+    let server = FakeServer::scripted(|_| Some(Reply::Error("ERR \u{1b}[2J".into())));
+    let named = format!("\u{1b}[2J={}", server.url());
+    for (arguments, code) in [
+        (&["doctor"][..], 69),
+        (&["ls"], 69),
+        (&["run", "--server-wait", "1s", "job", "--", "true"], 69),
+        (&["ring", "job"], 0),
+    ] {
+        let text = says(&named, arguments, code, "\\u001b[2J").await;
+        assert!(!text.contains('\u{1b}'), "{text:?}");
     }
 }

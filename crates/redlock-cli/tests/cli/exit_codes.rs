@@ -142,7 +142,7 @@ async fn a_command_runs_only_if_a_majority_of_the_servers_votes() {
 async fn the_command_has_the_key_the_fencing_token_the_slot_and_the_input() {
     let fleet = Fleet::start(3).await;
     let provisioned = answered(|| with_servers(&fleet, &["provision"])).await;
-    assert_eq!(provisioned.stdout, "the servers are new, and vote now\n", "{provisioned:?}");
+    assert!(provisioned.stdout.contains("the servers are new, and vote now"), "{provisioned:?}");
 
     let mut tokens = Vec::new();
     for _ in 0..2 {

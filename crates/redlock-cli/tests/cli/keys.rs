@@ -31,7 +31,8 @@ fn keys(list: &Ended) -> Vec<String> {
 #[tokio::test]
 async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let fleet = Fleet::start_with(3, RedisServer::options().password(SECRET)).await;
-    assert_eq!(list(&fleet, &[]).await.stdout, "no key is locked\n");
+    let empty = list(&fleet, &[]).await.stdout;
+    assert!(empty.ends_with("\nno key is locked (key prefix \"app:\")\n"), "{empty}");
     let redlock = holder(&fleet).await;
     let locks = redlock.lock_all(["job", "order:1", "order:2"]).ttl(2 * HANG).wait(HANG);
     let locks = locks.await.unwrap();
@@ -58,8 +59,8 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let some = list(&fleet, &["--json", "--limit", "1"]).await;
     assert_eq!((keys(&some), &some.json()["complete"]), (vec!["job".into()], &json!(false)));
     let text = list(&fleet, &[]).await.stdout;
-    assert!(text.starts_with("job      web-1  "), "{text}");
-    assert!(text.ends_with("\n3 keys are locked\n"), "{text}");
+    assert!(text.contains("\njob      web-1  "), "{text}");
+    assert!(text.ends_with("\n3 keys are locked (key prefix \"app:\")\n"), "{text}");
 
     fleet.kill(1);
     assert_eq!(keys(&list(&fleet, &["--json", "order:*"]).await), ["order:1", "order:2"]);
@@ -161,7 +162,8 @@ async fn watch_prints_a_line_for_each_change_until_it_is_interrupted() {
     assert_eq!(watch.line().await, "job: no majority of the lock servers answers");
     watch.send(Signal::INT);
     let end = watch.ended().await;
-    assert_eq!((end.code, end.stderr.as_str()), (Some(0), ""), "{end:?}");
+    assert_eq!(end.code, Some(0), "{end:?}");
+    assert_eq!(end.stderr, "redlock: watching with key prefix \"app:\"\n");
 }
 
 #[tokio::test]

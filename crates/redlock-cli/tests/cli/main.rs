@@ -10,6 +10,7 @@ mod first_process;
 mod keys;
 mod logins;
 mod memory;
+mod prefixes;
 mod reports;
 mod scheduled_jobs;
 mod signals;

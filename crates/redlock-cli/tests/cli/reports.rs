@@ -50,7 +50,7 @@ async fn inspect_shows_the_holder_and_the_answer_of_each_server() {
     let text = inspect(&[]).await.stdout;
     assert!(text.starts_with("job is locked by web-1 for another "), "{text}");
     assert_eq!(
-        text.lines().filter(|line| line.contains(": held by web-1 for ")).count(),
+        text.lines().filter(|line| line.contains(": held by web-1 for another ")).count(),
         3,
         "{text}"
     );
@@ -79,7 +79,10 @@ async fn release_takes_the_token_of_the_lock_or_force() {
             );
         }
         let released = release(&arguments).await;
-        assert_eq!((released.code, released.stdout.as_str()), (Some(0), "job is released\n"));
+        assert_eq!(
+            (released.code, released.stdout.as_str()),
+            (Some(0), "job is released (no key prefix)\n")
+        );
         eventually_released(&fleet).await;
     }
     let free = release(&["--force", "--yes", "--json"]).await;
@@ -128,7 +131,7 @@ async fn provision_opens_new_servers_once() {
     let fleet = fleet().await;
     for is_new in [true, false] {
         let provisioned = answered(|| with_servers(&fleet, &["provision", "--json"])).await;
-        assert_eq!(provisioned.json(), json!({ "provisioned": is_new }), "{provisioned:?}");
+        assert_eq!(provisioned.json()["provisioned"], is_new, "{provisioned:?}");
     }
 }
 
@@ -194,7 +197,7 @@ async fn doctor_lists_servers_that_do_not_vote_first_and_ends_with_the_state_of_
     assert!(text.contains("role master, "), "{text}");
     assert!(
         text.ends_with(
-            "1 of 3 servers vote: keys can't be locked, because that takes a majority\n"
+            "1 of 3 servers vote: keys can't be locked, because that takes a majority (no key prefix)\n"
         ),
         "{text}"
     );
@@ -231,7 +234,7 @@ async fn doctor_names_the_groups_without_a_majority() {
     eventually(HANG, "the votes of the others", async || {
         let report = ended(redlock(&fleets[0], &["doctor", "--servers", &servers])).await;
         assert_eq!(report.code, Some(69), "{report:?}");
-        let end = "2 of 3 servers vote: keys of us can't be locked\n";
+        let end = "2 of 3 servers vote: keys of us can't be locked (no key prefix)\n";
         if report.stdout.ends_with(end) { Ok(()) } else { Err(report.stdout) }
     })
     .await;
@@ -315,6 +318,7 @@ async fn watch_replaces_all_rows_of_a_line_that_is_longer_than_the_terminal_is_w
     let fleet = fleet().await;
     let watch = "stty cols 4; exec \"$PROGRAM\" --server-deadline 4s --safety plain watch job";
     let mut watch = Running::start(in_terminal(&fleet, watch));
+    assert_eq!(watch.line().await, "redlock: watching with no key prefix");
     assert_eq!(watch.line().await, "job is free");
     assert_eq!(watch.line().await, "\x1b[3F\x1b[Jjob is free");
 }

@@ -56,7 +56,8 @@ pub enum ServerCheck {
     /// the evicted lock of a process that has the default policy, and only the default policy in all processes gives the
     /// guarantee.
     Eviction,
-    /// The server is Redis 6.2 or later, or Valkey. Older versions are not tested.
+    /// The server is Redis 6.2 or later, or Valkey. The guarded mode can't work on older versions, and refuses them unless
+    /// the policy is [`Ignore`](CheckPolicy::Ignore). The plain mode is not tested on them.
     Version,
     /// The server writes an append-only file, so that a restart does not lose all locks.
     Persistence,

@@ -85,7 +85,7 @@ impl fmt::Display for ServerAnswer {
                     write!(f, " by {label}")?;
                 }
                 if let Some(remaining) = remaining {
-                    write!(f, " for {remaining:.1?}")?;
+                    write!(f, " for another {remaining:.1?}")?;
                 }
                 Ok(())
             }
@@ -186,7 +186,10 @@ mod tests {
         for (answer, text) in [
             (ServerAnswer::Granted, "granted"),
             (held(None, None), "held"),
-            (held(Some("web/1"), Some(Duration::from_millis(1_500))), "held by web/1 for 1.5s"),
+            (
+                held(Some("web/1"), Some(Duration::from_millis(1_500))),
+                "held by web/1 for another 1.5s",
+            ),
             (ServerAnswer::NotHeld, "not held"),
             (ServerAnswer::Refused("down".into()), "refused: down"),
             (ServerAnswer::TimedOut, "timed out"),

@@ -132,11 +132,14 @@ impl Sentinel {
         };
         let answer = answer.await;
         answer.map_err(|cause| {
-            let kind = match cause.kind {
-                CauseKind::MissingLogin | CauseKind::WrongLogin => CauseKind::SentinelLogin,
-                kind => kind,
+            let address = self.server.address();
+            // The usual hints are about the login in front of the hosts, which is that of the primary.
+            let problem = match cause.kind {
+                CauseKind::MissingLogin => "it needs a password",
+                CauseKind::WrongLogin => "it rejects the user or the password",
+                _ => return cause.reworded(format!("{address}: {cause}")),
             };
-            Cause::new(kind, format!("{}: {cause}", self.server.address()))
+            Cause::new(CauseKind::SentinelLogin, format!("{address}: {problem}"))
         })
     }
 
@@ -250,7 +253,7 @@ impl Answers {
             kind_without_majority(self.failures.iter(), self.asked, CauseKind::NoSentinelMajority);
         let fix = match kind {
             CauseKind::SentinelLogin => {
-                "; Sentinels have a login of their own: set sentinel_password in the URL"
+                "; Sentinels have a login of their own, which is sentinel_password in the URL"
             }
             _ => "",
         };

@@ -106,6 +106,11 @@ impl CheckedServer {
         self.clone().with_slot_of(key)
     }
 
+    /// The same cluster with another slot, and with a check of its own.
+    pub(crate) fn at_slot(&self, slot: u16) -> Self {
+        Self { slot, identity: Arc::default(), ..self.clone() }
+    }
+
     /// The same server in reports about Sentinels, which have no databases.
     pub(super) fn into_sentinel(self, server: &Server) -> Self {
         Self { address: server.identity(), ..self }

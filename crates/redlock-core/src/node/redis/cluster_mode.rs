@@ -1,4 +1,4 @@
-//! Refuses a cluster node that was configured with the URL of a single server. The error names the URL to use instead.
+//! Refuses a cluster node or a Sentinel that was configured with the URL of a single server. The error names the URL to use instead.
 
 use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
@@ -8,14 +8,19 @@ use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, CheckedServer, Config, ServerCheck, hash_tag};
 use crate::key::Key;
 
-/// Adapts the failed checks of a node of a cluster to the way in which the configuration names it.
+const IS_SENTINEL: &str = "it is a Sentinel; use redis+sentinel://s1:26379,s2:26379,s3:26379/NAME, with all Sentinels \
+                           and the name that follows `sentinel monitor` in their configuration";
+
+/// Adapts the failed checks of a Sentinel, or of a node of a cluster, to the way in which the configuration names it.
 pub(super) fn adapt_checks(
     mut failed: Vec<(ServerCheck, String)>,
     info: &ServerInfo,
     server: &CheckedServer,
 ) -> Vec<(ServerCheck, String)> {
-    if info.field("redis_mode").or_else(|| info.field("server_mode")) != Some("cluster") {
-        return failed;
+    match info.field("redis_mode").or_else(|| info.field("server_mode")) {
+        Some("cluster") => {}
+        Some("sentinel") => return vec![(ServerCheck::Mode, IS_SENTINEL.into())],
+        _ => return failed,
     }
     failed.retain(|(check, _)| *check != ServerCheck::Mode);
     if !server.is_cluster() {
@@ -32,7 +37,7 @@ pub(super) fn adapt_checks(
     failed
 }
 
-/// Refuses a connection that only reads, if it leads to a node of a cluster that does not have all keys. A list of its
+/// Refuses a connection that only reads, if it leads to a Sentinel, or to a node of a cluster that does not have all keys. A list of its
 /// keys would silently lack locks.
 pub(super) async fn check_reader(
     connection: &mut PrimaryConnection,
@@ -47,8 +52,10 @@ pub(super) async fn check_reader(
     connection.requests().command(2).arg("HELLO").arg("3");
     let Frame::Map(mut fields) = connection.reply().await? else { return Ok(()) };
     let _name = fields.find(|field| *field == Frame::Bulk(b"mode"));
-    if fields.next() != Some(Frame::Bulk(b"cluster")) {
-        return Ok(());
+    match fields.next() {
+        Some(Frame::Bulk(b"cluster")) => {}
+        Some(Frame::Bulk(b"sentinel")) => return Err(Cause::new(CauseKind::WrongUrl, IS_SENTINEL)),
+        _ => return Ok(()),
     }
     if hash_tag(config.key_prefix()).is_some() {
         let record = Key::internal(config.key_prefix(), "node");

@@ -47,7 +47,7 @@ const PAGES: u16 = 64;
 /// A call that fails closes the connection.
 #[derive(Debug)]
 pub struct KeyReader {
-    pub(super) server: String,
+    pub(super) server: CheckedServer,
     /// `None` after a call that was not completed. Its replies would answer the next call.
     pub(super) connection: Option<PrimaryConnection>,
     pub(super) cluster_facts: Option<ClusterFacts>,
@@ -91,6 +91,16 @@ impl KeyReader {
             (Some(_), Some(_)) => 0,
             _ => cursor,
         };
+        self.scan_keys("string", pattern, cursor).await
+    }
+
+    /// One call of `SCAN` for the keys of a type.
+    pub(super) async fn scan_keys(
+        &mut self,
+        key_type: &str,
+        pattern: &[u8],
+        cursor: u64,
+    ) -> Result<(u64, Vec<Vec<u8>>), ServerReport> {
         let scan = async |connection: &mut PrimaryConnection| {
             let requests = connection.requests();
             requests
@@ -102,7 +112,7 @@ impl KeyReader {
                 .arg("COUNT")
                 .arg("1000")
                 .arg("TYPE")
-                .arg("string");
+                .arg(key_type);
             let reply = connection.reply().await?;
             let Frame::Array(parts) = reply else { return Err(unexpected(reply)) };
             let Some([Frame::Bulk(next), Frame::Array(names)]) = parts.exactly::<2>() else {
@@ -220,12 +230,15 @@ impl KeyReader {
         Ok(self.call(read).await?.into_iter().map(|entry| (entry.key.clone(), entry)).collect())
     }
 
-    async fn open(server: &CheckedServer, config: &Config) -> Result<Self, ServerReport> {
+    pub(super) async fn open(
+        server: &CheckedServer,
+        config: &Config,
+    ) -> Result<Self, ServerReport> {
         let client = Client::new(server.clone());
         match client.connect(config.connect_deadline()).await {
             Ok(connection) => {
                 let mut reader = Self {
-                    server: server.address().into(),
+                    server: server.clone(),
                     connection: Some(connection),
                     cluster_facts: client.cluster_facts(),
                     record_with_entries: None,
@@ -258,7 +271,7 @@ impl KeyReader {
                 Err(_) => ServerAnswer::TimedOut.into(),
             },
         };
-        Err(ServerReport::new(&self.server, answer))
+        Err(ServerReport::new(self.server.address(), answer))
     }
 }
 

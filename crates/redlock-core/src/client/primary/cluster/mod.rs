@@ -137,7 +137,7 @@ async fn follow(
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterFacts {
     pub(crate) details: Vec<(&'static str, String)>,
-    pub(crate) warning: Option<(&'static str, String)>,
+    pub(crate) warnings: Vec<(&'static str, String)>,
 }
 
 impl SharedCheck {
@@ -145,14 +145,24 @@ impl SharedCheck {
     pub(in crate::client) fn facts(&self, cluster: &CheckedServer) -> Option<ClusterFacts> {
         let confirmation = self.confirmation()?;
         let warning = confirmation.is_unprotected().then(|| ("one shard", ONE_SHARD.to_owned()));
-        let Confirmation { owner, address, shards, bare_shards, .. } = confirmation;
+        let Confirmation { owner, address, shards, bare_shards, unreached, .. } = confirmation;
+        let mut warnings = Vec::from_iter(warning);
+        if !unreached.is_empty() {
+            let addresses: Vec<_> = unreached.iter().map(ToString::to_string).collect();
+            let warning = format!(
+                "This machine can't reach {}, which the cluster announces in CLUSTER NODES. Start these nodes, or correct \
+                 their `cluster-announce-ip` and `cluster-announce-port`.",
+                addresses.join(", ")
+            );
+            warnings.push(("announced addresses", warning));
+        }
         let mut details = vec![("shards", shards.to_string()), ("slot", cluster.slot.to_string())];
         details.extend(address.ok().map(|address| ("owner", address.to_string())));
         details.push(("config epoch", owner.epoch.to_string()));
         if shards > 1 && bare_shards > 0 {
             details.push(("shards without a replica", format!("{bare_shards} ({FULL_COVERAGE})")));
         }
-        Some(ClusterFacts { details, warning })
+        Some(ClusterFacts { details, warnings })
     }
 }
 

@@ -89,6 +89,14 @@ impl<'a> Routes<'a> {
         Err(failures.unwrap_or_else(|| Cause::other("it announces no address")))
     }
 
+    /// The first address that a member announces, if it has failed and no other announced one works.
+    pub(super) fn unreached(&self, member: &Member) -> Option<NodeAddress> {
+        let target =
+            Target { address: member.addresses.first()?.clone(), id: Some(member.id.clone()) };
+        let has_failed = self.answers.get(&target).is_some_and(|answer| answer.view.is_err());
+        (has_failed && !self.reached.contains_key(&*member.id)).then_some(target.address)
+    }
+
     /// The member with the address at which it has answered as its first one.
     pub(super) fn to_remember(&self, member: &Member) -> Member {
         let mut member = member.clone();

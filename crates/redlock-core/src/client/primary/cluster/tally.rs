@@ -33,6 +33,8 @@ pub(super) struct Confirmation {
     pub(super) shards: usize,
     /// The number of shards that have no replica.
     pub(super) bare_shards: usize,
+    /// The announced addresses of primaries that have answered at none of them.
+    pub(super) unreached: Vec<NodeAddress>,
 }
 
 impl Confirmation {
@@ -99,6 +101,7 @@ impl<'a> Tally<'a> {
             address: self.routes.address_of(owner),
             shards: view.primaries().count(),
             bare_shards: view.bare_shards(),
+            unreached: view.primaries().filter_map(|one| self.routes.unreached(one)).collect(),
         })
     }
 
@@ -145,10 +148,9 @@ impl<'a> Tally<'a> {
         reasons.dedup();
         let more = if reasons.len() > MOST_REASONS { "; and more" } else { "" };
         let (kind, fact) = match reasons.iter().any(|(has_answered, _)| *has_answered) {
-            false => (
-                CauseKind::NoClusterMajority,
-                "no node of the cluster names its primaries; list several nodes in the URL".into(),
-            ),
+            false => {
+                (CauseKind::NoClusterMajority, "no node of the cluster names its primaries".into())
+            }
             true if self.candidates.is_empty() => (
                 CauseKind::UnassignedSlot,
                 format!("no node of the cluster serves slot {slot}, which has the locks"),
@@ -165,6 +167,10 @@ impl<'a> Tally<'a> {
         let may_pass = failures.clone().any(|failure| !failure.kind.is_permanent());
         let failures = failures.filter(|failure| !(may_pass && failure.kind.is_permanent()));
         let kind = kind_without_majority(failures, self.answers.len(), kind);
+        // Further seeds would refuse the same login.
+        let needs_seeds =
+            !kind.is_permanent() && reasons.iter().all(|(has_answered, _)| !has_answered);
+        let fact = if needs_seeds { fact + "; list several nodes in the URL" } else { fact };
         let reasons = reasons.into_iter().take(MOST_REASONS).map(|(_, reason)| reason);
         Cause::new(kind, format!("{fact} ({}{more})", reasons.collect::<Vec<_>>().join("; ")))
     }

@@ -3,16 +3,19 @@
 -- example, can still release keys.
 --
 -- Inside a script no error has the code NOPERM on every version, and a command may be renamed. These are
--- the texts of Redis 6.2 and 7.0, of later versions and Valkey, and two for an unknown command.
+-- the texts of Redis 6.2 and 7.0, of later versions and Valkey, two for an unknown command, and two for an
+-- unknown option.
 local REFUSALS = {
   'NOPERM',
   'user executing the script',
   'ACL failure in script',
   'nknown Redis command',
   'nknown command',
+  'syntax error',
+  'not a valid float',
 }
 
-local function is_about_rights(text)
+local function is_refusal(text)
   for _, refusal in ipairs(REFUSALS) do
     if string.find(text, refusal, 1, true) then
       return true
@@ -27,7 +30,7 @@ for _, command in ipairs(ARGV) do
     words[#words + 1] = word == '@' and KEYS[1] or word
   end
   local answer = redis.pcall(unpack(words))
-  if type(answer) == 'table' and answer.err and is_about_rights(answer.err) then
+  if type(answer) == 'table' and answer.err and is_refusal(answer.err) then
     return {err = answer.err .. ' (' .. string.lower(words[1]) .. ')'}
   end
 end
