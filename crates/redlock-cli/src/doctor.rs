@@ -23,7 +23,7 @@ use crate::failure::{Failure, UNAVAILABLE};
 use crate::list::held_keys;
 use crate::report::{Report, printable};
 use crate::retry::{apart, retry_until};
-use crate::run::RESTART;
+use crate::run::RESTART_WAIT;
 
 /// A majority votes, but not all servers.
 const DEGRADED: u8 = 1;
@@ -48,7 +48,7 @@ struct Finding<'r> {
 }
 
 /// The time that services need to restore their renewed locks on a server that has started to vote again.
-const SETTLING: Duration = Duration::from_secs(2);
+const RESTORE_WAIT: Duration = Duration::from_secs(2);
 
 /// Waits until all servers vote, for at most `max_ttl` plus 30 seconds. A quarantine ends only while a process with
 /// write access is connected, so `redlock` must not be read-only.
@@ -56,14 +56,14 @@ pub(crate) async fn wait_for_all(redlock: &Redlock) {
     let waiting = async {
         loop {
             match redlock.health().await {
-                Ok(groups) if groups.iter().all(all_vote) => return sleep(SETTLING).await,
+                Ok(groups) if groups.iter().all(all_vote) => return sleep(RESTORE_WAIT).await,
                 Ok(groups) if groups.iter().all(is_settled) => return,
                 _ => sleep(apart()).await,
             }
         }
     };
     // After a timeout, the report shows which servers still do not vote.
-    let _all_vote_or_not = timeout(RESTART + redlock.config().max_ttl(), waiting).await;
+    let _all_vote_or_not = timeout(RESTART_WAIT + redlock.config().max_ttl(), waiting).await;
 }
 
 /// Whether no further server of a group can begin to vote before somebody changes a setting.

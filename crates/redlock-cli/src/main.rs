@@ -34,7 +34,7 @@ use crate::run::Run;
 use crate::servers::Servers;
 
 /// How long the program waits, before it exits, for the servers to confirm that its locks are released.
-const GRACE: Duration = Duration::from_secs(1);
+const RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -309,6 +309,6 @@ async fn with<T>(
 ) -> Result<T, Failure> {
     let redlock = Redlock::new(config);
     let ended = command(&redlock).await;
-    redlock.close(GRACE).await;
+    redlock.close(RELEASE_WAIT).await;
     ended
 }

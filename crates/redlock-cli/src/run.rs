@@ -17,7 +17,7 @@ use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::failure_note::{forget_failure, note_failure};
-pub(crate) use self::lock::RESTART;
+pub(crate) use self::lock::RESTART_WAIT;
 use self::process::{MAY_STILL_RUN, Process};
 use self::program::find;
 use self::signals::{Signals, background_reads, resume_group, suspensions};

@@ -410,7 +410,7 @@ fn request(command: &[&str]) -> Request {
                 Some(other) => panic!("unknown stage {other}"),
             },
         },
-        "date" => Op::Date { number: words.quarantine() },
+        "date" => Op::Backdate { number: words.quarantine() },
         "distrust" => Op::Distrust { since: words.time("since").unwrap() },
         "reclaim" => Op::Reclaim {
             ttl: words.time("ttl").unwrap(),

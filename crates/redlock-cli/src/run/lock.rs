@@ -10,7 +10,7 @@ use crate::failure::{Failure, LOCKED};
 use crate::report::{print_message, printable};
 
 /// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may follow.
-pub(crate) const RESTART: Duration = Duration::from_secs(30);
+pub(crate) const RESTART_WAIT: Duration = Duration::from_secs(30);
 
 impl Run {
     /// Locks the key, and waits for the servers and for other holders as long as the options allow.
@@ -57,7 +57,7 @@ impl Run {
 
     /// How long to wait while too few servers vote. A wait for holders never shortens it.
     fn server_wait(&self, redlock: &Redlock) -> Duration {
-        let enough = RESTART + redlock.config().max_ttl();
+        let enough = RESTART_WAIT + redlock.config().max_ttl();
         self.server_wait.unwrap_or_else(|| enough.max(self.wait.unwrap_or_default()))
     }
 

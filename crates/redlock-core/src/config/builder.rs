@@ -449,7 +449,7 @@ impl ConfigBuilder {
             clock,
             memory,
             settings: self.settings,
-            only_looks: false,
+            read_only: false,
             identity: Arc::default(),
         }
     }

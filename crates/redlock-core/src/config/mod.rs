@@ -118,7 +118,7 @@ pub struct Config {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) memory: bool,
     pub(crate) settings: Settings,
-    pub(crate) only_looks: bool,
+    pub(crate) read_only: bool,
     /// Common to all clones, which share a lock service. A method that changes a setting replaces it.
     pub(crate) identity: Arc<()>,
 }
@@ -178,7 +178,7 @@ impl Config {
     #[doc(hidden)]
     #[must_use]
     pub fn only_looks(mut self) -> Self {
-        self.only_looks = true;
+        self.read_only = true;
         self.identity = Arc::default();
         self
     }

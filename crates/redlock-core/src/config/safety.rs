@@ -46,17 +46,17 @@ pub enum ServerCheck {
     /// The server can't evict a lock without the library noticing. A server can evict keys if it has a `maxmemory`, and
     /// a `maxmemory-policy` other than `noeviction`.
     ///
-    /// With [`Refuse`](CheckPolicy::Refuse), such a server votes in the guarded mode. Its first eviction begins one
+    /// With [`Refuse`](CheckPolicy::Refuse), such a server votes in the default mode. Its first eviction begins one
     /// quarantine, after which locks [outlast evictions](crate::guide::one_server#a-server-that-evicts-keys). The log warns
     /// when a server is 80% full. The plain mode can't detect evictions, so it refuses a server that can evict keys. The
-    /// guarded mode refuses it only if `INFO` has no `evicted_keys`.
+    /// default mode refuses it only if `INFO` has no `evicted_keys`.
     ///
     /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), there is no such pause, and an evicted
     /// lock can get a second holder. The quarantine after an eviction does not apply to such a process. So it can also get
     /// the evicted lock of a process that has the default policy, and only the default policy in all processes gives the
     /// guarantee.
     Eviction,
-    /// The server is Redis 6.2 or later, or Valkey. The guarded mode can't work on older versions, and refuses them unless
+    /// The server is Redis 6.2 or later, or Valkey. The default mode can't work on older versions, and refuses them unless
     /// the policy is [`Ignore`](CheckPolicy::Ignore). The plain mode is not tested on them.
     Version,
     /// The server writes an append-only file, so that a restart does not lose all locks.

@@ -58,7 +58,7 @@ impl Caller {
         ours.asked.store(millis(self.asked), Ordering::Relaxed);
         (ours.quarantine, ours.leaving) = (millis(self.length), millis(self.leaving));
         (ours.epoch, ours.config) = (self.epoch, self.config.as_str().into());
-        (ours.durable, ours.only_looks) = (self.durable, self.only_looks);
+        (ours.durable, ours.read_only) = (self.durable, self.only_looks);
         ours.watches_evictions = !self.accepts_evictions;
         ours.resharding = self.resharding.as_ref().map(|(previous, next)| Resharding {
             previous: previous.as_str().into(),
@@ -92,7 +92,7 @@ struct Names {
 impl Names {
     /// Replaces the count in a command by the number of that quarantine.
     fn resolve(&self, mut op: Op) -> Op {
-        if let Op::Open { number, .. } | Op::Date { number } = &mut op {
+        if let Op::Open { number, .. } | Op::Backdate { number } = &mut op {
             let named = (1..).zip(&self.quarantines).find(|(count, _)| *count == *number);
             *number = named.map_or(0, |(_, named)| *named);
         }

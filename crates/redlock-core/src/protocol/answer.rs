@@ -27,7 +27,7 @@ pub enum ServerAnswer {
         /// majority that restores its counters.
         ready_in: Duration,
     },
-    /// The server does not vote, because its clock and that of this process differ by more than
+    /// The server does not vote, because the clocks of the server and of this process differ by more than
     /// [`max_clock_skew`](crate::ConfigBuilder::max_clock_skew). Keys may expire on it too soon.
     Skewed {
         /// Whether the clock of the server is ahead.

@@ -34,7 +34,7 @@ pub(crate) struct GuardParameters {
     /// An eviction is a loss of data.
     pub(crate) watches_evictions: bool,
     /// The state of servers is read and never changed.
-    pub(crate) only_looks: bool,
+    pub(crate) read_only: bool,
     lifetimes: Lifetimes,
     /// The time in milliseconds for which a lock of this process may live on. It follows the longest time to live that
     /// was asked for.
@@ -82,7 +82,7 @@ impl GuardParameters {
             }),
             durable: config.settings.durable,
             watches_evictions: config.check(ServerCheck::Eviction) == CheckPolicy::Refuse,
-            only_looks: config.only_looks,
+            read_only: config.read_only,
             lifetimes: config.lifetimes(),
             asked: Arc::new(AtomicU64::new(millis(config.lifetimes().of(config.ttl)))),
             leaving: match config.lifetimes().leaving.is_zero() {
@@ -119,7 +119,7 @@ impl GuardParameters {
     pub(crate) fn may_change_state(&self) -> bool {
         let yields =
             self.server.as_ref().is_some_and(|(states, server)| states.standings().yields(*server));
-        !self.only_looks && !yields
+        !self.read_only && !yields
     }
 
     /// The time in milliseconds for which a lock of this process may live on.

@@ -87,7 +87,7 @@ impl Redlock {
             claim.acquired.complete().await;
             claim.release();
             let mut servers = claim.group.report(&claim.acquired);
-            if config.only_looks && opens_at_once(&claim.group) {
+            if config.read_only && opens_at_once(&claim.group) {
                 servers.iter_mut().for_each(|server| server.answer = ServerAnswer::Granted);
             }
             health.push(GroupHealth { name: group.name().to_owned(), servers });

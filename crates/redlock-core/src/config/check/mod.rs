@@ -143,7 +143,7 @@ pub(super) fn usable_ttl(
 fn check_max_clock_skew(skew: Duration, safety: Safety) -> Result<(), ConfigError> {
     let error = |fix: &str| Err(ConfigError::new("max_clock_skew", format!("{skew:?}"), fix));
     if safety != Safety::Guarded {
-        return error("clocks are compared only in the guarded mode: set safety to guarded");
+        return error("clocks are compared only in the default mode: set safety to guarded");
     }
     if skew < MILLISECOND {
         return error(

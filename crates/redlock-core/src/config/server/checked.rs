@@ -94,7 +94,7 @@ impl CheckedServer {
             && (self.sentinels.is_empty() || self.sentinels.iter().any(is_shared))
     }
 
-    /// The same server at the address that its Sentinels know, or at that of one node of its cluster.
+    /// The same server at the address that its Sentinels know, or at the address of one node of its cluster.
     pub(crate) fn located_at(&self, host: String, port: u16) -> Self {
         let endpoint = Endpoint::Tcp { host, port, tls: self.tls.is_some() };
         let seeds_of_cluster = self.endpoint.seeds().into();

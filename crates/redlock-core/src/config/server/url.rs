@@ -17,7 +17,7 @@ const SENTINEL: &str = "+sentinel://";
 /// The end of the scheme of a URL that names the seeds of a cluster.
 const CLUSTER: &str = "+cluster://";
 
-/// The schemes that errors show: those of servers, and those that are used by mistake.
+/// The schemes that errors show: the valid schemes, and common mistakes.
 const SHOWN_SCHEMES: [&str; 19] = [
     "redis://",
     "rediss://",
@@ -266,7 +266,7 @@ pub(in crate::config) fn split_urls(list: &str) -> Vec<String> {
     urls
 }
 
-/// The parameters behind the question mark, decoded.
+/// The parameters after the question mark, decoded.
 fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
     // In the query of a form, + is a space. Here it is a plus, as in the other parts of the URL.
     let query = url.query().unwrap_or_default().replace('+', "%2B");

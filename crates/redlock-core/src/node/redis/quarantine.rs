@@ -76,7 +76,7 @@ pub(crate) fn arguments(
             let open = [("quarantine", number.to_string()), ("reason", reason.code().into()), id()];
             ("open", [&open[..], &stage, &counters(value, floor)].concat())
         }
-        Op::Date { number } => ("date", vec![("quarantine", text(number))]),
+        Op::Backdate { number } => ("date", vec![("quarantine", text(number))]),
         Op::Distrust { since } => ("distrust", vec![("since", millis(since).to_string())]),
         Op::Reclaim { ttl, .. } => {
             let token = token.map_or("", Token::as_str).to_owned();

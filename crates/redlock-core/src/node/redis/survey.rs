@@ -27,7 +27,7 @@ const MOST_SHARDS: usize = 16;
 const PROBES: usize = 10;
 
 impl KeyReader {
-    /// Returns whether a process in the guarded mode has used the key prefix on this server.
+    /// Returns whether a process in the default mode has used the key prefix on this server.
     ///
     /// # Errors
     ///
@@ -48,7 +48,7 @@ impl KeyReader {
         .await
     }
 
-    /// Returns the key prefixes that processes in the guarded mode have used on this server, or on any shard of its cluster.
+    /// Returns the key prefixes that processes in the default mode have used on this server, or on any shard of its cluster.
     /// The search is bounded and needs the permission for `SCAN`, so it may miss some.
     ///
     /// # Cancel safety

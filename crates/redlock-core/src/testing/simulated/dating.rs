@@ -59,6 +59,6 @@ impl Server {
         let dating = &self.state.lock().dating;
         let is_new_to_locks = dating.is_on && dating.marked_by == Some(connection.number);
         (is_new_to_locks && !parameters.compares_clocks())
-            .then_some(Op::Date { number: quarantine.number })
+            .then_some(Op::Backdate { number: quarantine.number })
     }
 }

@@ -186,8 +186,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Orders the views that name the same owner: that of a primary, then the one that demands the largest majority, then
-/// the one that knows the most failovers.
+/// Orders the views that name the same owner: first the view of a primary, then the view that demands the largest majority,
+/// then the view that knows the most failovers.
 fn authority(view: &View) -> (bool, usize, u128) {
     let epochs = view.primaries().map(|primary| u128::from(primary.epoch)).sum();
     (view.is_of_primary, view.primaries().count(), epochs)
