@@ -39,7 +39,7 @@ const SHORTEST_AGE: Duration = Duration::from_secs(2);
 
 /// A connection to one server, which is opened at the first call. Dropping it ends its task.
 ///
-/// Only for `tower-redlock`. Any release may change it.
+/// Only for `tower-redlock`. It is no part of the documented API.
 pub struct SharedConnection {
     server: CheckedServer,
     /// The life of a connection that shows no failover. It has to end before the quarantine of a new primary does.

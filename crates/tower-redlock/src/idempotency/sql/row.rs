@@ -146,7 +146,7 @@ pub(super) fn write(
     };
     let write = write.number(expires_at).number(now()?).number(max_replaced);
     // Only a token tells the row of an earlier run from the row of another request.
-    Ok(if token == 0 { write.number(0) } else { write.is_repeated() })
+    Ok(if token == 0 { write.number(0) } else { write.repeatable() })
 }
 
 pub(super) fn now() -> Result<i64, BoxError> {

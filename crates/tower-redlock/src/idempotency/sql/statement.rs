@@ -73,7 +73,7 @@ impl Statement {
     }
 
     /// Adds an argument that is 1 if an earlier run may have succeeded, and otherwise 0. With it, a write may be repeated.
-    pub(super) fn is_repeated(self) -> Self {
+    pub(super) fn repeatable(self) -> Self {
         self.with(Argument::IsRepeated(false))
     }
 
