@@ -8,7 +8,7 @@ use std::time::Duration;
 use http::{Request, Response};
 use metrics::{Counter, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use redlock_core::{Config, ErrorKind, LostReason, Redlock, Released, Safety, Token};
+use redlock_core::{Config, ErrorKind, LostReason, Redlock, Released, Safety, ServerAnswer, Token};
 use redlock_tests::{Fleet, eventually, own_process};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
@@ -101,6 +101,13 @@ async fn cause_all_events() -> (Metrics, Vec<String>) {
     let down = eventually(TIMEOUT, "the servers are down", async || {
         let refused = theirs.try_lock("very-secret-key").await.err();
         refused.filter(|error| error.kind() == ErrorKind::Unavailable)
+    })
+    .await;
+    // An extension that meets a broken connection is sent again, and would count twice.
+    eventually(TIMEOUT, "the holder to find the servers down", async || {
+        let error = ours.try_lock("another").await.unwrap_err();
+        let answers = error.servers().iter().map(|server| &server.answer);
+        answers.filter(|answer| matches!(answer, ServerAnswer::Refused(_))).count() == 2
     })
     .await;
     held.extend(Duration::from_secs(20)).await.unwrap_err();
