@@ -102,48 +102,49 @@
 //! # The draft and this layer
 //!
 //! The layer implements [draft-ietf-httpapi-idempotency-key-header-09] of November 2026, which is not an RFC
-//! yet. The draft leaves some decisions to the service, and its status codes are recommendations. Each row of the two
-//! tables has a test in `tests/idempotency` whose name has the number of the row.
+//! yet. The draft leaves some decisions to the service, and its status codes are recommendations.
 //!
 //! [draft-ietf-httpapi-idempotency-key-header-09]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-idempotency-key-header-09
 //!
-//! | row | the draft, by section | this layer |
-//! |---|---|---|
-//! | 1 | 2.1: the key is a string of a structured field | Quotes are optional and do not change the key. The parameters of a quoted key, such as `"key";a=1`, are ignored. The key may also be in [another header](IdempotencyLayer::key_header), in [the body](IdempotencyLayer::key_field) or [elsewhere](IdempotencyLayer::key_from). |
-//! | 2 | 2.7: 400 if a required key is missing | 400. With [`optional`](IdempotencyLayer::optional), a request without a key is handled each time. |
-//! | 3 | 2.1: the syntax of the key | 400 if the key is invalid, empty or longer than 255 characters. [`min_key_len`](IdempotencyLayer::min_key_len) raises the minimum length. |
-//! | 4 | 2.7: 409 while the first request is in progress | 423 with `Retry-After`, as [members of the working group](https://github.com/ietf-wg-httpapi/idempotency/issues/42) suggest. [`in_progress`](IdempotencyLayer::in_progress) can change it to 409. If the lock has a [`wait`](IdempotencyLayer::lock), the duplicate waits and gets the response of the first request. |
-//! | 5 | 2.7: 422 if the key was used with another payload | 422. The layer compares a [`Fingerprint`] of the method, path, query, body and [`fingerprint_headers`](IdempotencyLayer::fingerprint_headers), or a [custom fingerprint](IdempotencyLayer::fingerprint). |
-//! | 6 | 2.6: a retry gets the first response, a success or an error | Every status is replayed, unless [`record_if`](IdempotencyLayer::record_if) excludes the response or the handler [discards](PendingRecord::discard) it. Without a [caller](#callers), a 401 may not be stored. |
-//! | 7 | 2.3: the expiry of keys is published | A response is kept for 24 hours, or for [`keep_for`](IdempotencyLayer::keep_for). Its header `Idempotency-Expires-In` has the remaining seconds. |
-//! | 8 | 2.3: keys may expire | After the expiry, the request is handled again. |
-//! | 9 | 5: keys of different clients don't collide | The key is combined with the method, the path and the caller. The application names the [`caller`](IdempotencyLayer::caller), or the layer [guesses](crate::guide::without_caller). |
-//! | 10 | 1: for methods that are not idempotent | The layer applies to `POST` and `PATCH`, or to the [`methods`](IdempotencyLayer::methods) that you set. |
+//! | the draft, by section | this layer |
+//! |---|---|
+//! | 2.1: the key is a string of a structured field | Quotes are optional and do not change the key. The parameters of a quoted key, such as `"key";a=1`, are ignored. The key may also be in [another header](IdempotencyLayer::key_header), in [the body](IdempotencyLayer::key_field) or [elsewhere](IdempotencyLayer::key_from). |
+//! | 2.7: 400 if a required key is missing | 400. With [`optional`](IdempotencyLayer::optional), a request without a key is handled each time. |
+//! | 2.1: the syntax of the key | 400 if the key is invalid, empty or longer than 255 characters. [`min_key_len`](IdempotencyLayer::min_key_len) raises the minimum length. |
+//! | 2.7: 409 while the first request is in progress | 423 with `Retry-After`, as [members of the working group](https://github.com/ietf-wg-httpapi/idempotency/issues/42) suggest. [`in_progress`](IdempotencyLayer::in_progress) can change it to 409. If the lock has a [`wait`](IdempotencyLayer::lock), the duplicate waits and gets the response of the first request. |
+//! | 2.7: 422 if the key was used with another payload | 422. The layer compares a [`Fingerprint`] of the method, path, query, body and [`fingerprint_headers`](IdempotencyLayer::fingerprint_headers), or a [custom fingerprint](IdempotencyLayer::fingerprint). |
+//! | 2.6: a retry gets the first response, a success or an error | Every status is replayed, unless [`record_if`](IdempotencyLayer::record_if) excludes the response or the handler [discards](PendingRecord::discard) it. Without a [caller](#callers), a 401 may not be stored. |
+//! | 2.3: the expiry of keys is published | A response is kept for 24 hours, or for [`keep_for`](IdempotencyLayer::keep_for). Its header `Idempotency-Expires-In` has the remaining seconds. |
+//! | 2.3: keys may expire | After the expiry, the request is handled again. |
+//! | 5: keys of different clients don't collide | The key is combined with the method, the path and the caller. The application names the [`caller`](IdempotencyLayer::caller), or the layer [guesses](crate::guide::without_caller). |
+//! | 1: for methods that are not idempotent | The layer applies to `POST` and `PATCH`, or to the [`methods`](IdempotencyLayer::methods) that you set. |
+//!
+//! # Failures and other cases
 //!
 //! The draft does not cover the following cases. A layer *below* this one is closer to the handler, and a layer *above* it
 //! is closer to the client.
 //!
-//! | row | case | what happens |
-//! |---|---|---|
-//! | 11 | The request body is too large, ends with an error, or takes longer than [`max_request_wait`](IdempotencyLayer::max_request_wait). | 413, 400 or 408. Nothing was locked. |
-//! | 12 | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. |
-//! | 13 | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. |
-//! | 14 | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the store is still writing, duplicates get a 423 for up to 30 seconds. After that, the request counts as interrupted. |
-//! | 15 | The lock servers are unavailable. | 503. Stored responses are still replayed. |
-//! | 16 | The lock is lost while the handler runs. | 500 `lock-lost`. The request counts as interrupted, unless its response was already being stored. |
-//! | 17 | The client disconnects. | The handler finishes, and its response is stored for the retry. |
-//! | 18 | The handler or its response body panics, or the service returns an error. | The panic or error is passed on, as without the layer. The request counts as interrupted. |
-//! | 19 | A [`Locked<_>`](crate::Locked), a [`LockScope`](crate::LockScope) or a layer below does not get its lock. | 423 or 503. If this was the handler's first lock, no work was done, so the response is not stored. If it was a later lock, the response is stored. |
-//! | 20 | A timeout below the layer ends the handler. | The timeout's response is stored, because part of the work may be done. |
-//! | 21 | A timeout above the layer ends the request. | The handler finishes, and its response is stored for the retry. |
-//! | 22 | An interrupted request is repeated. | 409 `outcome-unknown`, for at least 30 days. With another policy in [`on_unfinished`](IdempotencyLayer::on_unfinished), the handler runs. |
-//! | 23 | The handler runs for the retry of an interrupted request, and does no work. | The first attempt stays in the store, so the request still counts as interrupted. |
-//! | 24 | An interrupted request is [recovered](Recovery). | Duplicates get the response that the recovery has stored. If the recovery has aborted the attempt, the next duplicate is handled. |
-//! | 25 | The handler [can't find out](PendingRecord::leave_unfinished) whether its work was done. | Its response is sent but not stored. The request counts as interrupted. |
-//! | 26 | The handler saves its response in its own transaction. | The layer stores nothing more, and duplicates get that response. |
-//! | 27 | Two requests hold the lock at once, which can happen after a failover with [`Safety::Plain`](redlock_core::Safety::Plain). | One request is handled, and the other gets a 503 `lock-lost`. With [`Unfinished::Rerun`], both are handled. |
-//! | 28 | A request passes two `IdempotencyLayer`s, and has the same [`RecordId`] in both. | The outer layer records the request with its own settings. The inner layer only passes the request on. |
-//! | 29 | The service has no route for the path, for example on an old instance during a deployment. | The 404 is not stored, so another instance can handle the retry. A 404 from a handler below `Router::nest_service` is not stored either. A 405 is stored, so deploy a new method before clients use it. |
+//! | case | what happens |
+//! |---|---|
+//! | The request body is too large, ends with an error, or takes longer than [`max_request_wait`](IdempotencyLayer::max_request_wait). | 413, 400 or 408. Nothing was locked. |
+//! | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. |
+//! | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. |
+//! | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the store is still writing, duplicates get a 423 for up to 30 seconds. After that, the request counts as interrupted. |
+//! | The lock servers are unavailable. | 503. Stored responses are still replayed. |
+//! | The lock is lost while the handler runs. | 500 `lock-lost`. The request counts as interrupted, unless its response was already being stored. |
+//! | The client disconnects. | The handler finishes, and its response is stored for the retry. |
+//! | The handler or its response body panics, or the service returns an error. | The panic or error is passed on, as without the layer. The request counts as interrupted. |
+//! | A [`Locked<_>`](crate::Locked), a [`LockScope`](crate::LockScope) or a layer below does not get its lock. | 423 or 503. If this was the handler's first lock, no work was done, so the response is not stored. If it was a later lock, the response is stored. |
+//! | A timeout below the layer ends the handler. | The timeout's response is stored, because part of the work may be done. |
+//! | A timeout above the layer ends the request. | The handler finishes, and its response is stored for the retry. |
+//! | An interrupted request is repeated. | 409 `outcome-unknown`, for at least 30 days. With another policy in [`on_unfinished`](IdempotencyLayer::on_unfinished), the handler runs. |
+//! | The handler runs for the retry of an interrupted request, and does no work. | The first attempt stays in the store, so the request still counts as interrupted. |
+//! | An interrupted request is [recovered](Recovery). | Duplicates get the response that the recovery has stored. If the recovery has aborted the attempt, the next duplicate is handled. |
+//! | The handler [can't find out](PendingRecord::leave_unfinished) whether its work was done. | Its response is sent but not stored. The request counts as interrupted. |
+//! | The handler saves its response in its own transaction. | The layer stores nothing more, and duplicates get that response. |
+//! | Two requests hold the lock at once, which can happen after a failover with [`Safety::Plain`](redlock_core::Safety::Plain). | One request is handled, and the other gets a 503 `lock-lost`. With [`Unfinished::Rerun`], both are handled. |
+//! | A request passes two `IdempotencyLayer`s, and has the same [`RecordId`] in both. | The outer layer records the request with its own settings. The inner layer only passes the request on. |
+//! | The service has no route for the path, for example on an old instance during a deployment. | The 404 is not stored, so another instance can handle the retry. A 404 from a handler below `Router::nest_service` is not stored either. A 405 is stored, so deploy a new method before clients use it. |
 
 mod body;
 mod caller;

@@ -28,7 +28,7 @@ use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
 const LONGEST_WRITE: Duration = Duration::from_secs(31);
 
 #[tokio::test]
-async fn row_1_a_key_is_the_same_with_quotes_and_parameters_and_without() {
+async fn a_key_is_the_same_with_quotes_and_parameters_and_without() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
     let first = send(&app, keyed("\"k-1\""), "").await;
@@ -39,7 +39,7 @@ async fn row_1_a_key_is_the_same_with_quotes_and_parameters_and_without() {
 }
 
 #[tokio::test]
-async fn row_2_a_request_without_a_key_is_400_or_handled_each_time() {
+async fn a_request_without_a_key_is_400_or_handled_each_time() {
     let work = Work::ungated();
     let store = Store::default();
     let refused = send(&work.app(once(&store)), Request::post("/"), "").await;
@@ -58,7 +58,7 @@ async fn row_2_a_request_without_a_key_is_400_or_handled_each_time() {
 }
 
 #[tokio::test]
-async fn row_3_an_invalid_key_is_400() {
+async fn an_invalid_key_is_400() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
     for key in ["", "\"", "a b", &"k".repeat(256)] {
@@ -74,7 +74,7 @@ async fn row_3_an_invalid_key_is_400() {
 }
 
 #[tokio::test]
-async fn row_4_a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_response() {
+async fn a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_response() {
     let work = Work::default();
     let (store, redlock) = (Store::default(), Redlock::in_memory());
     let layer = || IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
@@ -103,7 +103,7 @@ async fn row_4_a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_r
 }
 
 #[tokio::test]
-async fn row_5_a_key_with_another_payload_is_422() {
+async fn a_key_with_another_payload_is_422() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).fingerprint_headers([header::CONTENT_LANGUAGE]));
     let language = |of: &str| keyed("k").header(header::CONTENT_LANGUAGE, of);
@@ -125,7 +125,7 @@ async fn row_5_a_key_with_another_payload_is_422() {
 }
 
 #[tokio::test]
-async fn row_6_successes_and_errors_are_replayed() {
+async fn successes_and_errors_are_replayed() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).shared_between_callers());
     for status in [
@@ -157,7 +157,7 @@ fn expires_in(response: &Response) -> u64 {
 }
 
 #[tokio::test]
-async fn row_7_stored_responses_have_their_expiry_in_a_header() {
+async fn stored_responses_have_their_expiry_in_a_header() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
     let day = 24 * 60 * 60;
@@ -171,7 +171,7 @@ async fn row_7_stored_responses_have_their_expiry_in_a_header() {
 }
 
 #[tokio::test]
-async fn row_8_a_request_with_an_expired_key_is_handled_again() {
+async fn a_request_with_an_expired_key_is_handled_again() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).keep_for(Duration::ZERO));
     for number in 1..=3 {
@@ -182,7 +182,7 @@ async fn row_8_a_request_with_an_expired_key_is_handled_again() {
 }
 
 #[tokio::test]
-async fn row_9_keys_are_separate_for_each_tenant_method_and_path() {
+async fn keys_are_separate_for_each_tenant_method_and_path() {
     let work = Work::ungated();
     let tenant = |parts: &http::request::Parts| {
         let tenant = parts.headers.get("tenant").and_then(|tenant| tenant.to_str().ok());
@@ -212,7 +212,7 @@ async fn row_9_keys_are_separate_for_each_tenant_method_and_path() {
 }
 
 #[tokio::test]
-async fn row_10_idempotent_methods_need_no_key() {
+async fn idempotent_methods_need_no_key() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
     for method in [Method::GET, Method::PUT, Method::DELETE] {
@@ -226,7 +226,7 @@ async fn row_10_idempotent_methods_need_no_key() {
 }
 
 #[tokio::test]
-async fn row_11_a_request_body_that_is_too_large_or_broken_locks_nothing() {
+async fn a_request_body_that_is_too_large_or_broken_locks_nothing() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
     redlock.close(Duration::ZERO).await;
@@ -253,7 +253,7 @@ fn trickle() -> Body {
 }
 
 #[tokio::test(start_paused = true)]
-async fn row_11_a_slow_request_body_is_408_after_ten_seconds_and_locks_nothing() {
+async fn a_slow_request_body_is_408_after_ten_seconds_and_locks_nothing() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
     redlock.close(Duration::ZERO).await;
@@ -269,7 +269,7 @@ async fn row_11_a_slow_request_body_is_408_after_ten_seconds_and_locks_nothing()
 }
 
 #[tokio::test(start_paused = true)]
-async fn row_11_a_slow_request_body_is_accepted_without_a_time_limit() {
+async fn a_slow_request_body_is_accepted_without_a_time_limit() {
     let slow =
         || Body::from_stream(futures_util::StreamExt::take(trickle().into_data_stream(), 20));
     for (wait, status) in [(Duration::MAX, 201), (Duration::from_secs(79), 408)] {
@@ -280,7 +280,7 @@ async fn row_11_a_slow_request_body_is_accepted_without_a_time_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn row_11_the_time_limit_does_not_apply_to_a_body_that_read_body_layer_has_read() {
+async fn the_time_limit_does_not_apply_to_a_body_that_read_body_layer_has_read() {
     let app = Work::ungated().app(once(&Store::default()).max_request_wait(Duration::ZERO));
     let app = app.layer(ReadBodyLayer::new(100, Duration::from_secs(100)));
     let slow = Body::from_stream(futures_util::StreamExt::take(trickle().into_data_stream(), 5));
@@ -288,7 +288,7 @@ async fn row_11_the_time_limit_does_not_apply_to_a_body_that_read_body_layer_has
 }
 
 #[tokio::test]
-async fn row_12_a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_410() {
+async fn a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_410() {
     let done = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&done);
     let handler = move |request: Request<Body>| async move {
@@ -352,7 +352,7 @@ async fn rows_13_and_14_a_store_failure_is_503_before_the_handler_and_ignored_af
 
 /// As a database does that fails over.
 #[tokio::test(start_paused = true)]
-async fn row_14_the_end_of_a_request_is_stored_although_the_answers_of_the_store_are_lost() {
+async fn the_end_of_a_request_is_stored_although_the_answers_of_the_store_are_lost() {
     let (work, store) = (Work::ungated(), Arc::new(TestStore::default()));
     let inside = work.clone();
     let handler = move |record: PendingRecord, request: Request<Body>| async move {
@@ -377,7 +377,7 @@ async fn row_14_the_end_of_a_request_is_stored_although_the_answers_of_the_store
 
 /// The outage may be the reason for the error, after a part of the work.
 #[tokio::test(start_paused = true)]
-async fn row_14_an_error_of_the_handler_during_an_outage_of_the_store_is_not_final() {
+async fn an_error_of_the_handler_during_an_outage_of_the_store_is_not_final() {
     for (status, grpc) in [(500, "0"), (200, "14")] {
         let store = Arc::new(TestStore::default());
         store.save_fails.store(true, Ordering::SeqCst);
@@ -394,7 +394,7 @@ async fn row_14_an_error_of_the_handler_during_an_outage_of_the_store_is_not_fin
 
 /// As a database does whose machine has died.
 #[tokio::test(start_paused = true)]
-async fn row_13_a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_seconds() {
+async fn a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_seconds() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
     let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)));
@@ -409,7 +409,7 @@ async fn row_13_a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_
 
 /// As a database does whose replica confirms late.
 #[tokio::test(start_paused = true)]
-async fn row_13_a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
+async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
     for safety in [Safety::Guarded, Safety::Plain] {
         let (work, gate) = (Work::ungated(), Gate::default());
         let begin_gate = Some(gate.clone());
@@ -431,7 +431,7 @@ async fn row_13_a_request_that_was_stored_too_late_does_not_count_as_interrupted
 
 /// As one whose lock is lost in that moment.
 #[tokio::test]
-async fn row_13_a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
+async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
     let (work, gate) = (Work::ungated(), Gate::default());
     let store = TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
@@ -461,7 +461,7 @@ async fn a_store_that_never_answers_does_not_keep_tasks_running() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn row_14_a_response_is_sent_after_five_seconds_if_the_store_hangs() {
+async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
     let gate = Gate::default();
     let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
@@ -504,7 +504,7 @@ async fn is_outcome_unknown(response: Response) -> bool {
 }
 
 #[tokio::test]
-async fn row_15_without_a_lock_service_new_requests_are_503_and_stored_responses_are_replayed() {
+async fn without_a_lock_service_new_requests_are_503_and_stored_responses_are_replayed() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
     let app = work.app(IdempotencyLayer::new(redlock.clone(), Store::default()));
@@ -518,7 +518,7 @@ async fn row_15_without_a_lock_service_new_requests_are_503_and_stored_responses
 }
 
 #[tokio::test(start_paused = true)]
-async fn row_16_a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
+async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
     let work = Work::default();
     let redlock = Redlock::in_memory();
     let store = Store::default();
@@ -569,7 +569,7 @@ async fn rows_16_and_17_a_response_that_is_being_stored_needs_neither_lock_nor_c
 }
 
 #[tokio::test]
-async fn row_17_a_client_that_disconnects_gets_the_response_when_it_retries() {
+async fn a_client_that_disconnects_gets_the_response_when_it_retries() {
     let work = Work::default();
     let layer = once(&Store::default());
     let detached = layer.detached();
@@ -588,7 +588,7 @@ async fn row_17_a_client_that_disconnects_gets_the_response_when_it_retries() {
 }
 
 #[tokio::test]
-async fn row_18_after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repeated() {
+async fn after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repeated() {
     for (policy, retried, times, unfinished) in
         [(Unfinished::Refuse, 409, 1, 1), (Unfinished::Rerun, 201, 2, 0)]
     {
@@ -607,7 +607,7 @@ async fn row_18_after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repe
 }
 
 #[tokio::test(start_paused = true)]
-async fn row_21_a_request_that_exceeds_a_timeout_above_the_layer_gets_its_response_on_the_retry() {
+async fn a_request_that_exceeds_a_timeout_above_the_layer_gets_its_response_on_the_retry() {
     let work = Work::default();
     let layer = once(&Store::default());
     let detached = layer.detached();
@@ -637,7 +637,7 @@ fn interruptible<T: RecordStore>(layer: IdempotencyLayer<T>) -> IdempotencyLayer
 }
 
 #[tokio::test]
-async fn row_22_a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
+async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
     for (policy, status, times) in [
         (Unfinished::default(), 409, 0),
         (Unfinished::Refuse, 409, 0),
@@ -663,7 +663,7 @@ async fn row_22_a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handle
 }
 
 #[tokio::test]
-async fn row_23_an_interrupted_attempt_stays_recorded_after_retries_without_any_work() {
+async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() {
     let gate = Gate::default();
     let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let (inside, see) = (gate.clone(), Arc::clone(&seen));
@@ -688,7 +688,7 @@ async fn row_23_an_interrupted_attempt_stays_recorded_after_retries_without_any_
 }
 
 #[tokio::test]
-async fn row_24_a_recovered_request_gets_its_response_or_is_handled_again() {
+async fn a_recovered_request_gets_its_response_or_is_handled_again() {
     let work = Work::default();
     let layer = interruptible(once(&Store::default()));
     let (app, recovery) = (work.app(layer.clone()), layer.recovery());
@@ -714,8 +714,7 @@ async fn row_24_a_recovered_request_gets_its_response_or_is_handled_again() {
 }
 
 #[tokio::test]
-async fn row_25_a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_to_the_handler()
- {
+async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_to_the_handler() {
     for (policy, first, retry) in
         [(Unfinished::Refuse, "new", "409"), (Unfinished::PassToHandler, "new", "repeated")]
     {
@@ -736,7 +735,7 @@ async fn row_25_a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_
 }
 
 #[tokio::test]
-async fn row_27_one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
+async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
     let (work, store) = (Work::default(), Arc::new(TestStore::default()));
     // Each instance has locks of its own, like servers that have forgotten a lock after a failover.
     let instance = || {
@@ -758,7 +757,7 @@ async fn row_27_one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
 }
 
 #[tokio::test]
-async fn row_28_a_request_that_passes_two_layers_is_recorded_by_the_outer_one() {
+async fn a_request_that_passes_two_layers_is_recorded_by_the_outer_one() {
     let work = Work::ungated();
     let layer = once(&Store::default());
     let app = work.app(layer.clone()).layer(layer);

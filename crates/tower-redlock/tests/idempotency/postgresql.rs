@@ -99,7 +99,7 @@ async fn a_read_only_database_replays_responses_and_refuses_new_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn row_14_a_response_is_stored_when_its_database_accepts_writes_again() {
+async fn a_response_is_stored_when_its_database_accepts_writes_again() {
     let server = Postgres::start();
     let work = Work::default();
     let layer = once(&records(&server.url("postgres")).await);

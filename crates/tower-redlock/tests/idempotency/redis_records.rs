@@ -94,7 +94,7 @@ async fn skip_a_minute() {
 }
 
 #[tokio::test]
-async fn row_16_redis_records_are_not_replaced_with_an_older_token() {
+async fn redis_records_are_not_replaced_with_an_older_token() {
     let server = RedisServer::start().await;
     check_store(&records(&server), id(1), id(2)).await;
     // Another prefix has other records.

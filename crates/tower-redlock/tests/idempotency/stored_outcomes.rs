@@ -27,7 +27,7 @@ use crate::support::{problem, text};
 use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
 
 #[tokio::test(start_paused = true)]
-async fn row_20_a_timeout_response_below_the_layer_is_stored_with_any_status() {
+async fn a_timeout_response_below_the_layer_is_stored_with_any_status() {
     for status in [408, 500, 502, 503, 504].map(|status| StatusCode::from_u16(status).unwrap()) {
         let charged = Arc::new(AtomicUsize::new(0));
         let charge = Arc::clone(&charged);
@@ -47,7 +47,7 @@ async fn row_20_a_timeout_response_below_the_layer_is_stored_with_any_status() {
 }
 
 #[tokio::test]
-async fn row_19_the_rejection_of_a_lock_in_the_handler_is_not_stored() {
+async fn the_rejection_of_a_lock_in_the_handler_is_not_stored() {
     let redlock = Redlock::in_memory();
     let handler = |scope: LockScope| async move {
         scope.lock("account").await?;
@@ -75,7 +75,7 @@ async fn row_19_the_rejection_of_a_lock_in_the_handler_is_not_stored() {
 }
 
 #[tokio::test]
-async fn row_19_the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_layer() {
+async fn the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_layer() {
     let (redlock, work) = (Redlock::in_memory(), Work::ungated());
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
@@ -99,7 +99,7 @@ async fn row_19_the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_l
 }
 
 #[tokio::test]
-async fn row_19_the_rejection_of_a_second_lock_in_the_handler_is_stored() {
+async fn the_rejection_of_a_second_lock_in_the_handler_is_stored() {
     let (redlock, work) = (Redlock::in_memory(), Work::ungated());
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
@@ -119,7 +119,7 @@ async fn row_19_the_rejection_of_a_second_lock_in_the_handler_is_stored() {
 }
 
 #[tokio::test]
-async fn row_19_the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_rejected() {
+async fn the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_rejected() {
     let (redlock, work) = (Redlock::in_memory(), Work::ungated());
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
@@ -196,7 +196,7 @@ impl LockResource for Account {
 }
 
 #[tokio::test]
-async fn row_19_the_rejection_of_a_locked_argument_is_not_stored() {
+async fn the_rejection_of_a_locked_argument_is_not_stored() {
     let handler = |_: Locked<Path<Account>>| async { StatusCode::CREATED };
     let store = Store::default();
     let app = |redlock| {
@@ -218,7 +218,7 @@ async fn row_19_the_rejection_of_a_locked_argument_is_not_stored() {
 }
 
 #[tokio::test]
-async fn row_19_the_rejection_of_an_inner_lock_layer_is_not_stored() {
+async fn the_rejection_of_an_inner_lock_layer_is_not_stored() {
     let redlock = Redlock::in_memory();
     let work = Work::ungated();
     let below = RedlockLayer::new(redlock.clone(), |_: &_| "account");
@@ -408,7 +408,7 @@ async fn after_an_error_of_the_inner_service_the_outcome_is_unknown() {
 }
 
 #[tokio::test]
-async fn row_29_the_answer_of_an_instance_without_the_route_is_not_stored() {
+async fn the_answer_of_an_instance_without_the_route_is_not_stored() {
     let store = Store::default();
     let created = async || StatusCode::CREATED;
     let json = async || (StatusCode::NOT_FOUND, "{}");

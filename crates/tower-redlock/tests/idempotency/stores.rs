@@ -134,14 +134,14 @@ async fn two_ids() -> [RecordId; 2] {
 }
 
 #[tokio::test]
-async fn row_16_memory_records_are_not_replaced_with_an_older_token() {
+async fn memory_records_are_not_replaced_with_an_older_token() {
     let [id, other] = two_ids().await;
     check_store(&MemoryRecords::new(), id, other).await;
 }
 
 #[cfg(feature = "sqlite")]
 #[tokio::test]
-async fn row_16_sqlite_records_are_not_replaced_with_an_older_token() {
+async fn sqlite_records_are_not_replaced_with_an_older_token() {
     use tower_redlock::idempotency::SqlRecords;
     let directory = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/records.db?mode=rwc", directory.path().display());
@@ -188,7 +188,7 @@ async fn a_record_that_never_expires_is_stored_in_sqlite_and_replayed() {
 
 #[cfg(feature = "sqlite")]
 #[tokio::test]
-async fn row_14_a_response_is_stored_when_another_program_has_ended_its_transaction_in_sqlite() {
+async fn a_response_is_stored_when_another_program_has_ended_its_transaction_in_sqlite() {
     use sqlx::sqlite::{SqliteConnectOptions, SqlitePool};
     use tower_redlock::idempotency::SqlRecords;
     let directory = tempfile::tempdir().unwrap();
@@ -213,7 +213,7 @@ async fn row_14_a_response_is_stored_when_another_program_has_ended_its_transact
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn row_16_postgresql_records_are_not_replaced_with_an_older_token() {
+async fn postgresql_records_are_not_replaced_with_an_older_token() {
     let (server, records, pool) = postgres().await;
     records.create_table().await.unwrap();
     let [id, other] = two_ids().await;

@@ -72,7 +72,7 @@ async fn sqlite_in_memory() -> AnyPool {
 
 #[cfg(feature = "sqlite")]
 #[tokio::test]
-async fn row_26_a_response_is_saved_in_a_sqlite_transaction_of_the_handler() {
+async fn a_response_is_saved_in_a_sqlite_transaction_of_the_handler() {
     sqlx::any::install_default_drivers();
     let directory = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/app.db?mode=rwc", directory.path().display());
@@ -92,7 +92,7 @@ async fn row_26_a_response_is_saved_in_a_sqlite_transaction_of_the_handler() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn row_26_a_response_is_saved_in_a_postgresql_transaction_of_the_handler() {
+async fn a_response_is_saved_in_a_postgresql_transaction_of_the_handler() {
     sqlx::any::install_default_drivers();
     let server = redlock_tests::Postgres::start();
     let url = server.url("postgres");
