@@ -189,6 +189,20 @@ mod tests {
     }
 
     #[test]
+    fn a_missing_or_unknown_scheme_is_named_as_the_cause() {
+        for (list, cause) in [
+            ("redis-cluster://a:1", "its scheme is unknown"),
+            ("a:1,b:2", "has no scheme"),
+            ("10.0.0.1:1,10.0.0.2:2", "has no scheme"),
+            ("redis://a,b,c", "has no scheme"),
+            ("redis+cluster://a;b", "has no scheme"),
+        ] {
+            let error = build(&[(SERVERS_VARIABLE, list)]).unwrap_err();
+            assert!(error.fix().contains(cause), "{list}: {error}");
+        }
+    }
+
+    #[test]
     fn the_quarantine_of_a_cluster_is_longer() {
         // 30 s and 3 s, 1% of both, and 2 ms.
         assert_eq!(one().build().unwrap().quarantine().as_millis(), 33_332);

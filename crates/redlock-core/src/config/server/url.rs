@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ::url::{Url, form_urlencoded};
+use ::url::{ParseError, Url, form_urlencoded};
 use percent_encoding::percent_decode_str;
 
 use crate::config::server::sentinel::checked_name;
@@ -42,6 +42,8 @@ const SHOWN_SCHEMES: [&str; 19] = [
 
 /// The characters that end the hosts of a URL.
 const AFTER_HOSTS: [char; 3] = ['/', '?', '#'];
+
+const NO_SCHEME: &str = "it is not a URL, because it has no scheme (in a list, each comma and semicolon begins a new URL)";
 
 const URL_FIX: &str = "write redis://host:6379/0, rediss:// for TLS, redis+cluster://node1,node2 for a cluster, \
                        redis+sentinel://s1,s2,s3/NAME for Sentinels or redis+unix:///path, an IPv6 address in \
@@ -108,7 +110,9 @@ impl Server {
         let tls = match url.scheme() {
             "redis" | "valkey" => false,
             "rediss" | "valkeys" => true,
-            _ => return Err(URL_FIX.into()),
+            _ if url.has_authority() => return Err(format!("its scheme is unknown: {URL_FIX}")),
+            // The parser takes the host of `host:6379` for a scheme.
+            _ => return Err(format!("{NO_SCHEME}: {URL_FIX}")),
         };
         let host = url.host_str().filter(|host| !host.is_empty());
         let host = checked_host(host.ok_or("it has no host: write redis://host:6379")?)?;
@@ -241,7 +245,10 @@ fn split_at_scheme<'u>(url: &'u str, end: &str) -> Option<(&'u str, &'u str)> {
 }
 
 fn parse_url(text: &str) -> Result<Url, String> {
-    Url::parse(text).map_err(|error| format!("it is not a URL ({error}): {URL_FIX}"))
+    Url::parse(text).map_err(|error| match error {
+        ParseError::RelativeUrlWithoutBase => format!("{NO_SCHEME}: {URL_FIX}"),
+        error => format!("it is not a URL ({error}): {URL_FIX}"),
+    })
 }
 
 /// Splits a list of URLs at its commas, except for those between the Sentinels or the seeds of a URL.
