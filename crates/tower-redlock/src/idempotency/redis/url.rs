@@ -54,9 +54,8 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
                 format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
             // Version 0.2.2 ignored the parameters of a host. Unlike a pool, this client follows the redirects of a cluster.
             let host = format!("{}://host", scheme.trim_end_matches("+cluster"));
-            let same =
-                (host.into_connection_info().is_ok() && !url.contains('#') && !may_cut_password)
-                    .then(|| SharedConnection::to(&address.into()).ok());
+            let same = (host.into_connection_info().is_ok() && !url.contains('#'))
+                .then(|| SharedConnection::to(&address.into()).ok());
             (io::Error::new(io::ErrorKind::InvalidInput, error), same.flatten())
         }
     };

@@ -216,11 +216,13 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
         (format!("{tcp}6?ca=ca.pem"), format!("{tcp}6")),
         (format!("{unix}?db=7&timeout=5"), format!("{tcp}7")),
         (format!("{}?timeout=5", cluster.url()), cluster.url()),
+        (format!("{}?client_name=shop@hunter2", cluster.url()), cluster.url()),
     ];
     for (before, (url, meaning)) in urls.into_iter().enumerate() {
-        begin(&RedisRecords::connect(&url).await.unwrap(), 1, attempt(1, u64::MAX)).await;
+        let number = before.try_into().unwrap();
+        begin(&RedisRecords::connect(&url).await.unwrap(), number, attempt(1, u64::MAX)).await;
         let same = RedisRecords::connect(&meaning).await.unwrap();
-        assert!(same.find(&id(1)).await.unwrap().is_some(), "{url}");
+        assert!(same.find(&id(number)).await.unwrap().is_some(), "{url}");
         assert_eq!(log.lines("connects as version 0.2.2 did").len(), before + 1, "{url}");
     }
     assert!(!log.text().contains("hunter2"));
