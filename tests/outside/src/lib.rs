@@ -3,6 +3,7 @@
 //! The test kit of the workspace would enable features of redlock-core and rustls. `openssl` creates the
 //! certificates, because a crate for that would add a crypto provider.
 
+#[allow(dead_code, reason = "the test kit of the workspace uses more of it")]
 #[path = "../../src/testkit/postgres.rs"]
 pub mod postgres;
 #[path = "../../src/testkit/wait.rs"]
