@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{
-    CauseKind, CheckPolicy, Config, GroupHealth, KeyReader, LockError, Redlock, ServerAnswer,
-    ServerCheck, ServerFacts, ServerReport,
+    CauseKind, CheckPolicy, Config, GroupHealth, KeyReader, LockError, Redlock, Safety,
+    ServerAnswer, ServerCheck, ServerFacts, ServerReport,
 };
 use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use self::advice::{SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
+use self::advice::{OTHER_PREFIX, SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
 use self::memory::advice_on_eviction;
 use self::resharding::refuse_unprepared;
 use crate::failure::{Failure, UNAVAILABLE};
-use crate::list::held_keys;
-use crate::report::{Report, printable};
+use crate::prefix::Prefix;
+use crate::report::{Report, print_message, printable};
 use crate::retry::{apart, retry_until};
 use crate::run::RESTART_WAIT;
 
@@ -36,6 +36,15 @@ struct Seen {
     facts: Option<ServerFacts>,
     /// Whether its address leads to different servers.
     is_one_of_several: bool,
+    /// Its refusal of a write. Only tried without a record, because a server with a record gets a probe instead.
+    refused_write: Option<ServerReport>,
+}
+
+/// The answers of the servers.
+#[derive(Debug)]
+pub(crate) struct Examination {
+    groups: Vec<GroupHealth>,
+    seen: HashMap<String, Seen>,
 }
 
 /// A server in the report.
@@ -50,20 +59,33 @@ struct Finding<'r> {
 /// The time that services need to restore their renewed locks on a server that has started to vote again.
 const RESTORE_WAIT: Duration = Duration::from_secs(2);
 
+/// The time after which `wait_for_all` prints its reason. Earlier, a server may only be connecting.
+const SILENT_WAIT: Duration = Duration::from_secs(2);
+
 /// Waits until all servers vote, for at most `max_ttl` plus 30 seconds. A quarantine ends only while a process with
 /// write access is connected, so `redlock` must not be read-only.
 pub(crate) async fn wait_for_all(redlock: &Redlock) {
+    let limit = RESTART_WAIT + redlock.config().max_ttl();
     let waiting = async {
+        let start = Instant::now();
+        let mut has_told = false;
         loop {
-            match redlock.health().await {
+            let groups = match redlock.health().await {
                 Ok(groups) if groups.iter().all(all_vote) => return sleep(RESTORE_WAIT).await,
                 Ok(groups) if groups.iter().all(is_settled) => return,
-                _ => sleep(apart()).await,
+                groups => groups.unwrap_or_default(),
+            };
+            let mut servers = groups.iter().flat_map(|group| &group.servers);
+            let is_due = !has_told && start.elapsed() >= SILENT_WAIT;
+            if let Some(server) = servers.find(|server| !votes(&server.answer)).filter(|_| is_due) {
+                print_message(&format!("waiting for at most {limit:.0?}: {server}"));
+                has_told = true;
             }
+            sleep(apart()).await;
         }
     };
     // After a timeout, the report shows which servers still do not vote.
-    let _all_vote_or_not = timeout(RESTART_WAIT + redlock.config().max_ttl(), waiting).await;
+    let _all_vote_or_not = timeout(limit, waiting).await;
 }
 
 /// Whether no further server of a group can begin to vote before somebody changes a setting.
@@ -83,12 +105,14 @@ fn is_settled(group: &GroupHealth) -> bool {
 /// With several groups, `doctor` stays read-only. A group may only appear to vote, because its quarantine would end as
 /// soon as a process writes to it.
 pub(crate) async fn may_end_quarantines(looking: &Redlock) -> bool {
-    let is_quarantined =
-        |server: &ServerReport| matches!(server.answer, ServerAnswer::Quarantined { .. });
     match looking.health().await.as_deref() {
         Ok([group]) => group.has_majority() && group.servers.iter().any(is_quarantined),
         _ => false,
     }
+}
+
+pub(crate) fn is_quarantined(server: &ServerReport) -> bool {
+    matches!(server.answer, ServerAnswer::Quarantined { .. })
 }
 
 fn all_vote(group: &GroupHealth) -> bool {
@@ -102,7 +126,7 @@ fn is_refused(group: &GroupHealth) -> bool {
     group.voting() == 0 && group.servers.iter().any(refuses)
 }
 
-pub(crate) async fn report(redlock: &Redlock) -> Result<Report, Failure> {
+pub(crate) async fn examine(redlock: &Redlock) -> Result<Examination, Failure> {
     let is_final = |result: &Result<Vec<GroupHealth>, LockError>| match result {
         Ok(groups) => groups.iter().all(all_vote),
         Err(_) => true,
@@ -113,19 +137,31 @@ pub(crate) async fn report(redlock: &Redlock) -> Result<Report, Failure> {
     let mut groups = groups?;
     let seen = look_at(connected.into_iter().flatten().flatten(), config).await;
     for server in groups.iter_mut().flat_map(|group| &mut group.servers) {
-        // The few connections of a process can all reach the primary by chance.
-        if seen.get(&server.server).is_some_and(|seen| seen.is_one_of_several) {
-            server.answer = ServerAnswer::Refused("its address leads to several servers".into());
+        match seen.get(&server.server) {
+            // The few connections of a process can all reach the primary by chance.
+            Some(Seen { is_one_of_several: true, .. }) => {
+                server.answer =
+                    ServerAnswer::Refused("its address leads to several servers".into());
+            }
+            Some(Seen { refused_write: Some(refusal), .. })
+                if votes(&server.answer) || is_quarantined(server) =>
+            {
+                *server = refusal.clone();
+            }
+            _ => {}
         }
     }
+    Ok(Examination { groups, seen })
+}
+
+pub(crate) fn report(examination: Examination, config: &Config, prefix: &Prefix) -> Report {
+    let Examination { mut groups, seen } = examination;
     let dangers = refuse_unprepared(&mut groups, &seen, config);
 
     let mut servers: Vec<&ServerReport> = groups.iter().flat_map(|group| &group.servers).collect();
     servers.sort_by_key(|server| severity(&server.answer));
     let servers = servers.into_iter();
-    let is_quarantined =
-        |server: &ServerReport| matches!(server.answer, ServerAnswer::Quarantined { .. });
-    let may_be_new = servers.clone().all(is_quarantined) && held_keys(config).await.is_empty();
+    let may_be_new = prefix.is_used == Some(false) && servers.clone().all(is_quarantined);
     let mut findings: Vec<Finding<'_>> = servers
         .map(|server| Finding::of(server, seen.get(&server.server), config, may_be_new))
         .collect();
@@ -135,11 +171,13 @@ pub(crate) async fn report(redlock: &Redlock) -> Result<Report, Failure> {
         } else if groups
             .iter()
             .any(|group| is_refused(group) && group.servers.contains(finding.server))
-            && matches!(finding.server.answer, ServerAnswer::Quarantined { .. })
+            && is_quarantined(finding.server)
         {
             finding.advice = Some(
                 "The server stays in quarantine until all servers accept these settings.".into(),
             );
+        } else if prefix.is_mistaken() && is_quarantined(finding.server) {
+            finding.advice = Some(OTHER_PREFIX.into());
         }
     }
     let voting: usize = groups.iter().map(GroupHealth::voting).sum();
@@ -171,7 +209,7 @@ pub(crate) async fn report(redlock: &Redlock) -> Result<Report, Failure> {
         "available": code != UNAVAILABLE,
         "servers": findings.iter().map(Finding::json).collect::<Vec<_>>(),
     });
-    Ok(Report { code, text, json })
+    Report { code, text, json }
 }
 
 /// The servers that answer, by their address.
@@ -184,7 +222,13 @@ async fn look_at(
         let facts = server.describe(config).await.ok();
         let is_one_of_several = config.check(ServerCheck::Identity) == CheckPolicy::Refuse
             && server.has_several_servers().await;
-        (server.server().to_owned(), Seen { round_trip, facts, is_one_of_several })
+        let refused_write = match &facts {
+            Some(facts) if facts.epoch.is_none() && config.safety() == Safety::Guarded => {
+                server.try_write(config).await.err().filter(|refusal| refusal.cause().is_some())
+            }
+            _ => None,
+        };
+        (server.server().to_owned(), Seen { round_trip, facts, is_one_of_several, refused_write })
     });
     join_all(seen).await.into_iter().collect()
 }

@@ -47,12 +47,6 @@ struct Lock {
 impl List {
     /// Lists the locks. All commands to the servers are read-only.
     pub(crate) async fn report(&self, config: &Config) -> Result<Report, Failure> {
-        let (locks, is_complete) = self.locks(config).await?;
-        Ok(report(&locks, is_complete))
-    }
-
-    /// Returns the locks, and whether the list is complete.
-    async fn locks(&self, config: &Config) -> Result<(Vec<Lock>, bool), Failure> {
         let prefix = config.key_prefix();
         let deadline = Instant::now() + self.timeout;
         let groups = KeyReader::connect(config).await.into_iter();
@@ -69,7 +63,7 @@ impl List {
         locks.dedup_by(|other, first| other.key == first.key);
         is_complete &= locks.len() <= self.limit;
         locks.truncate(self.limit);
-        Ok((locks, is_complete))
+        Ok(report(&locks, is_complete))
     }
 
     /// Returns the locks on a group of servers, and whether the list is complete.
@@ -155,16 +149,18 @@ impl List {
     }
 }
 
-/// The keys of the locks that a short search finds, with their prefix. Empty if the user may not search.
-pub(crate) async fn held_keys(config: &Config) -> Vec<Vec<u8>> {
+/// The keys of the locks that a short search finds, with their prefix, and whether it has covered all keys of all servers.
+pub(crate) async fn held_keys(config: &Config) -> (Vec<Vec<u8>>, bool) {
     let (timeout, format) = (Duration::from_secs(2), Format { json: false });
     let list = List { pattern: "*".into(), limit: 1_000, timeout, format };
     // Each server counts, because the holder may not have reached a majority yet.
+    let servers = KeyReader::connect(config).await.into_iter().flatten();
     let deadline = Instant::now() + timeout;
     let patterns = [[&*escaped(config.key_prefix()), b"*"].concat()];
-    let servers = KeyReader::connect(config).await.into_iter().flatten();
     let searches = join_all(servers.map(|server| list.search(server, &patterns, deadline))).await;
-    searches.into_iter().flatten().flat_map(|search| search.names).collect()
+    let is_complete =
+        searches.iter().all(|search| search.as_ref().is_ok_and(|one| one.is_complete));
+    (searches.into_iter().flatten().flat_map(|search| search.names).collect(), is_complete)
 }
 
 /// The label and the remaining time, if the answer is about a lock of this library.

@@ -8,6 +8,7 @@ mod list;
 mod pages;
 mod prefix;
 mod provision;
+mod quarantine;
 mod release;
 mod report;
 mod retry;
@@ -27,6 +28,7 @@ use tokio::runtime::Builder;
 use crate::failure::Failure;
 use crate::list::List;
 use crate::prefix::Prefix;
+use crate::quarantine::warn_of_forgotten_locks;
 use crate::release::Release;
 use crate::report::{Format, Report, print, print_message};
 use crate::ring::Ring;
@@ -147,8 +149,12 @@ enum Command {
     /// --max-ttl. This command declares that the servers have never been used, and skips that wait. Run it once, when
     /// you create the servers.
     ///
-    /// Never run it after a restart, a flush or any other loss of data. It refuses with 75 if it finds held locks.
-    /// Otherwise it can't tell an emptied server from a new server, so two processes could then hold the same lock.
+    /// Never run it after a restart, a flush or any other loss of data. An emptied server looks like a new server, so two
+    /// processes could then hold the same lock.
+    ///
+    /// If a service has already begun the quarantine, the command first waits for the longest time to live of its locks,
+    /// usually 10 seconds. It refuses with 75 if a holder sets its key again in that time. If the Redis user lacks SCAN or
+    /// GETRANGE, it waits for the whole quarantine instead.
     Provision {
         #[command(flatten)]
         format: Format,
@@ -215,31 +221,38 @@ impl Cli {
             Command::Run(run) => self.locking(async |redlock| run.execute(redlock).await).await,
             Command::Inspect { key, format } => {
                 let report = self.looking(async |redlock| inspect::report(key, redlock).await);
-                self.print_reading(report, format).await
+                self.print_keys(report, format).await
             }
             Command::Watch { keys } => {
-                let prefix = Prefix::look_up(&self.config()?).await;
+                let config = self.config()?;
+                let (prefix, ()) =
+                    tokio::join!(Prefix::look_up(&config), warn_of_forgotten_locks(&config));
                 print_message(&format!("{}watching with {}", prefix.notice(), prefix.name()));
                 self.looking(async |redlock| watch::watch(keys, redlock).await).await
             }
             Command::List(list) => {
-                self.print_reading(list.report(&self.config()?), &list.format).await
+                self.print_keys(list.report(&self.config()?), &list.format).await
             }
             Command::Doctor { wait: true, format } => {
-                let report = async |redlock: &Redlock, _: &Prefix| {
+                let report = async |redlock: &Redlock, prefix: &Prefix| {
                     doctor::wait_for_all(redlock).await;
-                    doctor::report(redlock).await
+                    Ok(doctor::report(doctor::examine(redlock).await?, redlock.config(), prefix))
                 };
                 self.print_writing(report, format).await
             }
             Command::Doctor { wait: false, format } => {
-                let report = self.looking(async |looking| {
-                    match doctor::may_end_quarantines(looking).await {
-                        true => self.locking(doctor::report).await,
-                        false => doctor::report(looking).await,
-                    }
-                });
-                self.print_reading(report, format).await
+                let config = self.config()?;
+                let examination =
+                    self.looking(async |looking| {
+                        match doctor::may_end_quarantines(looking).await {
+                            true => self.locking(doctor::examine).await,
+                            false => doctor::examine(looking).await,
+                        }
+                    });
+                let (prefix, examination) =
+                    tokio::join!(Prefix::look_up(&config), Box::pin(examination));
+                let report = examination.map(|found| doctor::report(found, &config, &prefix));
+                prefix.add_to(report)?.print(format)
             }
             Command::Provision { format } => self.print_writing(provision::report, format).await,
             Command::FinishResharding { format } => {
@@ -248,8 +261,8 @@ impl Cli {
                 self.print_writing(report, format).await
             }
             Command::Release(release) => {
-                let report = async |redlock: &Redlock, _: &Prefix| release.report(redlock).await;
-                self.print_writing(report, &release.format).await
+                let report = self.looking(async |redlock| release.report(redlock).await);
+                self.print_keys(report, &release.format).await
             }
             Command::Ring(ring) => ring.execute(&self.config()?),
             Command::Completions { shell } => pages::completions(*shell),
@@ -264,18 +277,22 @@ impl Cli {
         })
     }
 
-    /// Prints the report of a read-only command, with its key prefix.
-    async fn print_reading(
+    /// Prints the report of a command about keys, with its key prefix.
+    async fn print_keys(
         &self,
         report: impl Future<Output = Result<Report, Failure>>,
         format: &Format,
     ) -> Result<u8, Failure> {
         let config = self.config()?;
-        let (prefix, report) = tokio::join!(Prefix::look_up(&config), Box::pin(report));
+        let (prefix, report, ()) = tokio::join!(
+            Prefix::look_up(&config),
+            Box::pin(report),
+            warn_of_forgotten_locks(&config)
+        );
         prefix.add_to(report)?.print(format)
     }
 
-    /// Prints the report of a command that writes to the servers, with its key prefix.
+    /// Prints the report of a command that may change the state of the servers, with its key prefix.
     async fn print_writing(
         &self,
         report: impl AsyncFnOnce(&Redlock, &Prefix) -> Result<Report, Failure>,
@@ -294,7 +311,7 @@ impl Cli {
         with(self.config()?, command).await
     }
 
-    /// Like `locking`, but for a read-only command.
+    /// Like `locking`, but the command begins no quarantine, and leaves no trace of its settings on the servers.
     async fn looking<T>(
         &self,
         command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,

@@ -1,27 +1,22 @@
 //! `redlock provision`: lets newly created servers grant locks without a quarantine.
 
-use redlock_core::{Provisioned, Redlock, Safety};
+use redlock_core::{GroupHealth, Provisioned, Redlock, Safety};
 use serde_json::json;
+use tokio::time::Instant;
 
-use crate::failure::{Failure, LOCKED};
+use crate::doctor::{is_quarantined, wait_for_all};
+use crate::failure::{Failure, LOCKED, UNAVAILABLE};
 use crate::list::held_keys;
 use crate::prefix::Prefix;
-use crate::report::{Report, printable};
+use crate::quarantine::longest_lock;
+use crate::report::{Report, print_message, printable};
 use crate::retry::{is_decided, retry_until};
 
 pub(crate) async fn report(redlock: &Redlock, prefix: &Prefix) -> Result<Report, Failure> {
-    let provisioned = match held_key(redlock, prefix).await {
-        None => retry_until(async || redlock.provision().await, is_decided).await?,
-        Some(_) if is_in_use(redlock).await => Provisioned::InUse,
-        Some(key) => {
-            let message = format!(
-                "the servers are not new, because {} is locked there, and nothing was changed. They may have forgotten \
-                 other locks: run `redlock doctor --wait`, which waits for the end of the quarantine",
-                printable(&String::from_utf8_lossy(&key))
-            );
-            return Err(Failure::new(LOCKED, message));
-        }
-    };
+    if redlock.config().safety() == Safety::Guarded && prefix.is_used != Some(false) {
+        outlast_forgotten_locks(redlock, prefix).await?;
+    }
+    let provisioned = retry_until(async || redlock.provision().await, is_decided).await?;
     let is_new = provisioned == Provisioned::New;
     let text = match is_new {
         true => "the servers are new, and vote now",
@@ -30,20 +25,60 @@ pub(crate) async fn report(redlock: &Redlock, prefix: &Prefix) -> Result<Report,
     Ok(Report { code: 0, text: text.into(), json: json!({ "provisioned": is_new }) })
 }
 
-/// A key that shows that the servers are not new. Holders set their keys again on a server that has lost them.
-async fn held_key(redlock: &Redlock, prefix: &Prefix) -> Option<Vec<u8>> {
-    let config = redlock.config();
-    if config.safety() != Safety::Guarded {
-        return None;
+/// A process that has begun the quarantine may wait for new servers, or hold a lock that they have forgotten. Within the lifetime
+/// of that lock, its holder either sets the key again or loses the lock. Fails if such a key appears.
+async fn outlast_forgotten_locks(redlock: &Redlock, prefix: &Prefix) -> Result<(), Failure> {
+    if !stays_in_quarantine(redlock).await? {
+        return Ok(());
     }
+    let config = redlock.config();
+    let lifetime = longest_lock(config).await;
+    print_message(&format!(
+        "a service or job has already used these servers: looking for its locks for {lifetime:.0?}"
+    ));
     let longer = prefix.others.iter().filter(|other| other.len() > config.key_prefix().len());
     let is_own = |key: &Vec<u8>| !longer.clone().any(|other| key.starts_with(other));
-    held_keys(config).await.into_iter().find(is_own)
+    let start = Instant::now();
+    loop {
+        let is_last = start.elapsed() >= lifetime;
+        let (keys, is_complete) = held_keys(config).await;
+        if !stays_in_quarantine(redlock).await? {
+            return Ok(());
+        }
+        if let Some(key) = keys.into_iter().find(is_own) {
+            let message = format!(
+                "the servers are not new, because {} is locked there, and nothing was changed. They may have forgotten \
+                 other locks: run `redlock doctor --wait`, which waits for the end of the quarantine",
+                printable(&String::from_utf8_lossy(&key))
+            );
+            return Err(Failure::new(LOCKED, message));
+        }
+        if !is_complete {
+            print_message(
+                "the servers have too many keys to search, or the user lacks +scan +getrange, so the quarantine is not skipped",
+            );
+            wait_for_all(redlock).await;
+            return Ok(());
+        }
+        if is_last {
+            return Ok(());
+        }
+    }
 }
 
-async fn is_in_use(redlock: &Redlock) -> bool {
-    let votes = async || {
-        redlock.health().await.is_ok_and(|groups| groups.iter().any(|group| group.voting() > 0))
-    };
-    retry_until(votes, |votes| *votes).await
+/// Whether all servers stay in quarantine for two seconds, or else one votes. Fails if neither is known.
+async fn stays_in_quarantine(redlock: &Redlock) -> Result<bool, Failure> {
+    let votes = |groups: &Vec<GroupHealth>| groups.iter().any(|group| group.voting() > 0);
+    let groups = retry_until(async || redlock.health().await.unwrap_or_default(), votes).await;
+    let mut servers = groups.iter().flat_map(|group| &group.servers);
+    match servers.find(|server| !is_quarantined(server)) {
+        Some(_) if votes(&groups) => Ok(false),
+        Some(server) => {
+            let message = format!(
+                "servers can be provisioned only while all of them accept this process: {server}"
+            );
+            Err(Failure::new(UNAVAILABLE, message))
+        }
+        None => Ok(true),
+    }
 }

@@ -81,6 +81,9 @@ impl Release {
                     ),
                 )
             }
+            [_, ..] if code == 0 && released != Released::Released => {
+                (LOCKED, format!("{}, with other tokens", describe(key, &inspection, &slots)))
+            }
             _ => (code, format!("{} {result}", printable(key))),
         };
         let names: Vec<_> = slots.iter().map(|(slot, _)| slot).collect();

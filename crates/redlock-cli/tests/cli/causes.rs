@@ -5,7 +5,9 @@ use std::process::Stdio;
 use redlock_tests::{
     FakeServer, HANG, Proxy, RedisCluster, RedisServer, Reply, Sentinels, eventually, free_port,
 };
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
+use tokio::time::timeout;
 
 use super::{SECRET, ended};
 
@@ -130,6 +132,28 @@ async fn doctor_is_never_green_for_an_address_of_a_primary_and_its_replica() {
         assert_eq!(report.code, Some(69), "{report:?}");
     }
     says(&balancer.url(), &["doctor"], 69, "leads only to the primary").await;
+}
+
+#[tokio::test]
+async fn doctor_names_a_server_that_refuses_writes_before_any_service_has_used_it() {
+    let server = RedisServer::start().await;
+    server.config_set("min-replicas-to-write", "1").await;
+    advises(&server.url(), "shop", "Start the server's replicas").await;
+    server.config_set("min-replicas-to-write", "0").await;
+    server.config_set("maxmemory", "1").await;
+    advises(&server.url(), "shop", "Free memory").await;
+    server.config_set("maxmemory", "0").await;
+    assert_eq!(server.try_run("DBSIZE").await, Ok(0));
+}
+
+#[tokio::test]
+async fn doctor_says_for_what_it_waits() {
+    let url = format!("redis://127.0.0.1:{}", free_port().unwrap());
+    let mut doctor =
+        redlock(&url, "shop", &["doctor", "--wait", "--max-ttl", "1h"]).spawn().unwrap();
+    let mut lines = BufReader::new(doctor.stderr.take().unwrap()).lines();
+    let line = timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap();
+    assert!(line.contains("waiting for at most 3630s") && line.contains("refused"), "{line}");
 }
 
 #[tokio::test]

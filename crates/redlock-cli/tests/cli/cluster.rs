@@ -28,7 +28,9 @@ async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
     output(&["provision"]).await;
     let doctor = output(&["doctor"]).await;
     assert!(doctor.contains(&format!("owner {}", cluster.address(owner))), "{doctor}");
-    assert!(doctor.contains("shards 3") && !doctor.contains("Warning"), "{doctor}");
+    let warnings: Vec<_> = doctor.lines().filter(|line| line.contains("Warning")).collect();
+    let is_warned = matches!(&*warnings, [one] if one.contains("Shards without a replica: 3."));
+    assert!(doctor.contains("shards 3") && is_warned, "{doctor}");
 
     let mut job = redlock(&url, &["run", "--wait", "30s", "job", "--", "sh", "-c", "echo on; cat"]);
     job.env("REDLOCK_LABEL", "web-1").stdin(Stdio::piped());

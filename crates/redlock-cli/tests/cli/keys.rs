@@ -48,7 +48,7 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     fleet.reset_stats().await;
     let listed = list(&fleet, &["--json"]).await;
     let commands = fleet.commands().await;
-    assert!(commands.keys().eq(["getrange", "hmget", "pttl"]), "{commands:?}");
+    assert!(commands.keys().eq(["getrange", "hmget", "pttl", "time", "zrevrange"]), "{commands:?}");
     let locks_in_json = listed.json();
     assert_eq!(keys(&listed), ["job", "order:1", "order:2"], "{listed:?}");
     assert_eq!(locks_in_json["complete"], true);
@@ -178,9 +178,11 @@ async fn held_permits_and_readers_are_not_reported_as_free() {
     let slots = ["pool#0".into(), "pool#1".into(), format!("pool#r{}", reader.slot().unwrap())];
     let is_named = |text: &str| slots.iter().all(|slot| text.contains(&format!("{slot} ")));
 
-    for (command, code) in
-        [(&["inspect", "pool"][..], 0), (&["release", "pool", "--force", "--yes"], 75)]
-    {
+    for (command, code) in [
+        (&["inspect", "pool"][..], 0),
+        (&["release", "pool", "--force", "--yes"], 75),
+        (&["release", "pool", "--token", "wrong"], 75),
+    ] {
         let told = answered(|| redlock(command)).await;
         assert!(told.code == Some(code) && is_named(&told.stdout), "{command:?}: {told:?}");
     }

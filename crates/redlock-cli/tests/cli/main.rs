@@ -9,6 +9,7 @@ mod exit_codes;
 mod first_process;
 mod keys;
 mod logins;
+mod lost_data;
 mod memory;
 mod prefixes;
 mod reports;

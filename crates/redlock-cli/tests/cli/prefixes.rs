@@ -52,26 +52,32 @@ async fn prefixes_are_found_on_other_shards() {
 }
 
 #[tokio::test]
-async fn provision_refuses_beside_a_held_lock_and_doctor_does_not_mention_it() {
+async fn a_command_with_a_wrong_prefix_does_not_silence_the_notice() {
     let fleet = Fleet::start(1).await;
-    let service = service(&fleet[0].url(), "depot:").await;
-    let token = service.lock("job").wait(HANG).await.unwrap().into_token();
-    let redlock =
-        |command| with_servers(&fleet, &[command, "--key-prefix", "depot:", "--max-ttl", "10m"]);
-    assert_eq!(answered(|| redlock("provision")).await.code, Some(0));
+    let _service = service(&fleet[0].url(), "depot:").await;
+    let release = ["release", "job", "--force", "--yes"];
+    for (prefix, command) in [("depot", &release[..]), ("", &release), ("", &["provision"])] {
+        let redlock =
+            |command: &[&str]| with_servers(&fleet, &[command, &["--key-prefix", prefix]].concat());
+        answered(|| redlock(command)).await;
+        eventually(HANG, "the notice", async || {
+            let text = ended(redlock(&["inspect", "job"])).await.stdout;
+            let is_named = text.lines().next().is_some_and(|line| line.contains("\"depot:\""));
+            if is_named { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
+}
 
-    service.close(DEADLINE).await;
-    fleet.restart(0).await;
-    // As its holder does.
-    fleet[0].set_foreign("depot:job", token.as_str(), 10 * HANG).await;
-    let refused = answered(|| redlock("provision")).await;
-    assert!(
-        refused.code == Some(75) && refused.stderr.contains("depot:job is locked"),
-        "{refused:?}"
-    );
-    let report = ended(redlock("doctor")).await;
-    assert!(report.code == Some(69) && !report.stdout.contains("provision"), "{report:?}");
-
-    let of_others = answered(|| with_servers(&fleet, &["provision", "--json"])).await;
-    assert_eq!(of_others.json()["provisioned"], true, "{of_others:?}");
+#[tokio::test]
+async fn doctor_advises_the_prefix_of_the_services_instead_of_ending_a_quarantine() {
+    let fleet = Fleet::start(1).await;
+    let _service = service(&fleet[0].url(), "depot:").await;
+    eventually(HANG, "the advice", async || {
+        let text = ended(with_servers(&fleet, &["doctor", "--max-ttl", "1h"])).await.stdout;
+        let is_advised = text.contains("\n  Set REDLOCK_KEY_PREFIX")
+            && text.ends_with("(no key prefix, unlike the services)\n");
+        if is_advised && !text.contains("provision") { Ok(()) } else { Err(text) }
+    })
+    .await;
 }

@@ -1,9 +1,8 @@
-//! Bounded searches for the program `redlock`: the key prefixes on a server, and the servers behind its address.
+//! Questions of the program `redlock`: the key prefixes on a server, whether it accepts writes, and the servers behind its address.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::key_reader::{KeyReader, unexpected};
@@ -14,11 +13,8 @@ use crate::config::Config;
 use crate::key::Key;
 use crate::report::ServerReport;
 
-/// The longest time of a search.
-const SEARCH_TIME: Duration = Duration::from_secs(2);
-
-/// The most calls of `SCAN` on one server, each for about a thousand keys.
-const MOST_SCANS: usize = 200;
+/// The longest time for all probes of one address.
+const PROBE_TIME: Duration = Duration::from_secs(2);
 
 /// The most shards of a cluster that are searched.
 const MOST_SHARDS: usize = 16;
@@ -49,12 +45,12 @@ impl KeyReader {
     }
 
     /// Returns the key prefixes that processes in the default mode have used on this server, or on any shard of its cluster.
-    /// The search is bounded and needs the permission for `SCAN`, so it may miss some.
+    /// The search ends after `limit` and needs the permission for `SCAN`, so it may miss some.
     ///
     /// # Cancel safety
     ///
     /// Dropping the future closes the connection.
-    pub async fn prefixes(mut self, config: &Config) -> BTreeSet<Vec<u8>> {
+    pub async fn prefixes(mut self, config: &Config, limit: Duration) -> BTreeSet<Vec<u8>> {
         let mut found = BTreeSet::new();
         let search = async {
             let slots =
@@ -66,7 +62,7 @@ impl KeyReader {
                 }
             }
         };
-        let _complete_or_not = timeout(SEARCH_TIME, Box::pin(search)).await;
+        let _complete_or_not = timeout(limit, Box::pin(search)).await;
         found
     }
 
@@ -81,9 +77,36 @@ impl KeyReader {
             return false;
         }
         let Ok(login) = self.server.login().await else { return false };
-        let probe = |_| timeout(SEARCH_TIME, runs_behind(&self.server, login.as_ref()));
-        let runs = join_all((0..PROBES).map(probe)).await;
-        runs.into_iter().flatten().flatten().collect::<HashSet<_>>().len() > 1
+        let mut runs = HashSet::new();
+        // One after the other, because the server may have few connections to spare.
+        let probes = async {
+            for _ in 0..PROBES {
+                runs.extend(runs_behind(&self.server, login.as_ref()).await);
+            }
+        };
+        let _complete_or_not = timeout(PROBE_TIME, probes).await;
+        runs.len() > 1
+    }
+
+    /// Sends a write that changes nothing.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the server refuses writes, such as a full memory, or the reason of the connection.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future closes the connection.
+    pub async fn try_write(&mut self, config: &Config) -> Result<(), ServerReport> {
+        let missing = Key::internal(config.key_prefix(), "missing");
+        self.call(async |connection: &mut PrimaryConnection| {
+            connection.requests().command(4).arg("SET").arg(missing.as_bytes()).arg("").arg("XX");
+            match connection.reply().await? {
+                error @ Frame::Error(_) => Err(unexpected(error)),
+                _ => Ok(()),
+            }
+        })
+        .await
     }
 
     /// One slot of each shard.
@@ -100,7 +123,7 @@ impl KeyReader {
     async fn add_prefixes(&mut self, found: &mut BTreeSet<Vec<u8>>) {
         let (end, pattern) = (Key::internal(b"", "node"), Key::internal(b"*", "node"));
         let mut cursor = 0;
-        for _ in 0..MOST_SCANS {
+        loop {
             let Ok((next, names)) = self.scan_keys("hash", pattern.as_bytes(), cursor).await else {
                 return;
             };

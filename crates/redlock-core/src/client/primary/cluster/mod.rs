@@ -47,7 +47,7 @@ const ONE_SHARD: &str = "The cluster has one shard, so nothing protects against 
                          replica takes over, and two processes can then hold the same lock. Use three shards or more.";
 
 /// The user of locks may not read that setting, so the text covers both values.
-const FULL_COVERAGE: &str = "a dead one stops all locks unless cluster-require-full-coverage is no";
+const FULL_COVERAGE: &str = "If one of them fails, all locks stop, unless `cluster-require-full-coverage` is `no`. Add replicas.";
 
 /// Returns the owner of the slot, and the check for a connection to it.
 pub(in crate::client) async fn locate(
@@ -160,7 +160,8 @@ impl SharedCheck {
         details.extend(address.ok().map(|address| ("owner", address.to_string())));
         details.push(("config epoch", owner.epoch.to_string()));
         if shards > 1 && bare_shards > 0 {
-            details.push(("shards without a replica", format!("{bare_shards} ({FULL_COVERAGE})")));
+            let warning = format!("Shards without a replica: {bare_shards}. {FULL_COVERAGE}");
+            warnings.push(("shards without a replica", warning));
         }
         Some(ClusterFacts { details, warnings })
     }
