@@ -21,6 +21,7 @@ use self::memory::advice_on_eviction;
 use self::resharding::refuse_unprepared;
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::prefix::Prefix;
+use crate::quarantine::is_quarantined;
 use crate::report::{Report, print_message, printable};
 use crate::retry::{apart, retry_until};
 use crate::run::RESTART_WAIT;
@@ -109,10 +110,6 @@ pub(crate) async fn may_end_quarantines(looking: &Redlock) -> bool {
         Ok([group]) => group.has_majority() && group.servers.iter().any(is_quarantined),
         _ => false,
     }
-}
-
-pub(crate) fn is_quarantined(server: &ServerReport) -> bool {
-    matches!(server.answer, ServerAnswer::Quarantined { .. })
 }
 
 fn all_vote(group: &GroupHealth) -> bool {

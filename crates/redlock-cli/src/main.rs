@@ -224,9 +224,7 @@ impl Cli {
                 self.print_keys(report, format).await
             }
             Command::Watch { keys } => {
-                let config = self.config()?;
-                let (prefix, ()) =
-                    tokio::join!(Prefix::look_up(&config), warn_of_forgotten_locks(&config));
+                let prefix = Prefix::look_up(&self.config()?).await;
                 print_message(&format!("{}watching with {}", prefix.notice(), prefix.name()));
                 self.looking(async |redlock| watch::watch(keys, redlock).await).await
             }

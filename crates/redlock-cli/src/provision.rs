@@ -4,11 +4,11 @@ use redlock_core::{GroupHealth, Provisioned, Redlock, Safety};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::doctor::{is_quarantined, wait_for_all};
+use crate::doctor::wait_for_all;
 use crate::failure::{Failure, LOCKED, UNAVAILABLE};
 use crate::list::held_keys;
 use crate::prefix::Prefix;
-use crate::quarantine::longest_lock;
+use crate::quarantine::{is_quarantined, longest_lock};
 use crate::report::{Report, print_message, printable};
 use crate::retry::{is_decided, retry_until};
 

@@ -1,18 +1,22 @@
-//! What the records of the servers say about locks that they may have forgotten.
+//! Servers in quarantine, and the locks that they may have forgotten.
 
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, KeyReader, Safety, ServerFacts};
+use redlock_core::{Config, KeyReader, Safety, ServerAnswer, ServerFacts, ServerReport};
 
 use crate::report::print_message;
 
+pub(crate) fn is_quarantined(server: &ServerReport) -> bool {
+    matches!(server.answer, ServerAnswer::Quarantined { .. })
+}
+
 /// Prints a warning if a majority of a group is in quarantine. A key that is missing there may still have a holder.
 pub(crate) async fn warn_of_forgotten_locks(config: &Config) {
-    let is_quarantined = |group: &Vec<Option<ServerFacts>>| {
+    let has_forgotten = |group: &Vec<Option<ServerFacts>>| {
         group.iter().flatten().filter(|facts| facts.is_quarantined).count() > group.len() / 2
     };
-    if config.safety() == Safety::Guarded && facts(config).await.iter().any(is_quarantined) {
+    if config.safety() == Safety::Guarded && facts(config).await.iter().any(has_forgotten) {
         print_message(
             "the servers are in quarantine, and may have forgotten locks whose holders still work: run `redlock doctor`",
         );

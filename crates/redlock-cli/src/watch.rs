@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write, stdout};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use redlock_core::{ErrorKind, LockError, Redlock};
+use redlock_core::{ErrorKind, Inspection, LockError, Redlock, ServerReport};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::tcgetwinsize;
 use tokio::signal::ctrl_c;
@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use crate::failure::{Failure, OS_ERROR};
 use crate::inspect::{describe, holder, inspect, slots};
+use crate::quarantine::is_quarantined;
 use crate::report::{print, printable};
 
 const PAUSE: Duration = Duration::from_millis(500);
@@ -61,7 +62,12 @@ async fn line(key: &str, redlock: &Redlock, with_time: bool) -> Result<String, L
     match inspect(key, redlock).await {
         Ok(inspection) if with_time || !inspection.held => {
             let slots = slots(key, &inspection, redlock).await;
-            Ok(describe(key, &inspection, &slots))
+            let is_free = !inspection.held && slots.is_empty();
+            let doubt = match is_free && may_have_forgotten(&inspection, redlock).await {
+                true => ", unless the servers have forgotten its lock: they are in quarantine",
+                false => "",
+            };
+            Ok(describe(key, &inspection, &slots) + doubt)
         }
         Ok(inspection) => Ok(format!("{} is locked by {}", printable(key), holder(&inspection))),
         Err(error) if error.kind() == ErrorKind::Unavailable && error.servers().len() == 1 => {
@@ -72,6 +78,14 @@ async fn line(key: &str, redlock: &Redlock, with_time: bool) -> Result<String, L
         }
         Err(error) => Err(error),
     }
+}
+
+/// Whether a majority of the servers of a key is in quarantine.
+async fn may_have_forgotten(inspection: &Inspection, redlock: &Redlock) -> bool {
+    let servers = redlock.health().await.into_iter().flatten().flat_map(|group| group.servers);
+    let has_key =
+        |server: &ServerReport| inspection.servers.iter().any(|one| one.server == server.server);
+    servers.filter(is_quarantined).filter(has_key).count() > inspection.servers.len() / 2
 }
 
 /// Replaces the lines that are on the screen.

@@ -6,7 +6,7 @@ use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{Fleet, HANG, RedisServer, eventually, provision};
 use tokio::process::Command;
 
-use super::{DEADLINE, Ended, answered, ended, with_servers};
+use super::{DEADLINE, Ended, Running, answered, ended, with_servers};
 
 const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
 
@@ -85,6 +85,10 @@ async fn a_key_that_may_be_forgotten_is_not_called_free_without_a_warning() {
             }
         })
         .await;
+    }
+    let mut watch = Running::start(loss.redlock(&["watch", "job"]));
+    while !watch.line().await.starts_with("job is free, unless the servers have forgotten") {
+        assert!(watch.child.try_wait().unwrap().is_none());
     }
 }
 
