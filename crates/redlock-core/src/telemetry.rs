@@ -268,10 +268,11 @@ impl Drop for Release {
 pub(crate) fn server_error(server: &str, kind: &'static str) {
     #[cfg(feature = "metrics")]
     {
-        let server = server.to_owned();
+        const NAME: &str = "redlock_server_errors_total";
+        let labels = [("server", server.to_owned()), ("kind", kind.to_owned())];
         reporter::record(move || {
-            metrics::counter!("redlock_server_errors_total", "server" => server, "kind" => kind)
-                .increment(1);
+            metrics::counter!(NAME, &labels).increment(1);
+            metrics_0_25::counter!(NAME, &labels).increment(1);
         });
     }
     #[cfg(not(feature = "metrics"))]

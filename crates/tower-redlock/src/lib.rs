@@ -245,6 +245,7 @@ pub mod guide;
 pub mod idempotency;
 pub mod key;
 mod lock;
+mod metric;
 mod path;
 mod read_body;
 mod rejection;

@@ -1,8 +1,10 @@
 //! The metrics of locks. Each has the name of the lock as the label `lock`.
+//!
+//! Each version of the crate `metrics` has a recorder of its own, and nothing shows which one the application has installed.
+//! So every value goes to both.
 
 use std::sync::OnceLock;
 
-use metrics::{Key, Label, Level, Metadata, with_recorder};
 use tokio::time::Instant;
 
 use crate::tasks::reporter;
@@ -10,8 +12,24 @@ use crate::tasks::reporter;
 /// The label `lock` of locks without a name. Prometheus drops labels that are empty.
 const UNNAMED: &str = "unnamed";
 
-static METADATA: Metadata<'static> =
-    Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
+/// The key of a metric in each version of `metrics`.
+type Keys = (metrics::Key, metrics_0_25::Key);
+
+/// Registers a metric with both recorders, and updates it.
+macro_rules! update {
+    ($keys:expr, $register:ident, $update:ident($value:expr)) => {{
+        let (keys, value) = ($keys, $value);
+        reporter::record(move || {
+            update!(metrics, &keys.0, $register).$update(value);
+            update!(metrics_0_25, &keys.1, $register).$update(value);
+        });
+    }};
+    ($version:ident, $key:expr, $register:ident) => {{
+        static METADATA: $version::Metadata<'static> =
+            $version::Metadata::new(module_path!(), $version::Level::INFO, Some(module_path!()));
+        $version::with_recorder(|recorder| recorder.$register($key, &METADATA))
+    }};
+}
 
 /// A counter, gauge or histogram.
 #[derive(Debug)]
@@ -30,7 +48,7 @@ pub(super) struct Metric {
 struct KnownKey {
     value: &'static str,
     lock: &'static str,
-    key: Key,
+    key: Keys,
     next: OnceLock<Box<Self>>,
 }
 
@@ -41,36 +59,23 @@ impl Metric {
 
     /// Counts an event. `value` is the value of the second label.
     pub(super) fn count(&'static self, value: &'static str, lock: &'static str) {
-        let key = self.key(value, lock);
-        reporter::record(move || {
-            with_recorder(|recorder| recorder.register_counter(key, &METADATA)).increment(1)
-        });
+        update!(self.key(value, lock), register_counter, increment(1));
     }
 
     pub(super) fn increment(&'static self, lock: &'static str) {
-        let key = self.key("", lock);
-        reporter::record(move || {
-            with_recorder(|recorder| recorder.register_gauge(key, &METADATA)).increment(1)
-        });
+        update!(self.key("", lock), register_gauge, increment(1.0));
     }
 
     pub(super) fn decrement(&'static self, lock: &'static str) {
-        let key = self.key("", lock);
-        reporter::record(move || {
-            with_recorder(|recorder| recorder.register_gauge(key, &METADATA)).decrement(1)
-        });
+        update!(self.key("", lock), register_gauge, decrement(1.0));
     }
 
     /// Records the time since `since`.
     pub(super) fn record(&'static self, since: Instant, lock: &'static str) {
-        let key = self.key("", lock);
-        let time = since.elapsed();
-        reporter::record(move || {
-            with_recorder(|recorder| recorder.register_histogram(key, &METADATA)).record(time)
-        });
+        update!(self.key("", lock), register_histogram, record(since.elapsed()));
     }
 
-    fn key(&'static self, value: &'static str, lock: &'static str) -> &'static Key {
+    fn key(&'static self, value: &'static str, lock: &'static str) -> &'static Keys {
         let mut next = &self.keys;
         loop {
             let known = next.get_or_init(|| Box::new(self.new_key(value, lock)));
@@ -83,11 +88,15 @@ impl Metric {
 
     fn new_key(&self, value: &'static str, lock: &'static str) -> KnownKey {
         let shown = if lock.is_empty() { UNNAMED } else { lock };
-        let mut labels = vec![Label::from_static_parts("lock", shown)];
+        let mut labels = vec![("lock", shown)];
         if !self.label.is_empty() {
-            labels.push(Label::from_static_parts(self.label, value));
+            labels.push((self.label, value));
         }
-        KnownKey { value, lock, key: Key::from_parts(self.name, labels), next: OnceLock::new() }
+        let key = (
+            metrics::Key::from_parts(self.name, &labels),
+            metrics_0_25::Key::from_parts(self.name, &labels),
+        );
+        KnownKey { value, lock, key, next: OnceLock::new() }
     }
 }
 
@@ -100,7 +109,7 @@ mod tests {
         static METRIC: Metric = Metric::new("locks", "outcome");
         let combinations = [("acquired", ""), ("acquired", "payments"), ("closed", "payments")];
         let keys = || combinations.map(|(value, lock)| METRIC.key(value, lock));
-        let shown = keys().map(ToString::to_string);
+        let shown = keys().map(|key| key.0.to_string());
         assert_eq!(
             shown,
             [
@@ -110,7 +119,7 @@ mod tests {
             ]
         );
         for (first, second) in keys().into_iter().zip(keys()) {
-            assert!(std::ptr::eq(first, second), "{first} was created again");
+            assert!(std::ptr::eq(first, second), "{first:?} was created again");
         }
     }
 }

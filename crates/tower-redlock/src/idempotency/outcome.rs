@@ -1,5 +1,6 @@
 //! The counter of the outcomes of requests.
 
+use crate::metric::emit;
 use crate::rejection::RejectionKind;
 
 /// The decision of the layer about a request.
@@ -25,10 +26,7 @@ impl Outcome {
 
     fn add(self, requests: u64) {
         let outcome = self.label();
-        #[cfg(feature = "metrics")]
-        metrics::counter!("redlock_idempotency_total", "outcome" => outcome).increment(requests);
-        #[cfg(not(feature = "metrics"))]
-        let _ = (outcome, requests);
+        emit!(counter!("redlock_idempotency_total", "outcome" => outcome).increment(requests));
     }
 
     fn label(self) -> &'static str {

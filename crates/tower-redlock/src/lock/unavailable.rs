@@ -80,8 +80,10 @@ impl OnUnavailable {
     #[cfg(feature = "metrics")]
     pub(super) fn count(self, lock: &'static str) {
         let lock = if lock.is_empty() { "unnamed" } else { lock };
-        metrics::counter!("redlock_fallback_total", "lock" => lock, "policy" => self.name())
-            .increment(1);
+        crate::metric::emit!(
+            counter!("redlock_fallback_total", "lock" => lock, "policy" => self.name())
+                .increment(1)
+        );
     }
 }
 

@@ -1,0 +1,19 @@
+//! Counters and gauges, for each supported version of the crate `metrics`.
+
+/// Makes a call such as `gauge!("name", "label" => value).set(1.0)`. Does nothing without the feature `metrics`.
+///
+/// Each version of `metrics` has a recorder of its own, so the call goes to both, and its labels are evaluated twice.
+macro_rules! emit {
+    ($kind:ident!($name:literal $(, $label:literal => $value:expr)*).$update:ident($amount:expr)) => {{
+        let amount = $amount;
+        #[cfg(feature = "metrics")]
+        {
+            metrics::$kind!($name $(, $label => $value)*).$update(amount);
+            metrics_0_25::$kind!($name $(, $label => $value)*).$update(amount);
+        }
+        #[cfg(not(feature = "metrics"))]
+        let _ = ($(&$value,)* amount);
+    }};
+}
+
+pub(crate) use emit;
