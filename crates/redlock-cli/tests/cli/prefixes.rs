@@ -1,4 +1,4 @@
-//! Answers name their key prefix, and say so if the services have another one.
+//! Answers name their key prefix, and standard error names the other prefixes of the servers.
 
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, RedisCluster, eventually, provision};
@@ -13,23 +13,22 @@ async fn service(url: &str, prefix: &str) -> Redlock {
 }
 
 #[tokio::test]
-async fn an_answer_begins_with_the_prefixes_of_the_server_if_its_own_is_unused() {
+async fn a_command_with_an_unused_prefix_names_the_others_on_standard_error() {
     let fleet = Fleet::start(1).await;
     let _service = service(&fleet[0].url(), "depot:").await;
-    let notice = "No service has used these servers without a key prefix. They have \"depot:\": set REDLOCK_KEY_PREFIX";
+    let notice = "redlock: this command has no key prefix, and the servers have no trace of a process with that \
+                  setting. They have \"depot:\"\n";
     for command in [&["inspect", "job"][..], &["ls"], &["doctor"]] {
         eventually(HANG, "the notice", async || {
             let told = ended(with_servers(&fleet, command)).await;
-            let text = told.stdout + told.stderr.trim_start_matches("redlock: ");
-            if text.starts_with(notice) { Ok(()) } else { Err(text) }
+            assert!(!told.stdout.contains("depot"), "{told:?}");
+            if told.stderr.starts_with(notice) { Ok(()) } else { Err(told.stderr) }
         })
         .await;
         let arguments = [command, &["--key-prefix", "depot:"]].concat();
-        let text = answered(|| with_servers(&fleet, &arguments)).await.stdout;
-        assert!(
-            text.contains(" (key prefix \"depot:\")\n") && !text.contains("No service"),
-            "{text}"
-        );
+        let told = answered(|| with_servers(&fleet, &arguments)).await;
+        assert!(told.stdout.contains(" (key prefix \"depot:\")\n"), "{told:?}");
+        assert_eq!(told.stderr, "");
     }
     let json = answered(|| with_servers(&fleet, &["ls", "--json"])).await.json();
     assert!(json["key_prefix"] == "" && json["key_prefix_used"] == false, "{json}");
@@ -45,7 +44,7 @@ async fn prefixes_are_found_on_other_shards() {
     let _services =
         [service(&url, "{b}:").await, service(&url, "{c}:").await, service(&url, "{a}:").await];
     eventually(HANG, "all prefixes", async || {
-        let text = ended(with_servers(&fleet, &["doctor", "--servers", &url])).await.stdout;
+        let text = ended(with_servers(&fleet, &["doctor", "--servers", &url])).await.stderr;
         if text.contains("They have \"{a}:\", \"{b}:\", \"{c}:\"") { Ok(()) } else { Err(text) }
     })
     .await;
@@ -61,7 +60,7 @@ async fn a_command_with_a_wrong_prefix_does_not_silence_the_notice() {
             |command: &[&str]| with_servers(&fleet, &[command, &["--key-prefix", prefix]].concat());
         answered(|| redlock(command)).await;
         eventually(HANG, "the notice", async || {
-            let text = ended(redlock(&["inspect", "job"])).await.stdout;
+            let text = ended(redlock(&["inspect", "job"])).await.stderr;
             let is_named = text.lines().next().is_some_and(|line| line.contains("\"depot:\""));
             if is_named { Ok(()) } else { Err(text) }
         })
@@ -70,14 +69,43 @@ async fn a_command_with_a_wrong_prefix_does_not_silence_the_notice() {
 }
 
 #[tokio::test]
-async fn doctor_advises_the_prefix_of_the_services_instead_of_ending_a_quarantine() {
+async fn the_output_has_only_the_answer_if_another_application_shares_the_server() {
+    let fleet = Fleet::start(1).await;
+    let _other = service(&fleet[0].url(), "depot:").await;
+    let jobs = service(&fleet[0].url(), "").await;
+    let _held = jobs.lock("report").renew(true).wait(HANG).await.unwrap();
+    for command in [&["ls"][..], &["inspect", "report"]] {
+        let told = eventually(HANG, "the other prefix", async || {
+            let told = answered(|| with_servers(&fleet, command)).await;
+            assert!(told.stdout.starts_with("report"), "{told:?}");
+            if told.stderr.is_empty() { Err(told.stdout) } else { Ok(told.stderr) }
+        })
+        .await;
+        assert_eq!(
+            told,
+            "redlock: this command has no key prefix. The servers also have \"depot:\"\n"
+        );
+    }
+}
+
+/// After a restart without data, the first application to connect is the only one that the server knows.
+#[tokio::test]
+async fn doctor_advises_neither_another_prefix_nor_provision_on_a_server_that_is_in_use() {
     let fleet = Fleet::start(1).await;
     let _service = service(&fleet[0].url(), "depot:").await;
-    eventually(HANG, "the advice", async || {
-        let text = ended(with_servers(&fleet, &["doctor", "--max-ttl", "1h"])).await.stdout;
-        let is_advised = text.contains("\n  Set REDLOCK_KEY_PREFIX")
-            && text.ends_with("(no key prefix, unlike the services)\n");
-        if is_advised && !text.contains("provision") { Ok(()) } else { Err(text) }
+    let told = eventually(HANG, "the other prefix", async || {
+        let told =
+            ended(with_servers(&fleet, &["doctor", "--key-prefix", "jobs:", "--max-ttl", "1h"]))
+                .await;
+        let text = told.stdout + &told.stderr;
+        if text.contains("depot:") && text.contains("quarantine") { Ok(text) } else { Err(text) }
     })
     .await;
+    assert!(
+        told.contains("run `redlock doctor --wait`. Each key prefix has a quarantine"),
+        "{told}"
+    );
+    for advice in ["REDLOCK_KEY_PREFIX", "unlike", "provision"] {
+        assert!(!told.contains(advice), "{told}");
+    }
 }

@@ -16,8 +16,10 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use bb8_redis::redis::cmd;
 use http::{HeaderMap, HeaderValue, StatusCode};
-use redlock_core::{FencingToken, Redlock};
-use redlock_tests::{Fleet, Log, Monitor, Proxy, RedisServer, eventually, own_process};
+use redlock_core::{CheckPolicy, FencingToken, Redlock, Safety, ServerCheck};
+use redlock_tests::{
+    Fleet, Log, Monitor, Proxy, RedisServer, eventually, guarded_config, own_process,
+};
 use tower_redlock::idempotency::{
     Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Record, RecordId,
     RecordStore, RedisRecords, Unfinished, WriteResult,
@@ -360,34 +362,65 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
 }
 
 #[tokio::test]
-async fn records_do_not_fill_a_server_until_it_evicts_locks() {
+async fn a_full_cache_of_few_large_values_refuses_no_request() {
     let server = RedisServer::options().maxmemory(8 << 20, "volatile-lru").start().await;
-    let (records, work) = (records(&server), Work::default());
-    let app = work.app(layer(&records));
-    server.set_foreign("lock", "holder", 30 * TIMEOUT).await;
-    let running = start(&work, &app, "running").await;
-    let (fingerprint, body) = (Fingerprint::from_bytes(FINGERPRINT), Some(vec![0; 20_000].into()));
-    let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
-    let mut number = 1;
-    let error = loop {
-        match records.begin(&id(number), attempt(1, u64::MAX), Existing::Keep, None).await {
-            Ok(_) => records.save(&id(number), record.clone(), None).await.unwrap(),
-            Err(error) => break error.to_string(),
-        };
-        number += 1;
-    };
-    assert!(error.contains("evict locks: raise its `maxmemory`"), "{error}");
-    assert_eq!(server.get("lock").await.as_deref(), Some("holder"));
+    let records = records(&server);
+    for number in 1..=2_000 {
+        begin(&records, number, attempt(1, u64::MAX)).await;
+    }
+    let (app, page) = (Work::ungated().app(layer(&records)), "x".repeat(50_000));
+    for number in 0..200 {
+        server.set_foreign(&format!("page:{number}"), &page, 30 * TIMEOUT).await;
+        assert_eq!(pay(&app, &number.to_string()).await, (201, false), "{number}");
+    }
+    let stats: String = server.try_run("INFO stats").await.unwrap();
+    assert!(!stats.contains("evicted_keys:0"), "{stats}");
+}
 
-    // The buffers of the server shrink and grow, so the rest runs well above the threshold.
-    server.delete("lock").await;
-    server.config_set("maxmemory", "4mb").await;
-    assert!(refusal(&records).await.contains("evict locks"));
-    work.gate.open();
-    assert!(running.await.unwrap());
-    assert_eq!([pay(&app, "new").await, pay(&app, "running").await], [(503, false), (201, true)]);
-    server.config_set("maxmemory", "16mb").await;
-    assert_eq!(pay(&app, "new").await, (201, false));
+#[tokio::test]
+async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_the_lock() {
+    for (safety, check, duplicate) in [
+        (Safety::Guarded, CheckPolicy::Refuse, [423, 503]),
+        (Safety::Guarded, CheckPolicy::Warn, [409; 2]),
+        (Safety::Plain, CheckPolicy::Warn, [409; 2]),
+    ] {
+        let server = RedisServer::options().maxmemory(4 << 20, "volatile-lru").start().await;
+        let config = guarded_config([server.url()]).safety(safety);
+        let config = config.check(ServerCheck::Eviction, check).build().unwrap();
+        let processes = [(); 2].map(|()| Redlock::new(config.clone()));
+        if safety == Safety::Guarded {
+            redlock_tests::provision(&processes[0]).await;
+        }
+        for redlock in &processes {
+            redlock_tests::all_vote(redlock).await;
+        }
+        let (records, work) = (records(&server), Work::default());
+        let [one, other] =
+            processes.map(|redlock| work.app(IdempotencyLayer::new(redlock, records.clone())));
+        let running = start(&work, &one, "running").await;
+
+        let (fingerprint, body) =
+            (Fingerprint::from_bytes(FINGERPRINT), Some(vec![0; 20_000].into()));
+        let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
+        let mut number = 1;
+        let error = loop {
+            match records.begin(&id(number), attempt(1, u64::MAX), Existing::Keep, None).await {
+                Ok(_) => records.save(&id(number), record.clone(), None).await.unwrap(),
+                Err(error) => break error.to_string(),
+            };
+            number += 1;
+        };
+        assert!(error.contains("Redis is full"), "{error}");
+        let stats: String = server.try_run("INFO stats").await.unwrap();
+        assert!(!stats.contains("evicted_keys:0"), "{stats}");
+
+        server.config_set("maxmemory", "16mb").await;
+        let (status, _) = pay(&other, "running").await;
+        assert!(duplicate.contains(&status), "{safety:?}, {check:?}: {status}");
+        work.gate.open();
+        assert!(running.await.unwrap());
+        assert_eq!((pay(&other, "running").await, work.times()), ((201, true), 1));
+    }
 }
 
 #[tokio::test]

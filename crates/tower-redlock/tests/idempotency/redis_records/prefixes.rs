@@ -1,8 +1,8 @@
-//! The key prefix of the records.
+//! The key prefix of the records, and moves of the locks.
 
 use axum::Router;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Log, RedisServer, own_process};
+use redlock_tests::{Log, RedisCluster, RedisServer, guarded_config, own_process, provision};
 use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
 use tracing::Level;
 
@@ -74,5 +74,40 @@ async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are
             assert_eq!(pay(&moved, key).await, (201, false));
         }
         assert_eq!(log.lines(&advice).len(), 1, "{}", log.text());
+    }
+}
+
+/// The procedure of the guide's section "When the locks move".
+#[tokio::test]
+async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
+    let (server, cluster) =
+        tokio::join!(RedisServer::start(), RedisCluster::options().shards(1).replicas(0).start());
+    let locks = async |url: &str, prefix: &str| {
+        let redlock = Redlock::new(guarded_config([url]).key_prefix(prefix).build().unwrap());
+        provision(&redlock).await;
+        redlock
+    };
+    let (url, in_cluster) = (server.url(), cluster.url());
+    let database = format!("{url}5");
+    for ((old_url, old_prefix), (new_url, new_prefix)) in [
+        ((&url, "a:"), (&url, "b:")),
+        ((&url, "c:"), (&database, "c:")),
+        ((&url, "d:"), (&in_cluster, "{d}:")),
+        ((&in_cluster, "{locks}:"), (&url, "")),
+    ] {
+        let (work, old) = (Work::ungated(), locks(old_url, old_prefix).await);
+        let records = RedisRecords::from_redlock(&old).unwrap();
+        let before = work.app(IdempotencyLayer::new(old, records));
+        assert_eq!(pay(&before, "k").await, (201, false));
+
+        let new = locks(new_url, new_prefix).await;
+        let pinned = RedisRecords::connect(old_url).await.unwrap().key_prefix(old_prefix);
+        let after = work.app(IdempotencyLayer::new(new.clone(), pinned));
+        assert_eq!((pay(&after, "k").await, work.times()), ((201, true), 1), "{new_url}");
+
+        // The prefix alone is enough only on the same server and database.
+        let following = RedisRecords::from_redlock(&new).unwrap().key_prefix(old_prefix);
+        let after = work.app(IdempotencyLayer::new(new, following));
+        assert_eq!(pay(&after, "k").await, (201, old_url == new_url), "{new_url}");
     }
 }
