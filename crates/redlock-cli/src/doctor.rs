@@ -16,7 +16,7 @@ use redlock_core::{
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::advice::{OTHER_PREFIX, SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
+use self::advice::{OWN_QUARANTINE, SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
 use self::memory::advice_on_eviction;
 use self::resharding::refuse_unprepared;
 use crate::failure::{Failure, UNAVAILABLE};
@@ -158,7 +158,8 @@ pub(crate) fn report(examination: Examination, config: &Config, prefix: &Prefix)
     let mut servers: Vec<&ServerReport> = groups.iter().flat_map(|group| &group.servers).collect();
     servers.sort_by_key(|server| severity(&server.answer));
     let servers = servers.into_iter();
-    let may_be_new = prefix.is_used == Some(false) && servers.clone().all(is_quarantined);
+    let is_unused = prefix.is_used == Some(false);
+    let may_be_new = is_unused && prefix.others.is_empty() && servers.clone().all(is_quarantined);
     let mut findings: Vec<Finding<'_>> = servers
         .map(|server| Finding::of(server, seen.get(&server.server), config, may_be_new))
         .collect();
@@ -173,8 +174,12 @@ pub(crate) fn report(examination: Examination, config: &Config, prefix: &Prefix)
             finding.advice = Some(
                 "The server stays in quarantine until all servers accept these settings.".into(),
             );
-        } else if prefix.is_mistaken() && is_quarantined(finding.server) {
-            finding.advice = Some(OTHER_PREFIX.into());
+        } else if is_unused
+            && !prefix.others.is_empty()
+            && is_quarantined(finding.server)
+            && let Some(advice) = &mut finding.advice
+        {
+            *advice += OWN_QUARANTINE;
         }
     }
     let voting: usize = groups.iter().map(GroupHealth::voting).sum();

@@ -225,7 +225,8 @@ impl Cli {
             }
             Command::Watch { keys } => {
                 let prefix = Prefix::look_up(&self.config()?).await;
-                print_message(&format!("{}watching with {}", prefix.notice(), prefix.name()));
+                prefix.print_notice();
+                print_message(&format!("watching with {}", prefix.name()));
                 self.looking(async |redlock| watch::watch(keys, redlock).await).await
             }
             Command::List(list) => {
@@ -250,7 +251,7 @@ impl Cli {
                 let (prefix, examination) =
                     tokio::join!(Prefix::look_up(&config), Box::pin(examination));
                 let report = examination.map(|found| doctor::report(found, &config, &prefix));
-                prefix.add_to(report)?.print(format)
+                prefix.print(report, format)
             }
             Command::Provision { format } => self.print_writing(provision::report, format).await,
             Command::FinishResharding { format } => {
@@ -287,7 +288,7 @@ impl Cli {
             Box::pin(report),
             warn_of_forgotten_locks(&config)
         );
-        prefix.add_to(report)?.print(format)
+        prefix.print(report, format)
     }
 
     /// Prints the report of a command that may change the state of the servers, with its key prefix.
@@ -298,7 +299,7 @@ impl Cli {
     ) -> Result<u8, Failure> {
         let prefix = Prefix::look_up(&self.config()?).await;
         let report = self.locking(async |redlock| report(redlock, &prefix).await).await;
-        prefix.add_to(report)?.print(format)
+        prefix.print(report, format)
     }
 
     /// Runs a command that uses the lock service, and closes the service.

@@ -1,4 +1,6 @@
 //! The key prefix of an answer. A command without the prefix of the services looks at other keys than they do.
+//!
+//! Applications may share servers, so the program can't know which prefix is meant. It only reports what it has found.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +10,7 @@ use redlock_core::{Config, KeyReader, Safety};
 use serde_json::json;
 
 use crate::failure::Failure;
-use crate::report::{Report, printable};
+use crate::report::{Format, Report, print_message, printable};
 
 /// The most prefixes that a notice lists.
 const MOST_LISTED: usize = 8;
@@ -16,7 +18,7 @@ const MOST_LISTED: usize = 8;
 /// The longest search for other prefixes if the prefix of this command is unused.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 
-/// The longest search if this command has no prefix, and another process had none either. That may have been a mistake too.
+/// The longest search if this command has no prefix, and another process had none either.
 const SHORT_SEARCH_TIME: Duration = Duration::from_millis(200);
 
 /// The key prefix of this command, and what the servers know of it.
@@ -52,29 +54,31 @@ impl Prefix {
         prefix
     }
 
-    /// Whether the services use only other prefixes.
-    pub(crate) fn is_mistaken(&self) -> bool {
-        self.is_used == Some(false) && !self.others.is_empty()
-    }
-
-    /// Adds the prefix to the conclusion of a report, which is its last line without an indent, or to a failure.
-    pub(crate) fn add_to(&self, answer: Result<Report, Failure>) -> Result<Report, Failure> {
-        let difference = if self.is_mistaken() { ", unlike the services" } else { "" };
-        let name = format!(" ({}{difference})", self.name());
+    /// Prints a report, with the prefix in its conclusion, which is its last line without an indent. A failure gets the
+    /// prefix too.
+    pub(crate) fn print(
+        &self,
+        answer: Result<Report, Failure>,
+        format: &Format,
+    ) -> Result<u8, Failure> {
+        if !format.json || answer.is_err() {
+            self.print_notice();
+        }
+        let name = format!(" ({})", self.name());
         let mut report = answer.map_err(|mut failure| {
-            failure.message = format!("{}{}{name}", self.notice(), failure.message);
+            failure.message += &name;
             failure
         })?;
         let mut lines: Vec<String> = report.text.lines().map(Into::into).collect();
         if let Some(conclusion) = lines.iter_mut().rfind(|line| !line.starts_with("  ")) {
             *conclusion += &name;
         }
-        report.text = self.notice() + &lines.join("\n");
+        report.text = lines.join("\n");
         let others: Vec<_> = self.others.iter().map(|one| String::from_utf8_lossy(one)).collect();
         report.json["key_prefix"] = json!(String::from_utf8_lossy(&self.own));
         report.json["key_prefix_used"] = json!(self.is_used);
         report.json["other_key_prefixes"] = json!(others);
-        Ok(report)
+        report.print(format)
     }
 
     pub(crate) fn name(&self) -> String {
@@ -84,23 +88,21 @@ impl Prefix {
         }
     }
 
-    /// A whole line if the prefix may not be that of the services, and otherwise empty.
-    pub(crate) fn notice(&self) -> String {
-        const FIX: &str = "set REDLOCK_KEY_PREFIX as in your services.\n";
-        let unused = match self.own.is_empty() {
-            true => "No service has used these servers without a key prefix".into(),
-            false => format!("No service has used these servers with the {}", self.name()),
-        };
+    /// Says on standard error if the servers don't know this prefix, and which others the search has found.
+    pub(crate) fn print_notice(&self) {
         let listed: Vec<_> = self.others.iter().take(MOST_LISTED).map(|one| quoted(one)).collect();
         let more = if self.others.len() > MOST_LISTED { " and more" } else { "" };
-        match (self.is_used == Some(false), &*listed.join(", ")) {
-            (false, "") => String::new(),
-            (false, others) => format!("These servers are also used with {others}{more}: {FIX}"),
-            (true, "") => format!(
-                "{unused} in the default mode, or they have lost their data since. If services use them, {FIX}"
-            ),
-            (true, others) => format!("{unused}. They have {others}{more}: {FIX}"),
-        }
+        let unused = ", and the servers have no trace of a process with that setting";
+        let found = match (self.is_used == Some(false), &*listed.join(", ")) {
+            (false, "") => return,
+            (false, others) => format!(". The servers also have {others}{more}"),
+            (true, "") => {
+                format!("{unused}. The plain mode leaves none, and a loss of data erases it")
+            }
+            (true, others) => format!("{unused}. They have {others}{more}"),
+        };
+        let article = if self.own.is_empty() { "" } else { "the " };
+        print_message(&format!("this command has {article}{}{found}", self.name()));
     }
 }
 

@@ -8,9 +8,8 @@ use redlock_core::{CauseKind, Config, ServerAnswer, ServerFacts, ServerReport};
 pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the primary, and not to its replicas. If \
                                           Sentinels choose the primary, use redis+sentinel://s1,s2,s3/NAME.";
 
-/// The advice for a quarantine under a key prefix that the services do not use.
-pub(super) const OTHER_PREFIX: &str = "Set REDLOCK_KEY_PREFIX as in your services, because each prefix has a quarantine of its own. \
-                                       For the prefix of a new service, run `redlock doctor --wait`.";
+/// Follows the advice for a quarantine if the server knows only other key prefixes, for which it may vote.
+pub(super) const OWN_QUARANTINE: &str = " Each key prefix has a quarantine of its own.";
 
 /// Advises a longer server deadline if a round trip takes more than half of the deadline.
 pub(super) fn advice_on_distance(round_trip: Duration, config: &Config) -> Option<String> {

@@ -48,15 +48,11 @@ impl Failure {
         }
     }
 
-    /// `EVICTS` and `NOROOM` are codes of `records.lua`.
+    /// `EVICTS` is a code of `records.lua`.
     fn of_server(code: &str, cause: &str, has_pool: bool) -> Self {
         let refused = |message: &str| Self::new(Kind::Refused, message);
         match code {
             "EVICTS" => Self::evicts(cause.trim_start_matches(code).trim()),
-            "NOROOM" => refused(
-                "Redis has reached 95% of its `maxmemory` and has few keys with a TTL, so the records of new requests would \
-                 make it evict locks: raise its `maxmemory`",
-            ),
             "OOM" => refused(
                 "Redis is full, so it can't store the records of new requests: raise its `maxmemory`",
             ),

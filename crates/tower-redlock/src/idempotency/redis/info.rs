@@ -5,8 +5,7 @@ use bytes::Bytes;
 use super::error::Failure;
 
 /// The beginnings of the lines that the script reads.
-const SCRIPT_FIELDS: [&str; 5] =
-    ["role:", "maxmemory", "used_memory:", "mem_not_counted_for_evict:", "db"];
+const SCRIPT_FIELDS: [&str; 2] = ["role:", "maxmemory"];
 
 /// The reply to `INFO`. It is empty if the server forbids the command.
 #[derive(Default)]

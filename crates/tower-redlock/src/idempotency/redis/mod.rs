@@ -72,6 +72,9 @@ impl RedisRecords {
     ///
     /// The store opens its own connection when it can. Until then, requests get a 503.
     ///
+    /// If the locks get another server, database or prefix, this store begins there without its records. Before such a
+    /// change, [give the records their own address](crate::guide::redis_records#when-the-locks-move).
+    ///
     /// # Errors
     ///
     /// The locks are in memory or on several servers. Use [`connect`](Self::connect) to choose the server of the records.
@@ -139,7 +142,8 @@ impl RedisRecords {
     /// without a layer and without [`from_redlock`](Self::from_redlock) has to set the same prefix here.
     ///
     /// After a change of the prefix, the store does not find earlier records, so retries of their requests are handled
-    /// again. To keep the records when you change the prefix of the locks, pass the old prefix here.
+    /// again. The prefix does not choose the server or the database; see
+    /// [when the locks move](crate::guide::redis_records#when-the-locks-move).
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
         // A clone with another prefix has other records to delete, and in a cluster they may be on another node.

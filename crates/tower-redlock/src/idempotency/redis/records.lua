@@ -24,31 +24,14 @@ local function field(text, name)
   return string.match(text, '\n' .. name .. ':([^\r]*)')
 end
 
--- Returns whether the server is about to evict, and has little to evict but locks. A cache that is near its limit has
--- many keys with a TTL. The rule counts keys, because Redis does not report the size of the keys with a TTL.
-local function has_no_room(memory)
-  local function bytes(name) return tonumber(field(memory, name) or '') or 0 end
-  local limit, used = bytes('maxmemory'), bytes('used_memory') - bytes('mem_not_counted_for_evict')
-  if limit == 0 or used < 0.95 * limit then return false end
-  local all, with_ttl = 0, 0
-  for keys, expires in string.gmatch(info('keyspace'), 'keys=(%d+),expires=(%d+)') do
-    all, with_ttl = all + tonumber(keys), with_ttl + tonumber(expires)
-  end
-  return with_ttl < all / 10
-end
-
--- Returns an error if this server may not have the latest records, may evict records, or would evict locks for the record
--- of a new request.
-local function unsafe_settings(is_new_request)
+-- Returns an error if this server may not have the latest records, or may evict records.
+local function unsafe_settings()
   local replication = info('replication')
   if type(replication) ~= 'string' then return redis.error_reply('NOINFO in scripts') end
   if field(replication, 'role') == 'slave' then return redis.error_reply('READONLY replica') end
   local memory = info('memory')
   local policy = field(memory, 'maxmemory_policy') or ''
-  if policy == '' or policy == 'noeviction' then return nil end
-  if string.sub(policy, 1, 9) == 'volatile-' then
-    return is_new_request and has_no_room(memory) and redis.error_reply('NOROOM ' .. policy)
-  end
+  if policy == '' or policy == 'noeviction' or string.sub(policy, 1, 9) == 'volatile-' then return nil end
   -- Other servers have other names for policies that evict any key. A server that does not report its limit may have one.
   if string.sub(policy, 1, 8) ~= 'allkeys-' or field(memory, 'maxmemory') ~= '0' then
     return redis.error_reply('EVICTS ' .. policy)
@@ -95,7 +78,7 @@ if operation == 'find' then
   local state = live_entry()
   -- A stored response never changes, so any server may replay it.
   if not state or state == 'attempt' then
-    local refusal = unsafe_settings(not state)
+    local refusal = unsafe_settings()
     if refusal then return refusal end
   end
   if state then return redis.call('HGETALL', entry) end
@@ -112,7 +95,7 @@ if operation == 'write' then
   local begins = new.state == 'attempt'
   local state, token = live_entry()
   -- A response is stored and replayed whatever the settings are, because its work is done.
-  local refusal = begins and (not state or state == 'attempt') and unsafe_settings(not state)
+  local refusal = begins and (not state or state == 'attempt') and unsafe_settings()
   if refusal then return refusal end
   if state and existing == 'find' then return redis.call('HGETALL', entry) end
   if state and (state ~= 'attempt' or existing == 'keep' or is_larger(token, new.token)) then return 0 end
