@@ -32,7 +32,7 @@ fn keys(list: &Ended) -> Vec<String> {
 async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let fleet = Fleet::start_with(3, RedisServer::options().password(SECRET)).await;
     let empty = list(&fleet, &[]).await.stdout;
-    assert!(empty.ends_with("\nno key is locked (key prefix \"app:\")\n"), "{empty}");
+    assert_eq!(empty, "no key is locked (key prefix \"app:\")\n");
     let redlock = holder(&fleet).await;
     let locks = redlock.lock_all(["job", "order:1", "order:2"]).ttl(2 * HANG).wait(HANG);
     let locks = locks.await.unwrap();
