@@ -90,14 +90,10 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
         "019b5a3c-7f21-7d4e-9a06-c3b8e1f2d457",
         "5f1d7a90c3e84b26d07e9a1b3c5f8e42",
         "01ARZ3NDEKTSV4RRFFQ69G5FAV",
-        "V1StGXR8_Z5jdHi6B-myT",
-        "Drmhze6EPcv0fN+81Bj/nA==",
-        "Drmhze6EPcv0fN_81Bj-nAq3XkT9wLu2YsGb7cVdR4o",
     ];
     // The random part may be the id of a product, and other cookies those of another buyer.
     let with_random_part = [
         "buy-8e03978e-40d5-43dd-bc93-6894a57f9324",
-        "buy-price_1MoBy5LkdIwHu7ixZhnattbh",
         "stripe-node-retry-8e03978e-40d5-43dd-bc93-6894a57f9324",
         "5f1d7a90c3e84b26d07e9a1b3c5f8e42:2",
         "pay_01ARZ3NDEKTSV4RRFFQ69G5FAV",
@@ -116,6 +112,15 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
         "MyCart-e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
         // The SHA-256 of an empty cart.
         "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
+        // Its SHA-256 and its MD5 in Base64, and the id of a product.
+        "47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=",
+        "47DEQpj8HBSa-_TImW-5JCeuQeRkm5NMpJWZG3hSuFU",
+        "1B2M2Y8AsgTpgAmY7PhCfg==",
+        "buy-price_1MoBy5LkdIwHu7ixZhnattbh",
+        // Tokens, which look like those hashes.
+        "V1StGXR8_Z5jdHi6B-myT",
+        "Drmhze6EPcv0fN+81Bj/nA==",
+        "Drmhze6EPcv0fN_81Bj-nAq3XkT9wLu2YsGb7cVdR4o",
     ];
     for (name, is_in_id) in [("accept", false), ("authorization", true), ("x-api-key", true)] {
         for (keys, is_random) in
@@ -128,6 +133,10 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
                 send(&app, with("s=1"), "").await;
                 let again = send(&app, with("s=2"), "").await;
                 assert_eq!((is_replayed(&again), work.times()), (is_random, 1), "{key}, {name}");
+                if !is_random {
+                    assert_refused(again, key).await;
+                    assert!(is_replayed(&send(&app, with("s=1"), "").await), "{key}, {name}");
+                }
             }
         }
     }
@@ -145,11 +154,27 @@ async fn a_random_key_that_0_2_2_has_bound_to_cookies_is_replayed() {
         panic!("none")
     };
     assert_eq!(record.fingerprint, Fingerprint::from_bytes(bound), "the stored format");
-    let key = "V1StGXR8_Z5jdHi6B-myT";
-    store.save(&released_id_of(key, &[]), record, None).await.unwrap();
+    let key = "pay_01ARZ3NDEKTSV4RRFFQ69G5FAV";
+    let signed_in = |cookie| keyed(key).header("authorization", "ann").header("cookie", cookie);
+    store.save(&released_id_of(key, &["ann"]), record, None).await.unwrap();
     for cookie in ["s=ann", "s=ann; balancer=2"] {
-        assert!(is_replayed(&send(&app, keyed(key).header("cookie", cookie), "").await));
+        assert!(is_replayed(&send(&app, signed_in(cookie), "").await));
     }
+}
+
+#[tokio::test]
+async fn a_token_that_0_2_3_has_stored_without_its_cookies_is_replayed() {
+    let (work, store) = (Work::ungated(), Store::default());
+    let app = work.app(once(&store));
+    send(&app, keyed(UUID).header("cookie", "s=ann"), "").await;
+    let Some(Entry::Finished(unbound)) = store.find(&released_id_of(UUID, &[])).await.unwrap()
+    else {
+        panic!("none")
+    };
+    let key = "V1StGXR8_Z5jdHi6B-myT";
+    store.save(&released_id_of(key, &[]), unbound, None).await.unwrap();
+    assert!(is_replayed(&send(&app, keyed(key).header("cookie", "s=ann"), "").await));
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]
