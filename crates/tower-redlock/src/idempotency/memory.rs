@@ -30,6 +30,8 @@ use crate::BoxError;
 ///
 /// A caller is a [user](super::IdempotencyLayer::caller), or all requests with the same credentials.
 ///
+/// Clones share their records, so several layers can use one store.
+///
 /// ```
 /// use redlock_core::Redlock;
 /// use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
@@ -38,10 +40,11 @@ use crate::BoxError;
 /// # fn user(_: &http::request::Parts) -> &'static str { "alice" }
 /// IdempotencyLayer::new(Redlock::in_memory(), records).caller(user);
 /// ```
+#[derive(Clone)]
 pub struct MemoryRecords {
     max_records: usize,
     max_bytes: usize,
-    records: Mutex<Records>,
+    records: Arc<Mutex<Records>>,
 }
 
 #[derive(Default)]
@@ -90,7 +93,7 @@ impl MemoryRecords {
     /// Creates a store for up to 10,000 records and 64 MiB.
     #[must_use]
     pub fn new() -> Self {
-        Self { max_records: 10_000, max_bytes: 64 * 1024 * 1024, records: Mutex::default() }
+        Self { max_records: 10_000, max_bytes: 64 * 1024 * 1024, records: Arc::default() }
     }
 
     /// Limits the number of records. The minimum is 1. Default: 10,000.
