@@ -5,7 +5,7 @@ mod unavailable;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use self::unavailable::{are_occupied, are_quarantined};
 use crate::protocol::validity::LostReason;
@@ -60,6 +60,7 @@ struct Inner {
     retry_after: Option<Duration>,
     held_for: Option<Duration>,
     was_held: bool,
+    asked_at: Option<Instant>,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -173,6 +174,18 @@ impl LockError {
             || holders.clone().any(|holder| servers_of(holder) > servers.len() / 2)
     }
 
+    /// Returns when the caller began to await the refused lock. `tower-redlock` tells by it whether a handler had waited
+    /// for something else before.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn asked_at(&self) -> Option<Instant> {
+        self.0.asked_at
+    }
+
+    pub(crate) fn with_asked_at(self, asked_at: Instant) -> Self {
+        self.with(|inner| inner.asked_at = Some(asked_at))
+    }
+
     fn new(kind: ErrorKind, reason: impl Into<String>) -> Self {
         Self(Arc::new(Inner {
             kind,
@@ -182,6 +195,7 @@ impl LockError {
             retry_after: None,
             held_for: None,
             was_held: false,
+            asked_at: None,
             source: None,
         }))
     }
@@ -372,8 +386,9 @@ impl fmt::Display for LockError {
 
 impl fmt::Debug for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { kind, reason, servers, holder, retry_after, held_for, was_held, source } =
-            &*self.0;
+        let Inner {
+            kind, reason, servers, holder, retry_after, held_for, was_held, source, ..
+        } = &*self.0;
         f.debug_struct("LockError")
             .field("kind", kind)
             .field("reason", reason)

@@ -228,7 +228,8 @@
 //!
 //! ## outcome-unknown
 //! An earlier attempt of the request was interrupted, for example because its process ended. Part of the work may be
-//! done, so the request was not handled again. A person or a recovery task has to find out the outcome. See
+//! done, so the request was not handled again. A person or a recovery task has to find out the outcome. The
+//! member `record_id` names the record for them, unless it may be that of another caller. See
 //! [interrupted requests](guide::interrupted_requests).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -46,8 +46,9 @@
 //! 4. The layer replaces the attempt with the record, and releases the lock. By default, the record is kept for 24 hours.
 //!
 //! If the process ends between steps 3 and 4, the request is *interrupted*: the attempt stays in the store, and part of the
-//! work may be done. By default, retries then get a 409 until a person or a recovery task has found out what happened. The
-//! [guide to interrupted requests](crate::guide::interrupted_requests) explains this and the other [policies](Unfinished).
+//! work may be done. With [`Unfinished::PassToHandler`], the retry looks that work up and finishes the request. By default,
+//! retries get a 409 until a person or a recovery task has found out what happened. The [guide to interrupted
+//! requests](crate::guide::interrupted_requests) explains both.
 //!
 //! # Stores
 //!
@@ -129,15 +130,17 @@
 //! | The request body is too large, ends with an error, or takes longer than [`max_request_wait`](IdempotencyLayer::max_request_wait). | 413, 400 or 408. Nothing was locked. |
 //! | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. |
 //! | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. |
-//! | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the store is still writing, duplicates get a 423 for up to 30 seconds. After that, the request counts as interrupted. |
+//! | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the layer tries, it keeps the lock, so duplicates get a 423, though not beyond the limit of `finish_within` or `max_hold`. After that, the request counts as interrupted. |
 //! | The lock servers are unavailable. | 503. Stored responses are still replayed. |
-//! | The lock is lost while the handler runs. | 500 `lock-lost`. The request counts as interrupted, unless its response was already being stored. |
+//! | A lock is lost while the handler runs. | 500 `lock-lost`. The request counts as interrupted, unless its response was already being stored. This also holds for the lock of a layer below, and for a lock of the handler if it returns that [`Rejection`](crate::Rejection). |
 //! | The client disconnects. | The handler finishes, and its response is stored for the retry. |
 //! | The handler or its response body panics, or the service returns an error. | The panic or error is passed on, as without the layer. The request counts as interrupted. |
-//! | A [`Locked<_>`](crate::Locked), a [`LockScope`](crate::LockScope) or a layer below does not get its lock. | 423 or 503. If this was the handler's first lock, no work was done, so the response is not stored. If it was a later lock, the response is stored. |
-//! | A timeout below the layer ends the handler. | The timeout's response is stored, because part of the work may be done. |
+//! | A [`Locked<_>`](crate::Locked) or a layer below does not get its lock. | 423 or 503. No work was done, so the response is not stored. |
+//! | The handler fails after [`begin_work`](PendingRecord::begin_work), also with a refused lock. | Its response is sent but not stored. The request counts as interrupted. |
+//! | The handler is refused a lock, and has not called `begin_work`. | 423 or 503. [The lock decides](crate::guide::interrupted_requests#refused-locks) whether the response is stored. |
+//! | A timeout below the layer ends the handler. | The timeout's response is stored, because part of the work may be done. After `begin_work`, the request counts as interrupted instead. |
 //! | A timeout above the layer ends the request. | The handler finishes, and its response is stored for the retry. |
-//! | An interrupted request is repeated. | 409 `outcome-unknown`, for at least 30 days. With another policy in [`on_unfinished`](IdempotencyLayer::on_unfinished), the handler runs. |
+//! | An interrupted request is repeated. | 409 `outcome-unknown` with the `record_id`, for at least 30 days. With another policy in [`on_unfinished`](IdempotencyLayer::on_unfinished), the handler runs. |
 //! | The handler runs for the retry of an interrupted request, and does no work. | The first attempt stays in the store, so the request still counts as interrupted. |
 //! | An interrupted request is [recovered](Recovery). | Duplicates get the response that the recovery has stored. If the recovery has aborted the attempt, the next duplicate is handled. |
 //! | The handler [can't find out](PendingRecord::leave_unfinished) whether its work was done. | Its response is sent but not stored. The request counts as interrupted. |
@@ -161,6 +164,8 @@ mod layer;
 mod memory;
 mod multipart;
 mod outcome;
+#[cfg(any(feature = "bb8-redis", feature = "sql"))]
+mod overdue;
 mod pending;
 mod record;
 mod record_id;
@@ -183,7 +188,7 @@ pub use self::body::{BufferedBody, ResponseBody};
 pub use self::fingerprint::Fingerprint;
 pub use self::layer::IdempotencyLayer;
 pub use self::memory::MemoryRecords;
-pub use self::pending::PendingRecord;
+pub use self::pending::{PendingRecord, WorkGuard};
 pub use self::record::Record;
 pub use self::record_id::{InvalidRecordId, RecordId};
 pub use self::recovery::{LockedAttempt, Recovery};

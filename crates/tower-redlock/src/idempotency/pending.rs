@@ -14,7 +14,7 @@ use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::settings::{KEEP_UNFINISHED, Settings, Unfinished};
 use super::store::Attempt;
-use crate::rejection::Mark;
+use crate::rejection::{Mark, Work};
 
 /// The record of the request that is being handled.
 ///
@@ -25,6 +25,7 @@ use crate::rejection::Mark;
 ///
 /// A handler needs it in these cases:
 ///
+/// - To let each error after a charge leave the request unfinished; see [`begin_work`](Self::begin_work).
 /// - To look up the outcome of an interrupted attempt; see [`unfinished_since`](Self::unfinished_since).
 /// - To store the response in its own database transaction. With the feature `sqlite` or `postgres`, see
 ///   `save_in`.
@@ -39,6 +40,8 @@ pub struct PendingRecord {
     pub(super) earlier: Option<Attempt>,
     /// The note to store with the response.
     pub(super) note: Option<HeaderValue>,
+    /// `None` in a recovery, which has no handler.
+    pub(super) work: Option<Work>,
     pub(super) settings: Arc<Settings>,
 }
 
@@ -106,6 +109,50 @@ impl PendingRecord {
         SystemTime::UNIX_EPOCH.checked_add(started_at)
     }
 
+    /// Tells the layer that work which must not be repeated begins now, such as a charge. From here on, the layer stores
+    /// only a response that the handler passes through [`WorkGuard::finish`].
+    ///
+    /// Any other response is sent but not stored, and the request counts as interrupted. So the handler can use `?` with
+    /// any error type, also for a lock that is refused after the charge. The [`Unfinished`](super::Unfinished) policy
+    /// applies to the retries.
+    ///
+    /// Validate the request before this call, where errors are stored as usual. A refusal by an argument such as
+    /// [`Locked`](crate::Locked), or by a layer, comes before it too, and lets a retry run as a new request.
+    ///
+    /// ```
+    /// use http::StatusCode;
+    /// use tower_redlock::idempotency::PendingRecord;
+    ///
+    /// async fn pay(record: PendingRecord) -> Result<StatusCode, StatusCode> {
+    ///     let work = record.begin_work();
+    ///     let is_approved = charge().await?; // after an error, the card may be charged
+    ///     let status = if is_approved { StatusCode::CREATED } else { StatusCode::PAYMENT_REQUIRED };
+    ///     Ok(work.finish(status)) // both answers of the provider are final
+    /// }
+    /// # async fn charge() -> Result<bool, StatusCode> { Err(StatusCode::GATEWAY_TIMEOUT) }
+    /// # use axum::{Router, body::Body, routing::post};
+    /// # use http::Request;
+    /// # use tower::ServiceExt;
+    /// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let redlock = redlock_core::Redlock::in_memory();
+    /// # let layer = IdempotencyLayer::new(redlock, MemoryRecords::new());
+    /// # let app = Router::new().route("/", post(pay)).layer(layer);
+    /// # for status in [StatusCode::GATEWAY_TIMEOUT, StatusCode::CONFLICT] {
+    /// #     let request = Request::post("/").header("idempotency-key", "1");
+    /// #     let response = app.clone().oneshot(request.body(Body::empty())?).await?;
+    /// #     assert_eq!(response.status(), status);
+    /// # }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A response from [`discard`](Self::discard) or `save_in` says what was done by itself, and needs no `finish`.
+    pub fn begin_work(&self) -> WorkGuard {
+        self.work.iter().for_each(Work::begin);
+        WorkGuard(self.work.clone())
+    }
+
     /// Tells the layer that the handler did no work. The response is sent but not stored, so a retry is handled again.
     /// The handler must return the response that this method returns.
     ///
@@ -139,6 +186,7 @@ impl PendingRecord {
     /// ```
     #[must_use = "the handler has to return this response"]
     pub fn discard<B>(&self, mut response: Response<B>) -> Response<B> {
+        self.work.iter().for_each(Work::discard);
         Mark::NothingDone.set(&mut response);
         response
     }
@@ -148,7 +196,8 @@ impl PendingRecord {
     /// this method returns.
     ///
     /// The request then counts as interrupted. The [`Unfinished`](super::Unfinished) policy applies to its retries, and
-    /// [`Recovery`](super::Recovery) lists the request.
+    /// [`Recovery`](super::Recovery) lists the request. [`begin_work`](Self::begin_work) does the same for all errors of a
+    /// handler at once.
     ///
     /// ```
     /// use axum::response::{IntoResponse, Response};
@@ -212,6 +261,27 @@ impl fmt::Debug for PendingRecord {
             .field("id", &self.id)
             .field("earlier", &self.earlier)
             .finish_non_exhaustive()
+    }
+}
+
+/// Work that a handler has [begun](PendingRecord::begin_work). Unless the handler calls [`finish`](Self::finish), its
+/// request counts as interrupted.
+#[must_use = "without a call of `finish`, no response is stored"]
+pub struct WorkGuard(Option<Work>);
+
+impl WorkGuard {
+    /// Tells the layer that the outcome of the work is known, and returns the response unchanged. The layer stores the
+    /// response as usual, even if it is an error, such as that for a declined card.
+    #[must_use = "the handler has to return this response"]
+    pub fn finish<R>(self, response: R) -> R {
+        self.0.iter().for_each(Work::finish);
+        response
+    }
+}
+
+impl fmt::Debug for WorkGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WorkGuard").finish_non_exhaustive()
     }
 }
 

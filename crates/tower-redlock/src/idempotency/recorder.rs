@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::{Extensions, HeaderMap, Request, Response, StatusCode};
+use http::{Extensions, HeaderMap, Request, Response};
 use http_body::Body;
 use redlock_core::LostReason;
 use tower_service::Service;
@@ -18,13 +18,11 @@ use super::outcome::Outcome;
 use super::pending::PendingRecord;
 use super::record::publish_expiry;
 use super::record_id::RecordId;
-use super::recovery::NEEDS_TOKEN;
 use super::settings::{Settings, Unfinished};
 use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use super::writes::{abort, begin_in_time, end};
-use crate::cause::root_cause;
 use crate::lock::LockScope;
-use crate::rejection::{Mark, Rejection, RejectionKind, Work};
+use crate::rejection::{Mark, Rejection, Work};
 use crate::store_call::in_time;
 use crate::{BoxError, BoxFuture};
 
@@ -107,7 +105,7 @@ impl Recording {
         let identified = identify(&**store, self.identities, self.earlier).await;
         let identity;
         (identity, self.identities, self.earlier) = available(&self.settings, identified)?;
-        let Self { settings, identities, earlier, scope, .. } = &*self;
+        let Self { settings, identities, earlier, work, scope, .. } = &*self;
         let Identity { id, fingerprint, owner, .. } = identity;
         let token = scope.token(&id.lock_key());
         let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
@@ -118,6 +116,7 @@ impl Recording {
             token,
             earlier: None,
             note,
+            work: Some(work.clone()),
             settings: Arc::clone(settings),
         };
         // Looks the entry up again, because a duplicate may have come before the lock was acquired. That is rare, so a
@@ -132,15 +131,12 @@ impl Recording {
             available(settings, in_time(store.find(&id)).await)?
         };
         record.earlier = replay(settings, &identity, found)?;
-        if let Some(refusal) =
-            record.earlier.and_then(|earlier| settings.refusal(earlier, &identity))
+        if let Some(attempt) = record.earlier
+            && let Some(refusal) = settings.refusal(attempt, &identity)
         {
-            if refusal.kind() == RejectionKind::OutcomeUnknown {
-                log_interrupted(&id);
-            }
             return refuse(settings, refusal);
         }
-        let alias = match free_alias(&**store, identities.alias, id).await {
+        let alias = match free_alias(&**store, settings, identities.alias, id).await {
             Ok(alias) => alias,
             Err(refusal) => return refuse(settings, refusal),
         };
@@ -175,8 +171,8 @@ impl Recording {
         let found = find(store, &self.settings, identity).await?;
         let is_older = record.earlier.is_some() && record.token.is_none();
         if found.is_some() && is_older {
-            tracing::warn!(id = %record.id, "a retry is refused: {NEEDS_TOKEN}");
-            return refuse(&self.settings, Rejection::outcome_unknown());
+            self.settings.warnings.needs_token(record.id);
+            return refuse(&self.settings, Rejection::outcome_unknown_of(record.id));
         }
         // This request lost its lock.
         refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
@@ -216,7 +212,7 @@ impl Recording {
         let (route, has_route) = route(request.extensions());
         // The attempt stays after an error or a panic, because part of the work may be done.
         let mut response = work.watch(inner.call(request)).await?;
-        let mut mark = Mark::take(&mut response);
+        let mut mark = work.decide(Mark::take(&mut response));
         let (mut parts, body) = response.into_parts();
         let mut body = BufferedBody::unread(body);
         if work.has_waited_before_its_lock() {
@@ -229,7 +225,7 @@ impl Recording {
         if is_recorded {
             body.read_for(settings.max_response_body, settings.max_response_wait).await;
             // A stream of tonic ends with its status.
-            mark = body.take_mark();
+            mark = work.decide(body.take_mark());
         }
         if mark.is_some() || !is_recorded {
             match mark {
@@ -251,7 +247,7 @@ impl Recording {
         }
         let whole = body.as_whole();
         if whole.is_none() {
-            log_without_body(&id, parts.status, body.error());
+            settings.warnings.without_body(route.as_deref(), id, parts.status, body.error());
         }
         let finished = record.finished(&parts, whole);
         let expires_at = finished.expires_at;
@@ -345,6 +341,7 @@ fn replay<B>(
 /// Returns the alias that the request has to store, or its refusal if it was sent with an earlier token.
 async fn free_alias(
     store: &impl RecordStore,
+    settings: &Settings,
     alias: Option<Alias>,
     id: RecordId,
 ) -> Result<Option<(Alias, Existing)>, Rejection> {
@@ -355,7 +352,8 @@ async fn free_alias(
         // Refused even with `PassToHandler`, because the handler would get another id, and could not look up the
         // earlier work.
         Earlier::Interrupted(earlier) => {
-            log_interrupted(&earlier);
+            settings.warnings.interrupted(earlier);
+            // Without the id, because the token that has led to it is not verified.
             Err(Rejection::outcome_unknown())
         }
     }
@@ -371,13 +369,4 @@ fn available<B, T>(settings: &Settings, answer: Result<T, BoxError>) -> Step<B, 
 
 fn refuse<B, T>(settings: &Settings, rejection: Rejection) -> Step<B, T> {
     ControlFlow::Break(settings.reject(rejection).map(BufferedBody::rejected))
-}
-
-fn log_without_body(id: &RecordId, status: StatusCode, error: Option<&BoxError>) {
-    let error = error.map(|error| tracing::field::display(root_cause(error)));
-    tracing::warn!(%id, status = status.as_u16(), error, "only the status of this response is stored, because its body has failed or exceeds `max_response_body` or `max_response_wait`; duplicates get a 410");
-}
-
-fn log_interrupted(id: &RecordId) {
-    tracing::warn!(%id, "a request was interrupted, so its retry gets a 409: find out whether the work was done, and store the outcome with `IdempotencyLayer::recovery`");
 }

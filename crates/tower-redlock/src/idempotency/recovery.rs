@@ -175,6 +175,7 @@ impl<T: RecordStore> Recovery<T> {
             token,
             earlier: Some(attempt),
             note: None,
+            work: None,
             settings: Arc::clone(&self.settings),
         };
         Ok(Some(LockedAttempt { record, guard, store: Arc::clone(&self.store) }))

@@ -64,9 +64,10 @@ pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 
 
 /// The policy for a repeated request whose earlier attempt was interrupted, so that its outcome is unknown.
 ///
-/// An attempt is interrupted when its process ends, when its handler panics, when its lock is lost, or when its client
-/// disconnects with [`Disconnect::Cancel`](crate::Disconnect::Cancel). Part of its work may be done. A request that is
-/// still running does not count as interrupted, and its duplicates get a 423.
+/// An attempt is interrupted when its process ends, when its handler panics, when a lost lock stops it, when it fails
+/// after [`begin_work`](PendingRecord::begin_work), or when its client disconnects with
+/// [`Disconnect::Cancel`](crate::Disconnect::Cancel). Part of its work may be done. A request that is still running does
+/// not count as interrupted, and its duplicates get a 423.
 ///
 /// An attempt without a response is stored for 30 days, or for
 /// [`keep_for`](super::IdempotencyLayer::keep_for) if that is longer. After that, a retry is handled like a
@@ -251,11 +252,19 @@ impl Settings {
     /// Returns the rejection of a request that repeats an interrupted attempt, unless its handler may run.
     pub(super) fn refusal(&self, earlier: Attempt, request: &Identity) -> Option<Rejection> {
         // An instance that names its callers has begun the request, under another id.
-        if Alias::is(&earlier) && self.compares_requests {
-            return Some(Rejection::outcome_unknown());
+        let named = Alias::leads_to(&earlier);
+        if named.is_none() || !self.compares_requests {
+            let mismatch = self.mismatch(request, earlier.fingerprint, None);
+            if mismatch.is_some() || self.on_unfinished != Unfinished::Refuse {
+                return mismatch;
+            }
         }
-        self.mismatch(request, earlier.fingerprint, None)
-            .or_else(|| (self.on_unfinished == Unfinished::Refuse).then(Rejection::outcome_unknown))
+        self.warnings.interrupted(named.unwrap_or(request.id));
+        Some(match named {
+            // Without the id, because it may be that of another caller.
+            Some(_) => Rejection::outcome_unknown(),
+            None => Rejection::outcome_unknown_of(request.id),
+        })
     }
 
     /// Warns once about a request that the layer passes because of its method, although its client relies on a key.

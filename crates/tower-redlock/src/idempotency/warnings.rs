@@ -7,11 +7,24 @@ use http::StatusCode;
 use parking_lot::Mutex;
 
 use super::record_id::RecordId;
+use super::recovery::NEEDS_TOKEN;
+use crate::BoxError;
+use crate::cause::root_cause;
 use crate::rejection::{Rejection, RejectionKind};
 
-/// The causes that a layer and its clones have logged. No client chooses their values, so their number is bounded.
+/// The number of interrupted requests that a layer remembers. Beyond it, each of them may be logged again.
+const MAX_INTERRUPTED: usize = 10_000;
+
+/// What a layer and its clones have logged.
 #[derive(Clone, Default)]
-pub(super) struct Warnings(Arc<Mutex<HashSet<Cause>>>);
+pub(super) struct Warnings(Arc<Mutex<Logged>>);
+
+#[derive(Default)]
+struct Logged {
+    /// No client chooses their values, so their number is bounded.
+    causes: HashSet<Cause>,
+    interrupted: HashSet<RecordId>,
+}
 
 #[derive(PartialEq, Eq, Hash)]
 enum Cause {
@@ -21,11 +34,51 @@ enum Cause {
     WaitedBeforeLock(Option<String>),
     Refused(RejectionKind, Option<StatusCode>),
     OtherContent,
+    /// With the route, and whether the body has failed.
+    WithoutBody(Option<String>, bool),
 }
 
 impl Warnings {
     fn is_first(&self, cause: Cause) -> bool {
-        self.0.lock().insert(cause)
+        self.0.lock().causes.insert(cause)
+    }
+
+    /// Returns whether this is the first refused retry of an interrupted request. A client may repeat it at any rate.
+    fn is_first_retry(&self, id: RecordId) -> bool {
+        let interrupted = &mut self.0.lock().interrupted;
+        if interrupted.len() >= MAX_INTERRUPTED && !interrupted.contains(&id) {
+            interrupted.clear();
+        }
+        interrupted.insert(id)
+    }
+
+    /// `id` is the one that the handler of the interrupted request had.
+    pub(super) fn interrupted(&self, id: RecordId) {
+        if self.is_first_retry(id) {
+            tracing::warn!(%id, "a request was interrupted, so its retries get a 409: find out whether the work was done, and store the outcome with `redlock records settle`");
+        }
+    }
+
+    pub(super) fn needs_token(&self, id: RecordId) {
+        if self.is_first_retry(id) {
+            tracing::warn!(%id, "a retry is refused: {NEEDS_TOKEN}");
+        }
+    }
+
+    pub(super) fn without_body(
+        &self,
+        route: Option<&str>,
+        id: RecordId,
+        status: StatusCode,
+        error: Option<&BoxError>,
+    ) {
+        const TEXT: &str = "only the status of this response is stored, because its body has failed or exceeds `max_response_body` or `max_response_wait`; duplicates get a 410";
+        let is_first = self.is_first(Cause::WithoutBody(route.map(str::to_owned), error.is_some()));
+        let error = error.map(|error| tracing::field::display(root_cause(error)));
+        match is_first {
+            true => tracing::warn!(route, %id, status = status.as_u16(), error, "{TEXT}"),
+            false => tracing::debug!(route, %id, status = status.as_u16(), error, "{TEXT}"),
+        }
     }
 
     pub(super) fn no_caller(&self) {
@@ -48,7 +101,7 @@ impl Warnings {
         if self.is_first(Cause::WaitedBeforeLock(route.map(str::to_owned))) {
             tracing::warn!(
                 route,
-                "a handler waited for something before its first lock was refused, and a retry runs it again: if it does work before it locks, such as a charge, mark the rejection with `Rejection::after_work`"
+                "a handler waited for something before its first lock was refused, and a retry runs it again: if it does work before it locks, such as a charge, call `PendingRecord::begin_work` before that work, or mark the rejection with `Rejection::after_work`"
             );
         }
     }

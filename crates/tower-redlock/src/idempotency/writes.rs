@@ -41,7 +41,8 @@ pub(super) async fn begin_in_time<T: RecordStore>(
     scope: &LockScope,
 ) -> Result<Begun, BoxError> {
     let (answer, mut answered) = oneshot::channel();
-    let begins = (Arc::clone(store), record.clone(), scope.keep_until_dropped());
+    // Not for all of `LATE_WAIT`: the handler has not run, so a retry should soon try another connection.
+    let begins = (Arc::clone(store), record.clone(), scope.keep_until_dropped(TRY_WAIT));
     scope.detached().spawn(async move {
         let (store, record, _locked) = begins;
         // An attempt that was not found before belongs to a request that holds the lock as well.
@@ -151,7 +152,8 @@ pub(super) async fn end<T: RecordStore>(
     scope: &LockScope,
 ) -> Option<WriteResult> {
     let id = record.id;
-    let (store, record, locked) = (Arc::clone(store), record.clone(), scope.keep_until_dropped());
+    let locked = scope.keep_until_dropped(LATE_WAIT);
+    let (store, record) = (Arc::clone(store), record.clone());
     let ending = scope.detached().spawn(async move {
         let _locked = locked;
         let ended = write_end(&*store, &record, response.as_ref()).await;

@@ -33,8 +33,8 @@ pub(super) struct Held {
     fallback: Option<OnUnavailable>,
     /// Whether a handler has requested a lock in its body. It may have done some work since, with or without it.
     handler_has_called: bool,
-    /// The writes that the locks of the layer have to outlive.
-    pub(super) writes: Vec<oneshot::Receiver<()>>,
+    /// The writes that the locks of the layer have to outlive, each with the longest wait for it.
+    pub(super) writes: Vec<(oneshot::Receiver<()>, Duration)>,
     /// The response does not wait for the release of the locks of the layer.
     pub(super) releases_in_background: bool,
     /// The time of the first lock on the servers.

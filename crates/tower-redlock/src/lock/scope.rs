@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, join_all};
+use futures_util::future::{FutureExt, join_all, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::request::Parts;
 use parking_lot::{Mutex, MutexGuard};
@@ -27,9 +27,6 @@ use super::settings::Settings;
 use super::unavailable::OnUnavailable;
 use crate::key::{self, KeyRejection};
 use crate::rejection::{Rejection, RejectionKind, Responder, Work};
-
-/// The longest time for which a lock outlives its request.
-const LONGEST_WRITE: Duration = Duration::from_secs(30);
 
 /// Acquires locks that are held until the request ends.
 ///
@@ -139,7 +136,9 @@ impl LockScope {
     /// If a handler's first call of this method is rejected, an
     /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) assumes that the handler has done nothing yet. A
     /// retry then runs the handler again, and **any work before the call is done twice**. So lock everything first,
-    /// with one call. If the handler must work before it locks, mark the rejection with [`Rejection::after_work`].
+    /// with one call. If the handler must work before it locks, call
+    /// [`begin_work`](crate::idempotency::PendingRecord::begin_work) first, or mark the rejection with
+    /// [`Rejection::after_work`].
     ///
     /// The rejection of any later call is stored as the response. The handler may [convert a
     /// rejection](Rejection#errors-of-the-application) to its own error type.
@@ -299,11 +298,11 @@ impl LockScope {
         self.leases().iter().find(|lease| lease.key() == key)?.fencing_token()
     }
 
-    /// Keeps the locks of the layer during a write, even if the request ends first. The write ends when the returned
-    /// value is dropped.
-    pub(crate) fn keep_until_dropped(&self) -> oneshot::Sender<()> {
+    /// Keeps the locks of the layer during a write, for at most this time after the end of the request. The write ends
+    /// when the returned value is dropped.
+    pub(crate) fn keep_until_dropped(&self, at_most: Duration) -> oneshot::Sender<()> {
         let (writes, written) = oneshot::channel();
-        self.shared.held.lock().writes.push(written);
+        self.shared.held.lock().writes.push((written, at_most));
         writes
     }
 
@@ -476,11 +475,14 @@ impl ScopeOwner {
             self.settings().state.hold_times.add(held_for);
         }
         let mut writes = mem::take(&mut held.writes);
-        writes.retain_mut(|written| written.try_recv() == Err(TryRecvError::Empty));
+        writes.retain_mut(|(written, _)| written.try_recv() == Err(TryRecvError::Empty));
         if !writes.is_empty() && Handle::try_current().is_ok() {
             let guards = held.take_guards_of_layer();
             self.settings().state.detached.spawn(async move {
-                let _ended = timeout(LONGEST_WRITE, join_all(writes)).await;
+                let writes = writes.into_iter().map(|(written, at_most)| timeout(at_most, written));
+                // A lease ends at `max_hold`.
+                let lost = join_all(guards.iter().map(|guard| guard.lease().lost()));
+                select(pin!(join_all(writes)), pin!(lost)).await;
                 join_all(guards.into_iter().map(Guard::release)).await;
             });
         }

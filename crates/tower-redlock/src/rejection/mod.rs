@@ -30,6 +30,7 @@ pub(crate) use self::outage::Outage;
 pub(crate) use self::reasons::why_lost;
 pub use self::responder::RejectionResponse;
 pub(crate) use self::responder::Responder;
+use self::work::OwnLockAskedAt;
 pub(crate) use self::work::Work;
 
 /// The reason why a layer rejects a request, and the response for it. For example, the lock was not acquired or was
@@ -52,6 +53,9 @@ pub(crate) use self::work::Work;
 /// A gRPC request gets a gRPC status instead; see [the table](crate::guide::grpc).
 ///
 /// # Errors of the application
+///
+/// The rules of this section are for a handler that has not called
+/// [`begin_work`](crate::idempotency::PendingRecord::begin_work). After that call, each error leaves the request unfinished.
 ///
 /// A handler may use `?` to convert the rejection from its [`LockScope`](crate::LockScope) to your own error type. This
 /// is safe under an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer). The scope remembers that the request's
@@ -118,7 +122,7 @@ pub(crate) use self::work::Work;
 /// - Work that involves no waiting, such as a blocking call or a spawned task. If a handler does such work without its
 ///   lock, it must call `after_work` on the rejection.
 /// - Locks that the handler takes directly from a [`Redlock`](redlock_core::Redlock). For these locks, keep the
-///   `Rejection` in your error type, and return its response.
+///   `Rejection` in your error type, and return its response. Each of them counts as a first lock.
 #[derive(Clone)]
 pub struct Rejection {
     kind: RejectionKind,
@@ -126,6 +130,8 @@ pub struct Rejection {
     detail: String,
     retry_after: Option<Duration>,
     lease_remaining: Option<Duration>,
+    /// A thin pointer, because handlers return this type in a `Result`.
+    record_id: Option<Arc<String>>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     responder: Responder,
     nothing_done: bool,
@@ -187,6 +193,13 @@ impl Rejection {
         self.lease_remaining
     }
 
+    /// Returns the id of the interrupted request's record, with which an operator can settle it. Returns `None` for any
+    /// other rejection than [`RejectionKind::OutcomeUnknown`], and if the record may belong to another caller.
+    #[must_use]
+    pub fn record_id(&self) -> Option<&str> {
+        self.record_id.as_deref().map(String::as_str)
+    }
+
     /// Returns the lock error, for logs. It names the servers and the holder of the key.
     #[must_use]
     pub fn lock_error(&self) -> Option<&LockError> {
@@ -236,8 +249,19 @@ impl Rejection {
             // In whole seconds (RFC 9110, section 10.2.3). Rounded up, because an earlier retry would fail.
             response.headers_mut().entry(RETRY_AFTER).or_insert(millis.div_ceil(1000).into());
         }
-        if self.nothing_done && !self.responder.is_unrecorded() {
+        if self.responder.is_unrecorded() {
+            return response;
+        }
+        if self.nothing_done {
             Mark::NothingDone.set(&mut response);
+            // Only the rejections of a layer know the work of their request.
+            if self.responder.work().is_none()
+                && let Some(asked_at) = self.lock_error().and_then(LockError::asked_at)
+            {
+                response.extensions_mut().insert(OwnLockAskedAt(asked_at));
+            }
+        } else if self.kind == RejectionKind::Lost {
+            Mark::Unfinished.set(&mut response);
         }
         response
     }

@@ -1,6 +1,7 @@
 //! One constructor for each reason.
 
 use std::error::Error;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ impl Rejection {
             detail: detail.into(),
             retry_after: None,
             lease_remaining: None,
+            record_id: None,
             source: None,
             responder: Responder::default(),
             // With these, a handler has run.
@@ -98,6 +100,9 @@ impl Rejection {
     /// Marks a rejection that a handler returns after it has already done some work. An
     /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) then stores the response, so that a retry does not
     /// repeat the work. A 503 becomes a 500, because some proxies repeat a POST after a 503.
+    ///
+    /// If a retry should finish the request instead, use [`begin_work`](crate::idempotency::PendingRecord::begin_work).
+    /// The rejection for a lost lock is never stored, and leaves the request unfinished.
     ///
     /// ```
     /// use tower_redlock::{LockScope, Rejection};
@@ -241,6 +246,14 @@ impl Rejection {
         let detail = "an earlier attempt of this request was interrupted and may have done the work, so the request was \
                       not handled again. Look up the outcome before you send it with another idempotency key";
         Self::new(RejectionKind::OutcomeUnknown, StatusCode::CONFLICT, detail)
+    }
+
+    /// The rejection of a request whose own record, with this id, is interrupted.
+    pub(crate) fn outcome_unknown_of(id: impl fmt::Display) -> Self {
+        let mut rejection = Self::outcome_unknown();
+        // Also in the message, which is all that a gRPC client gets.
+        rejection.detail.push_str(&format!(". Its record has the id {id}"));
+        Self { record_id: Some(Arc::new(id.to_string())), ..rejection }
     }
 
     pub(super) fn caused_by(self, error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {

@@ -1,12 +1,13 @@
 //! Finds out whether the handler of a request has done any work.
 //!
 //! A handler whose first lock is refused has done none. Its error response gets the [`Mark`] for that, even if the
-//! application has built the response from its own error type.
+//! application has built the response from its own error type. A handler that says when its work begins is believed instead.
 
 use std::future::poll_fn;
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use http::{Response, StatusCode};
 use parking_lot::Mutex;
@@ -22,8 +23,18 @@ pub(crate) struct Work {
     pub(super) needs_503: bool,
 }
 
+/// An extension of the rejection for a lock that the handler has asked a `Redlock` for, without its scope.
+#[derive(Clone, Copy)]
+pub(super) struct OwnLockAskedAt(pub(super) Instant);
+
 #[derive(Default)]
 struct Known {
+    /// The handler has said that its work has begun, so no refusal means that nothing was done.
+    has_begun: bool,
+    /// The number of times that the handler has begun its work and not finished it.
+    unfinished: usize,
+    /// Since its work began, the handler has said itself that it did nothing.
+    has_discarded: bool,
     /// The last lock that the handler asked for was its first one, and was refused.
     is_refused: bool,
     /// A rejection of this request was marked with [`Rejection::after_work`].
@@ -39,6 +50,33 @@ struct Known {
 impl Work {
     pub(crate) fn new(responder: &Responder) -> Self {
         Self { known: Arc::default(), needs_503: responder.refuses_with_503() }
+    }
+
+    pub(crate) fn begin(&self) {
+        let mut known = self.known.lock();
+        (known.has_begun, known.has_discarded) = (true, false);
+        known.unfinished += 1;
+    }
+
+    pub(crate) fn finish(&self) {
+        let mut known = self.known.lock();
+        known.unfinished = known.unfinished.saturating_sub(1);
+    }
+
+    pub(crate) fn discard(&self) {
+        self.known.lock().has_discarded = true;
+    }
+
+    /// Corrects the mark of the response by what the handler has said about its work.
+    pub(crate) fn decide(&self, mark: Option<Mark>) -> Option<Mark> {
+        let known = self.known.lock();
+        match mark {
+            Some(Mark::NothingDone) if known.has_discarded => mark,
+            None | Some(Mark::NothingDone) if known.has_begun => {
+                (known.unfinished > 0).then_some(Mark::Unfinished)
+            }
+            _ => mark,
+        }
     }
 
     /// Records that the handler asks for a lock in its body, so an earlier refusal has not stopped it.
@@ -81,16 +119,28 @@ impl Work {
         let mut handler = pin!(handler);
         // After the rejection, the handler may have ignored it and called another service.
         let (mut waited_before, mut waited_after) = (false, false);
+        let mut first_wait = None;
         let handled = poll_fn(|cx| {
             // Before the poll, because another task of the handler may have asked for the lock.
             waited_after |= self.known.lock().is_refused;
             let polled = handler.as_mut().poll(cx);
             let known = self.known.lock();
-            waited_before |= polled.is_pending() && !known.is_locking && !known.has_asked;
+            if polled.is_pending() && !known.is_locking {
+                waited_before |= !known.has_asked;
+                first_wait.get_or_insert_with(Instant::now);
+            }
             polled
         });
         let mut response = handled.await?;
         let mut known = self.known.lock();
+        let own_lock = response.extensions_mut().remove::<OwnLockAskedAt>();
+        if known.has_begun {
+            return Ok(response);
+        }
+        if let Some((OwnLockAskedAt(asked_at), first_wait)) = own_lock.zip(first_wait) {
+            let runs_again = response.extensions().get() == Some(&Mark::NothingDone);
+            known.has_waited_before = runs_again && first_wait < asked_at;
+        }
         let grpc = response.headers().get("grpc-status");
         let status = response.status();
         let is_error = status.as_u16() >= 400 || grpc.is_some_and(|status| status != "0");
@@ -115,7 +165,7 @@ impl Work {
             Mark::NothingDone.set(&mut response);
             true
         };
-        known.has_waited_before = runs_again && waited_before && known.has_asked;
+        known.has_waited_before |= runs_again && waited_before && known.has_asked;
         Ok(response)
     }
 }

@@ -8,10 +8,13 @@ use axum::{Extension, Router};
 use http::request::{Builder, Parts};
 use http::{Request, Response};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{EventId, IdempotencyLayer, RecordId, RecordStore, Unfinished};
+use redlock_tests::{Log, own_process};
+use tower_redlock::idempotency::{
+    EventId, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished,
+};
 
 use crate::default_callers::{interrupt, jwt};
-use crate::support::text;
+use crate::support::{problem, text};
 use crate::test_store::TestStore;
 use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
 
@@ -238,5 +241,36 @@ async fn the_other_ways_to_name_a_caller_can_be_added_too() {
             send(&apps[first], request(), event.clone()).await;
             assert!(is_replayed(&send(&apps[1 - first], request(), event).await));
         }
+    }
+}
+
+#[tokio::test]
+async fn a_409_names_only_the_own_record_and_the_log_the_one_that_the_handler_had() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let cookie = ("cookie", "s=ann".to_owned());
+    for (first, second, sent, repeated, is_own) in [
+        (0, 0, &cookie, &cookie, true),
+        (0, 1, &cookie, &cookie, true),
+        (1, 1, &token(1), &token(2), true),
+        (1, 2, &cookie, &cookie, true),
+        // Nothing proves that these come from the sender of the first request.
+        (1, 0, &cookie, &cookie, false),
+        (1, 0, &token(1), &token(2), false),
+        (0, 0, &token(1), &token(2), false),
+    ] {
+        let case = format!("from {first} to {second}, {}", sent.0);
+        let layers = stages(waiting(Unfinished::Refuse));
+        let handler = async |record: PendingRecord| {
+            record.leave_unfinished(Response::new(record.id().to_string()))
+        };
+        let apps = layers.map(|layer| Router::new().route("/", post(handler)).layer(layer));
+        let id = text(send(&apps[first], ann(sent), "").await).await;
+        let earlier = log.lines("was interrupted").len();
+        let refused = problem(send(&apps[second], ann(repeated), "").await).await;
+        assert_eq!(refused["status"], 409, "{case}");
+        assert_eq!(refused["record_id"].as_str(), is_own.then_some(&*id), "{case}");
+        assert_eq!(refused.to_string().contains(&id), is_own, "{case}");
+        assert!(log.lines("was interrupted")[earlier].contains(&id), "{case}");
     }
 }

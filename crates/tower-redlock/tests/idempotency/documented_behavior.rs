@@ -472,8 +472,8 @@ async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
     assert!(!first.headers().contains_key(EXPIRES_IN));
     assert_eq!(text(first).await, "1");
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
-    tokio::time::sleep(LONGEST_WRITE).await;
-    assert!(is_outcome_unknown(send(&app, keyed("k"), "").await).await);
+    tokio::time::sleep(3 * LONGEST_WRITE).await;
+    assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
     gate.open();
     detached.finished().await;
     assert!(is_replayed(&send(&app, keyed("k"), "").await));

@@ -17,8 +17,12 @@ mod key_sources;
 mod metrics;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]
 mod operator_steps;
+#[cfg(all(feature = "bb8-redis", feature = "metrics", feature = "sqlite"))]
+mod overdue_requests;
 #[cfg(feature = "postgres")]
 mod postgresql;
+#[cfg(all(feature = "serve", feature = "sqlite"))]
+mod readme_service;
 #[cfg(feature = "bb8-redis")]
 mod redis_records;
 mod refused_locks;

@@ -1,22 +1,23 @@
 //! Handlers that turn the rejection of a lock into an error of their own, or go on without the lock.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::handler::Handler;
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
+use axum::{Extension, Router};
 use http::{Request, StatusCode};
 use redlock_core::testing::Cluster;
 use redlock_core::{Key, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
 use tower_redlock::{Disconnect, LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::{Store, is_replayed, send};
@@ -43,7 +44,7 @@ fn stacks<H: Handler<T, ()>, T: 'static>(handler: H) -> (Redlock, Vec<Router>) {
     let redlock = cluster.redlock();
     let once = || IdempotencyLayer::new(redlock.clone(), Store::default());
     let locks = RedlockLayer::new(redlock.clone(), key::path());
-    let route = Router::new().route("/{account}", post(handler));
+    let route = Router::new().route("/{account}", post(handler)).layer(Extension(redlock.clone()));
     let apps = vec![
         route.clone().layer(once()),
         route.clone().layer(once()).layer(locks.clone()),
@@ -240,4 +241,183 @@ async fn an_own_error_for_a_locked_argument_is_stored_after_a_middleware_has_loc
         account.map(drop).map_err(|_| StatusCode::CONFLICT)
     };
     assert_stored(handler.layer(from_fn(middleware)), 409).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_has_waited_before_a_refused_lock_of_its_own_is_logged_once() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let warnings = || log.lines("`Rejection::after_work`").len();
+    let at_once = async |Extension(redlock): Extension<Redlock>, _: Locked<Path<Other>>| {
+        redlock.lock("account").await.map(drop).map_err(Rejection::from)
+    };
+    assert_handled_again(at_once, 423).await;
+    let declared = async |Extension(redlock): Extension<Redlock>| {
+        call_another_service().await;
+        redlock.lock("account").await.map(drop).map_err(|error| Rejection::from(error).after_work())
+    };
+    assert_stored(declared, 423).await;
+    assert_eq!(warnings(), 0);
+
+    let first = async |Extension(redlock): Extension<Redlock>| {
+        call_another_service().await;
+        redlock.lock_all(["account", "b"]).await.map(drop).map_err(Rejection::from)
+    };
+    assert_handled_again(first, 423).await;
+    assert_eq!(warnings(), 4, "one for each stack");
+    let later = async |Extension(redlock): Extension<Redlock>| {
+        redlock.lock("provider").permits(3).run(|_| call_another_service()).await?;
+        Ok::<_, Rejection>(redlock.lock("account").run(async |_| ()).await?)
+    };
+    assert_handled_again(later, 423).await;
+    let after_the_scope = async |Extension(redlock): Extension<Redlock>, scope: LockScope| {
+        scope.lock("provider").await?;
+        call_another_service().await;
+        Ok::<_, Rejection>(redlock.lock("account").run(async |_| ()).await?)
+    };
+    assert_handled_again(after_the_scope, 423).await;
+    assert_eq!(warnings(), 12);
+}
+
+/// A resource that nobody else locks.
+#[derive(serde::Deserialize)]
+struct Other(String);
+
+impl LockResource for Other {
+    fn lock_key(&self) -> Key {
+        Key::hashed(format!("other:{}", self.0))
+    }
+}
+
+/// The first request gets `status`, and its retry finds it interrupted.
+async fn assert_unfinished<H: Handler<T, ()>, T: 'static>(handler: H, status: u16) {
+    let (redlock, apps) = stacks(handler);
+    let _held = redlock.lock("account").await.unwrap();
+    for (stack, app) in apps.iter().enumerate() {
+        assert_eq!([pay(app).await, pay(app).await], [(status, false), (409, false)], "{stack}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_that_the_handler_loses_leaves_the_request_unfinished() {
+    let permit = async |Extension(redlock): Extension<Redlock>| {
+        let permit = redlock.lock("provider").permits(9).max_hold(Duration::from_secs(1));
+        Ok::<_, Rejection>(permit.run(|_| pending::<()>()).await?)
+    };
+    assert_unfinished(permit, 500).await;
+
+    for disconnect in [Disconnect::Cancel, Disconnect::Detach] {
+        let redlock = Redlock::in_memory();
+        let inner = RedlockLayer::new(redlock.clone(), key::path()).on_disconnect(disconnect);
+        let inner = inner.max_hold(Duration::from_secs(1)).unwrap();
+        let once = IdempotencyLayer::new(redlock, Store::default());
+        let app = Router::new().route("/{account}", post(pending::<()>));
+        let app = app.layer(inner.on_rejection(Rejection::convert::<ApiError>)).layer(once.clone());
+        assert_eq!([pay(&app).await, pay(&app).await], [(500, false), (409, false)]);
+        assert_eq!(once.recovery().unfinished(9).await.unwrap().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_own_response_after_a_lost_lock_is_stored() {
+    let handler = async |Extension(redlock): Extension<Redlock>| {
+        let permit = redlock.lock("provider").permits(9).max_hold(Duration::from_secs(1));
+        permit.run(|_| pending::<()>()).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+    };
+    assert_stored(handler, 500).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lost_lock_of_another_service_is_stored_by_the_handler_that_passes_it_on() {
+    let handler = async || {
+        let lock = RedlockLayer::new(Redlock::in_memory(), key::path());
+        let lock = lock.max_hold(Duration::from_secs(1)).unwrap();
+        let other = Router::new().route("/", post(pending::<()>)).layer(lock);
+        send(&other, Request::post("/"), "").await
+    };
+    assert_stored(handler, 500).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_error_after_the_work_has_begun_leaves_the_request_unfinished() {
+    let of_scope = async |record: PendingRecord, scope: LockScope| {
+        let work = record.begin_work();
+        scope.lock("account").await?;
+        Ok::<_, ApiError>(work.finish("paid"))
+    };
+    assert_unfinished(of_scope, 423).await;
+    let own = async |record: PendingRecord, Extension(redlock): Extension<Redlock>| {
+        let work = record.begin_work();
+        let _ledger = redlock.lock("account").await?;
+        Ok::<_, Rejection>(work.finish("paid"))
+    };
+    assert_unfinished(own, 423).await;
+    for status in [400, 402, 500, 504] {
+        let fails = move |record: PendingRecord| async move {
+            let work = record.begin_work();
+            Err(StatusCode::from_u16(status).unwrap())?;
+            Ok::<_, StatusCode>(work.finish("paid"))
+        };
+        assert_unfinished(fails, status).await;
+    }
+    let second_step = async |record: PendingRecord| {
+        let _charge = record.begin_work();
+        record.begin_work().finish(StatusCode::BAD_GATEWAY)
+    };
+    assert_unfinished(second_step, 502).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn finished_work_is_stored_whatever_its_response_is() {
+    let declined = async |record: PendingRecord| {
+        record.begin_work().finish(Err::<(), _>(StatusCode::PAYMENT_REQUIRED))
+    };
+    assert_stored(declined, 402).await;
+    let refused_afterwards = async |record: PendingRecord, scope: LockScope| {
+        record.begin_work().finish(scope.lock("account").await.map(drop))
+    };
+    assert_stored(refused_afterwards, 423).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_before_the_work_or_a_discarded_response_means_that_nothing_was_done() {
+    let argument =
+        async |record: PendingRecord, _: Locked<Path<Account>>| record.begin_work().finish("paid");
+    assert_handled_again(argument, 423).await;
+    let before = async |record: PendingRecord, scope: LockScope| {
+        scope.lock("account").await?;
+        Ok::<_, ApiError>(record.begin_work().finish("paid"))
+    };
+    assert_handled_again(before, 423).await;
+    let discarded = async |record: PendingRecord, scope: LockScope| {
+        let work = record.begin_work();
+        match scope.lock("account").await {
+            Ok(_) => work.finish("paid".into_response()),
+            Err(rejection) => record.discard(rejection.into_response()),
+        }
+    };
+    assert_handled_again(discarded, 423).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_of_a_charge_whose_later_lock_was_refused_knows_of_the_charge() {
+    let (redlock, charges) = (Redlock::in_memory(), Arc::new(AtomicUsize::new(0)));
+    let state = (redlock.clone(), Arc::clone(&charges));
+    let handler = async move |record: PendingRecord| {
+        let work = record.begin_work();
+        if record.unfinished_since().is_none() {
+            state.1.fetch_add(1, Ordering::SeqCst);
+        }
+        let _ledger = state.0.lock("ledger").await?;
+        Ok::<_, Rejection>(work.finish("booked"))
+    };
+    let once = IdempotencyLayer::new(redlock.clone(), Store::default());
+    // An error that `record_if` excludes would otherwise remove the attempt.
+    let once = once.on_unfinished(Unfinished::PassToHandler).record_if(|ok| ok.status.is_success());
+    let app = Router::new().route("/{account}", post(handler)).layer(once);
+    let ledger = redlock.lock("ledger").await.unwrap();
+    assert_eq!([pay(&app).await, pay(&app).await], [(423, false); 2]);
+    ledger.release().await;
+    assert_eq!([pay(&app).await, pay(&app).await], [(200, false), (200, true)]);
+    assert_eq!(charges.load(Ordering::SeqCst), 1);
 }

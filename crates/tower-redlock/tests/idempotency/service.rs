@@ -2,15 +2,18 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
 use futures_util::future::{Ready, ready};
 use http::Request;
 use redlock_core::Redlock;
+use tokio::time::{Instant, sleep, sleep_until};
 use tower::{Layer, Service, ServiceExt};
-use tower_redlock::idempotency::{BufferedBody, EXPIRES_IN, IdempotencyLayer};
+use tower_redlock::idempotency::{BufferedBody, EXPIRES_IN, IdempotencyLayer, MemoryRecords};
 
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
@@ -113,4 +116,40 @@ async fn services_with_one_store_and_different_names_have_different_records() {
         assert_eq!(is_replayed(&answer), replayed, "{service}");
     }
     assert_eq!(work.times(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_locked_for_as_long_as_the_layer_tries_to_store_its_response() {
+    // The limit of the lock, the time of the retry in seconds, and its status.
+    for (max_hold, after, status) in [
+        (None, 45, 423),
+        (None, 110, 423),
+        (None, 125, 409),
+        (Some(60), 50, 423),
+        (Some(60), 62, 409),
+    ] {
+        let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+        let layer = layer.lock(|lock| match max_hold {
+            Some(seconds) => lock.max_hold(Duration::from_secs(seconds)),
+            None => Ok(lock),
+        });
+        let app = Work::ungated().app(layer.unwrap());
+        let retry_at = Instant::now() + Duration::from_secs(after);
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+        sleep_until(retry_at).await;
+        assert_eq!(send(&app, keyed("k"), "").await.status(), status, "{max_hold:?}, {after} s");
+        store.save_fails.store(false, Ordering::SeqCst);
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(is_replayed(&send(&app, keyed("k"), "").await), after < 120);
+    }
+}
+
+#[tokio::test]
+async fn clones_of_a_store_in_memory_share_their_records() {
+    let (records, work) = (MemoryRecords::new(), Work::ungated());
+    let app = |records| work.app(IdempotencyLayer::new(Redlock::in_memory(), records));
+    send(&app(records.clone()), keyed("k"), "").await;
+    assert!(is_replayed(&send(&app(records), keyed("k"), "").await));
+    assert!(!is_replayed(&send(&app(MemoryRecords::new()), keyed("k"), "").await));
 }

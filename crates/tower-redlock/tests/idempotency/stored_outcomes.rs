@@ -304,7 +304,7 @@ async fn the_rejection_of_a_lock_of_the_layer_around_the_record_is_not_stored() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lock_lost_response_of_an_inner_layer_is_stored_if_the_handler_has_run() {
+async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again() {
     let redlock = Redlock::in_memory();
     let work = Work::default();
     let (thief, inside) = (redlock.clone(), work.clone());
@@ -317,10 +317,9 @@ async fn the_lock_lost_response_of_an_inner_layer_is_stored_if_the_handler_has_r
     let below = RedlockLayer::new(redlock, |_: &_| "account");
     let below = below.ttl(Duration::from_secs(3)).unwrap();
     let app = Router::new().route("/", any(handler)).layer(below).layer(once(&Store::default()));
-    for replayed in [false, true] {
-        let lost = send(&app, keyed("k"), "").await;
-        assert_eq!(is_replayed(&lost), replayed);
-        assert_eq!(problem(lost).await["type"], "https://docs.rs/tower-redlock/#lock-lost");
+    for kind in ["lock-lost", "outcome-unknown"] {
+        let refused = problem(send(&app, keyed("k"), "").await).await;
+        assert_eq!(refused["type"], format!("https://docs.rs/tower-redlock/#{kind}"));
     }
     assert_eq!(work.times(), 1);
 }

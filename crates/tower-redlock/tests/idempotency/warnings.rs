@@ -11,8 +11,9 @@ use redlock_tests::{Log, own_process};
 use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
 use tracing::Level;
 
+use crate::default_callers::interrupt;
 use crate::support::send;
-use crate::{Store, Work, keyed, once};
+use crate::{Store, TIMEOUT, Work, keyed, once};
 
 #[tokio::test]
 async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_the_next_step() {
@@ -87,5 +88,31 @@ async fn the_first_live_record_that_a_store_in_memory_evicts_is_logged() {
     {
         send(Work::ungated().app(once(&store).keep_for(keep_for)), keyed(key)).await;
         assert_eq!(log.lines("`MemoryRecords` is full").len(), warnings, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_request_is_logged_once_however_often_it_is_repeated() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app =
+        Work::ungated().app(once(&Store::default()).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap());
+    for (key, warnings) in [("a", 1), ("b", 2)] {
+        interrupt(&app, keyed(key)).await;
+        for _ in 0..3 {
+            assert_eq!(send(app.clone(), keyed(key)).await.status(), 409);
+        }
+        assert_eq!(log.lines("was interrupted").len(), warnings);
+    }
+}
+
+#[tokio::test]
+async fn responses_that_are_too_large_are_logged_once_for_each_route() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app = Work::ungated().app(once(&Store::default()).max_response_body(0));
+    for (path, key, warnings) in [("/", "a", 1), ("/", "b", 1), ("/other", "c", 2)] {
+        send(app.clone(), keyed(key).uri(path)).await;
+        assert_eq!(log.lines("`max_response_body`").len(), warnings, "{key}");
     }
 }

@@ -33,12 +33,18 @@ pub(in crate::idempotency) enum Earlier {
     /// `None` if the alias is already stored.
     None(Option<Existing>),
     Finished,
+    /// With the id that its handler had.
     Interrupted(RecordId),
 }
 
 impl Alias {
     pub(in crate::idempotency) fn is(attempt: &Attempt) -> bool {
         attempt.started_at == ALIAS_START
+    }
+
+    /// Returns the id of the request that this entry stands for, or `None` if the entry is no alias.
+    pub(in crate::idempotency) fn leads_to(attempt: &Attempt) -> Option<RecordId> {
+        Self::is(attempt).then(|| target(attempt.fingerprint))
     }
 
     pub(in crate::idempotency) fn lock_key(self) -> Key {
@@ -61,7 +67,9 @@ impl Alias {
         };
         Ok(match in_time(store.find(&id)).await? {
             Some(Entry::Finished(record)) if may_have_worked(&record) => Earlier::Finished,
-            Some(Entry::Unfinished(_)) if id != own => Earlier::Interrupted(id),
+            Some(Entry::Unfinished(attempt)) if id != own => {
+                Earlier::Interrupted(Self::leads_to(&attempt).unwrap_or(id))
+            }
             _ => Earlier::None(Some(Existing::Replace)),
         })
     }

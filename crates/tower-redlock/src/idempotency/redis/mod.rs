@@ -27,6 +27,7 @@ pub(super) use self::error::is_refused;
 use self::error::{Failure, Kind};
 use self::place::{Call, Origin, Place};
 use super::cleanup::Cleanup;
+use super::overdue::Overdue;
 use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
@@ -65,6 +66,7 @@ pub struct RedisRecords {
     prefixed: Arc<OnceLock<Place>>,
     /// `None` if the store keeps expired records.
     cleanup: Option<Arc<Mutex<Cleanup>>>,
+    overdue: Arc<Overdue>,
 }
 
 impl RedisRecords {
@@ -129,6 +131,7 @@ impl RedisRecords {
             unprefixed: unprefixed.into(),
             prefixed: Arc::default(),
             cleanup: Some(Arc::default()),
+            overdue: Arc::default(),
         }
     }
 
@@ -150,7 +153,8 @@ impl RedisRecords {
         let prefixed = Arc::new(OnceLock::from(
             self.unprefixed.with_prefix(prefix.as_ref(), Origin::Application),
         ));
-        Self { prefixed, cleanup: self.cleanup.map(|_| Arc::default()), ..self }
+        let cleanup = self.cleanup.map(|_| Arc::default());
+        Self { prefixed, cleanup, overdue: Arc::default(), ..self }
     }
 
     /// Leaves expired records in Redis, for example for an audit, until [`delete_expired`](Self::delete_expired) is
@@ -237,6 +241,7 @@ impl RecordStore for RedisRecords {
             // The task gets a clone without the cleanup, so that it does not keep itself alive.
             cleanup.lock().start_if_due(|| self.clone().keep_expired().delete_slowly());
         }
+        self.overdue.count_if_due(self);
         let fields = reply::fields(self.place().read(&self.call("find", &[*id], [])).await?)?;
         if fields.is_empty() {
             self.place().check_database_0(id).await?;

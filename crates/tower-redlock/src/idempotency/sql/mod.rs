@@ -266,6 +266,7 @@ impl RecordStore for SqlRecords {
         if !self.keeps_expired {
             expired::delete_sometimes(&self.pool, &self.state);
         }
+        self.state.overdue.count_if_due(self);
         row::found(rows).inspect_err(|_| self.state.found_pooler())
     }
 

@@ -11,6 +11,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 use super::super::cleanup::Cleanup;
+use super::super::overdue::Overdue;
 use super::connecting::Refusals;
 use super::pooler;
 use super::statement::{Preparation, RunStatement, Statement, StatementResult};
@@ -39,6 +40,7 @@ pub(super) struct State {
     /// The whole database is read-only, and not only old connections.
     read_only_until: Mutex<Option<Instant>>,
     pub(super) cleanup: Mutex<Cleanup>,
+    pub(super) overdue: Overdue,
     pub(super) refusals: Refusals,
 }
 

@@ -1,0 +1,141 @@
+//! The payment service of the README, which is killed while it charges.
+
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::{env, fs};
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use http::Request;
+use redlock_core::{Config, Redlock};
+use redlock_tests::{Fleet, eventually, provision};
+use tokio::net::TcpStream;
+
+use crate::TIMEOUT;
+use crate::support::Client;
+
+const PAYMENTS: usize = 200;
+
+/// Set in the processes of the service.
+const ADDRESS: &str = "README_ADDRESS";
+
+/// The README's program, with a free port and with the provider of this test.
+mod program {
+    include!("readme_service/program.rs");
+
+    pub(super) fn run() {
+        main().unwrap();
+    }
+
+    fn address() -> String {
+        std::env::var(super::ADDRESS).unwrap()
+    }
+
+    /// A provider that has forgotten all idempotency keys, so each call charges. It logs its calls in files.
+    mod provider {
+        use std::fs::{File, exists, read_to_string};
+        use std::future::pending;
+        use std::io::Write;
+
+        use axum::http::StatusCode;
+        use tower_redlock::idempotency::RecordId;
+
+        fn append(file: &str, id: RecordId) {
+            let mut file = File::options().create(true).append(true).open(file).unwrap();
+            file.write_all(format!("{id}\n").as_bytes()).unwrap();
+        }
+
+        /// While the file `hangs` exists, it never answers, and the calls with an odd amount do not arrive.
+        pub(super) async fn charge(id: RecordId, cents: u64) -> Result<(), StatusCode> {
+            let hangs = exists("hangs").unwrap();
+            if !hangs || cents.is_multiple_of(2) {
+                append("charges", id);
+            }
+            append("calls", id);
+            if hangs { pending().await } else { Ok(()) }
+        }
+
+        pub(super) async fn has_charge(id: RecordId) -> Result<bool, StatusCode> {
+            Ok(read_to_string("charges").is_ok_and(|charges| charges.contains(&id.to_string())))
+        }
+    }
+}
+
+/// A process of the service. It is killed when dropped.
+struct Service(Child, SocketAddr);
+
+impl Service {
+    async fn start(test: &str, folder: &Path, servers: &str) -> Self {
+        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let mut command = Command::new(env::current_exe().unwrap());
+        command.args([test, "--exact"]).current_dir(folder).stdout(Stdio::null());
+        command.env(ADDRESS, address.to_string()).env("REDLOCK_SERVERS", servers);
+        let service = Self(command.env("REDLOCK_SERVER_DEADLINE", "4s").spawn().unwrap(), address);
+        eventually(TIMEOUT, "the service listens", async || TcpStream::connect(address).await)
+            .await;
+        service
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+/// Repeats a payment while it is refused for the moment, and returns its status.
+async fn pay(address: SocketAddr, number: usize) -> u16 {
+    eventually(6 * TIMEOUT, "a final answer", async || {
+        let request = Request::post("/payments").header("authorization", "Bearer demo");
+        let request = request.header("idempotency-key", number);
+        let cents = ["500", "501"][number % 2];
+        let status = Client::connect(address).await.send(request, cents).await.status().as_u16();
+        Some(status).filter(|status| ![423, 503].contains(status))
+    })
+    .await
+}
+
+#[test]
+fn the_readme_has_the_program_that_is_tested() {
+    let program =
+        include_str!("readme_service/program.rs").replace("address()", "\"127.0.0.1:3000\"");
+    assert!(include_str!("../../README.md").contains(&program));
+}
+
+#[test]
+fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once() {
+    if env::var_os(ADDRESS).is_some() {
+        return program::run();
+    }
+    let test = std::thread::current().name().unwrap().to_owned();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let (fleet, folder) = (Fleet::start(1).await, tempfile::tempdir().unwrap());
+        provision(&Redlock::new(Config::servers(fleet.urls()).build().unwrap())).await;
+        let start = async || Service::start(&test, folder.path(), &fleet.urls()[0]).await;
+        let lines = |file: &str| -> Vec<String> {
+            let text = fs::read_to_string(folder.path().join(file)).unwrap_or_default();
+            text.lines().map(str::to_owned).collect()
+        };
+
+        fs::write(folder.path().join("hangs"), "").unwrap();
+        let killed = start().await;
+        let clients = join_all((0..PAYMENTS).map(|number| pay(killed.1, number)));
+        let are_in_flight = async || lines("calls").len() == PAYMENTS;
+        tokio::select! {
+            statuses = clients => panic!("the provider has not answered: {statuses:?}"),
+            () = eventually(3 * TIMEOUT, "all payments are in flight", are_in_flight) => drop(killed),
+        }
+        assert_eq!(lines("charges").len(), PAYMENTS / 2);
+
+        fs::remove_file(folder.path().join("hangs")).unwrap();
+        let next = start().await;
+        let retries = stream::iter(0..PAYMENTS).map(|number| pay(next.1, number));
+        assert_eq!(retries.buffered(10).collect::<Vec<_>>().await, [201; PAYMENTS]);
+        let charges = lines("charges");
+        assert_eq!((charges.len(), BTreeSet::from_iter(&charges).len()), (PAYMENTS, PAYMENTS));
+    });
+}

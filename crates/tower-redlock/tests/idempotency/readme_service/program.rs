@@ -1,0 +1,62 @@
+use std::error::Error;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
+use axum::middleware::{Next, from_fn};
+use axum::{Router, response::Response, routing::post};
+use redlock_core::{Config, Redlock};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
+
+/// Runs once for each user and Idempotency-Key, and again only if it was interrupted.
+async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {
+    let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+
+    // From here on, an error is not stored, and the retry runs this handler again.
+    let work = record.begin_work();
+    // An interrupted attempt may have charged the card.
+    let is_charged = record.unfinished_since().is_some() && provider::has_charge(record.id()).await?;
+    if !is_charged {
+        provider::charge(record.id(), cents).await?;
+    }
+    Ok(work.finish((StatusCode::CREATED, format!("charged {cents} cents\n"))))
+}
+
+#[derive(Clone)]
+struct User(String);
+
+/// Stands in for your authentication. It knows one token.
+async fn authenticate(mut request: Request, next: Next) -> Result<Response, StatusCode> {
+    if request.headers().get(AUTHORIZATION).is_none_or(|token| token != "Bearer demo") {
+        return Err(StatusCode::UNAUTHORIZED);
+    }
+    request.extensions_mut().insert(User("alice".into()));
+    Ok(next.run(request).await)
+}
+
+/// Tells the layer whose request this is.
+fn user(request: &Parts) -> Result<String, (StatusCode, &'static str)> {
+    let user = request.extensions.get::<User>();
+    user.map(|user| user.0.clone()).ok_or((StatusCode::UNAUTHORIZED, "sign in first"))
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().init();
+    let redlock = Redlock::new(Config::from_env()?.build()?);
+    let records = SqlRecords::connect("sqlite://payments.db").await?;
+    records.create_table().await?;
+
+    let once = IdempotencyLayer::new(redlock.clone(), records)
+        .caller(user)
+        .on_unfinished(Unfinished::PassToHandler) // the retry finishes an interrupted payment
+        .keep_for(Duration::MAX) // never forget a payment
+        .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs
+    let app = Router::new()
+        .route("/payments", post(pay).route_layer(once))
+        .route_layer(from_fn(authenticate)); // the last layer runs first
+
+    let listener = tokio::net::TcpListener::bind(address()).await?;
+    tower_redlock::serve(listener, app, redlock).await?;
+    Ok(())
+}
