@@ -26,15 +26,16 @@ pub(crate) async fn pay(
     check_amount(new.amount_cents)?;
     let _shown = scope.lease().map(|lease| app.feed.show_lock(tenant, key, new.clone(), lease));
     // ANCHOR: pay
-    // The layer renews the lock for as long as the provider takes. The payment is
-    // saved before the charge, so that it can be finished after a crash.
-    let charged = match in_time(app.store.begin(record.id(), &new)).await {
-        Ok(payment) => charge(&app, &record, payment, delay).await,
-        Err(problem) if problem.status.is_client_error() => return Err(problem),
-        Err(problem) => Err(problem),
+    // The layer renews the lock for as long as the provider takes. From here on, an
+    // error leaves the request unfinished, and a retry or the recovery finishes it.
+    let work = record.begin_work();
+    // The payment is saved before the charge, so that it is found after a crash.
+    let payment = match in_time(app.store.begin(record.id(), &new)).await {
+        Err(refused) if refused.status.is_client_error() => return work.finish(Err(refused)),
+        payment => payment?,
     };
-    // The account may be charged despite a failure. A retry or the recovery finds out.
-    Ok(charged.unwrap_or_else(|problem| record.leave_unfinished(problem.into_response())))
+    let response = charge(&app, &record, payment, delay).await?;
+    Ok(work.finish(response))
     // ANCHOR_END: pay
 }
 
@@ -47,9 +48,10 @@ pub(crate) async fn charge(
     delay: Option<u64>,
 ) -> Result<Response> {
     // ANCHOR: charge
-    // The provider ignores a payment id that it has charged before. If the process
-    // dies after this call, the next attempt can therefore repeat it.
-    let response = if provider.charge(&payment, delay).await? {
+    // An interrupted attempt may have charged the account. The provider would ignore
+    // a second charge with the same id, but only while it remembers that id.
+    let was_charged = record.unfinished_since().is_some() && provider.has_charge(&payment).await?;
+    let response = if was_charged || provider.charge(&payment, delay).await? {
         payment.status = "charged".into();
         (StatusCode::CREATED, Json(&payment)).into_response()
     } else {

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use reqwest::redirect::Policy;
 use reqwest::{Client, Url};
-use serde_json::json;
+use serde_json::{Value, json};
 use tower_redlock::idempotency::HEADER;
 
 use crate::problem::{Problem, Result};
@@ -75,8 +75,32 @@ impl Provider {
             }
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
-        let detail = "the payment provider failed, so the account may or may not be charged; \
-                      send the same request again";
-        Err(Problem::new(StatusCode::BAD_GATEWAY, detail))
+        Err(outcome_unknown())
     }
+
+    /// Returns whether the provider has charged a payment. A provider that can't look charges up has none, and has to
+    /// remember the ids of payments instead.
+    pub(crate) async fn has_charge(&self, payment: &Payment) -> Result<bool> {
+        let request = self.http.get(format!("{}/{}", self.charges_url, payment.payment_id));
+        let found = async {
+            let response = request.send().await?;
+            if matches!(response.status().as_u16(), 404 | 405 | 501) {
+                return Ok(false);
+            }
+            let body = response.error_for_status()?.bytes().await?;
+            let charge: Value = serde_json::from_slice(&body).unwrap_or_default();
+            Ok::<_, reqwest::Error>(charge["status"] == "charged")
+        };
+        found.await.map_err(|error| {
+            let error = error.without_url();
+            tracing::warn!(%error, payment.payment_id, "the provider did not look a charge up");
+            outcome_unknown()
+        })
+    }
+}
+
+fn outcome_unknown() -> Problem {
+    let detail = "the payment provider failed, so the account may or may not be charged; \
+                  send the same request again";
+    Problem::new(StatusCode::BAD_GATEWAY, detail)
 }

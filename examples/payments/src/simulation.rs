@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::map_response;
 use axum::routing::{get, post, put};
@@ -62,6 +62,7 @@ pub(crate) async fn serve(
     let simulation = Simulation { behavior, ..Simulation::default() };
     let router = Router::new()
         .route("/charges", post(charge).get(list))
+        .route("/charges/{id}", get(find))
         .route("/behavior", put(set_behavior))
         .route("/healthz", get(async || "ok"))
         .layer(map_response(problem::from_text))
@@ -95,6 +96,14 @@ async fn charge(
         return Err(StatusCode::INTERNAL_SERVER_ERROR);
     }
     Ok((StatusCode::CREATED, Json(json!({ "reference": payment_id, "status": "charged" }))))
+}
+
+async fn find(
+    State(simulation): State<Shared>,
+    Path(payment_id): Path<String>,
+) -> Result<Json<Value>, StatusCode> {
+    simulation.lock().await.charges.get(&payment_id).ok_or(StatusCode::NOT_FOUND)?;
+    Ok(Json(json!({ "reference": payment_id, "status": "charged" })))
 }
 
 /// Returns the charges by payment id, and the number of requests for a charge.

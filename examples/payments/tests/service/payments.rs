@@ -88,6 +88,26 @@ async fn only_a_402_of_the_provider_frees_the_money() {
 }
 
 #[tokio::test]
+async fn a_retry_looks_its_charge_up_and_does_not_send_it_again() {
+    for database in Database::both().await {
+        let provider = Provider::start().await;
+        let service = Service::start(&mut with_provider(&database, &provider));
+        provider.answer(500);
+        assert_eq!(service.pay("k", "alice", 10).await.status, 502);
+        let sent = provider.requests(1).await.len();
+        provider.answer(201);
+        for (lookup, status) in [(503, 502), (429, 502), (200, 201)] {
+            provider.answer_lookups(lookup);
+            assert_eq!(service.pay("k", "alice", 10).await.status, status, "{lookup}");
+        }
+        assert_eq!(
+            (provider.requests(1).await.len(), service.balance().await),
+            (sent, (99_990, 1))
+        );
+    }
+}
+
+#[tokio::test]
 async fn the_next_process_finishes_the_charge_of_a_killed_one_without_a_retry() {
     for database in Database::both().await {
         let provider = Provider::start().await;

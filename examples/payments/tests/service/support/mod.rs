@@ -76,6 +76,7 @@ pub async fn fleet() -> Fleet {
 pub struct Provider {
     pub url: String,
     answer: watch::Sender<Option<StatusCode>>,
+    lookup: watch::Sender<StatusCode>,
     payment_ids: Arc<Mutex<Vec<String>>>,
 }
 
@@ -88,11 +89,19 @@ impl Provider {
             let status = answers.subscribe().wait_for(Option::is_some).await.unwrap().unwrap();
             (status, [("location", "/")])
         });
-        let router = Router::new().route("/charges", charge).fallback(async || "welcome");
+        let (lookup, status) = watch::channel(StatusCode::NOT_FOUND);
+        let find = axum::routing::get(async move || (*status.borrow(), r#"{"status":"charged"}"#));
+        let router = Router::new().route("/charges", charge).route("/charges/{id}", find);
+        let router = router.fallback(async || "welcome");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, router).into_future());
-        Self { url, answer, payment_ids }
+        Self { url, answer, lookup, payment_ids }
+    }
+
+    /// Answers the lookups of charges with this status, instead of 404.
+    pub fn answer_lookups(&self, status: u16) {
+        self.lookup.send_replace(status.try_into().unwrap());
     }
 
     /// Answers all waiting and later requests with this status.
