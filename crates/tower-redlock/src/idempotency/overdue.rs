@@ -11,6 +11,7 @@ use super::cleanup::Cleanup;
 use super::record::unix_seconds;
 use super::record_id::RecordId;
 use super::store::RecordStore;
+use crate::metric::emit;
 use crate::store_call::in_time;
 
 /// Longer than requests run, and than clients usually take for the retry that finishes an interrupted one.
@@ -67,8 +68,7 @@ impl Share {
         stores.insert(self.0, overdue);
         let requests = count(&stores);
         drop(stores);
-        #[cfg(feature = "metrics")]
-        metrics::gauge!("redlock_idempotency_unfinished").set(requests as f64);
+        emit!(gauge!("redlock_idempotency_unfinished").set(requests as f64));
         if requests > before {
             tracing::warn!(
                 requests,
