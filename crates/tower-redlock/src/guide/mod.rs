@@ -69,6 +69,14 @@ pub mod webhooks {}
 /// [`IdempotencyLayer::previously_without_caller`](crate::idempotency::IdempotencyLayer::previously_without_caller).
 pub mod without_caller {}
 
+/// [limits]: crate::guide::placement#concurrency-limits
+#[doc = include_str!("overload.md")]
+///
+/// ## In the API
+///
+/// [`Admission`](crate::idempotency::Admission), [`RetryLayer`](crate::client::RetryLayer).
+pub mod overload {}
+
 /// See [`client`].
 #[deprecated(note = "read `tower_redlock::guide::client`")]
 pub mod payment_apis {}

@@ -131,6 +131,7 @@
 //! | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. |
 //! | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. |
 //! | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the layer tries, it keeps the lock, so duplicates get a 423, though not beyond the limit of `finish_within` or `max_hold`. After that, the request counts as interrupted. |
+//! | The store is [overloaded](crate::guide::overload). | New requests wait for up to 15 seconds, and then get a 503. Requests that have begun are finished. |
 //! | The lock servers are unavailable. | 503. Stored responses are still replayed. |
 //! | A lock is lost while the handler runs. | 500 `lock-lost`. The request counts as interrupted, unless its response was already being stored. This also holds for the lock of a layer below, and for a lock of the handler if it returns that [`Rejection`](crate::Rejection). |
 //! | The client disconnects. | The handler finishes, and its response is stored for the retry. |
@@ -149,6 +150,7 @@
 //! | A request passes two `IdempotencyLayer`s, and has the same [`RecordId`] in both. | The outer layer records the request with its own settings. The inner layer only passes the request on. |
 //! | The service has no route for the path, for example on an old instance during a deployment. | The 404 is not stored, so another instance can handle the retry. A 404 from a handler below `Router::nest_service` is not stored either. A 405 is stored, so deploy a new method before clients use it. |
 
+mod admission;
 mod body;
 mod caller;
 #[cfg(any(feature = "bb8-redis", feature = "sql"))]
@@ -184,6 +186,7 @@ mod writes;
 
 use http::HeaderName;
 
+pub use self::admission::Admission;
 pub use self::body::{BufferedBody, ResponseBody};
 pub use self::fingerprint::Fingerprint;
 pub use self::layer::IdempotencyLayer;

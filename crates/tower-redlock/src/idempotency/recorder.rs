@@ -301,7 +301,7 @@ pub(super) async fn identify(
 }
 
 /// Looks up an earlier request with this id, and goes on as [`replay`].
-pub(super) async fn find<B>(
+async fn find<B>(
     store: &impl RecordStore,
     settings: &Settings,
     request: &Identity,
@@ -313,7 +313,7 @@ pub(super) async fn find<B>(
 
 /// Breaks with the response to a duplicate, or with a rejection if the record can't be replayed. Continues with an
 /// attempt that has no response yet.
-fn replay<B>(
+pub(super) fn replay<B>(
     settings: &Settings,
     request: &Identity,
     found: Option<Entry>,

@@ -11,16 +11,18 @@ use http::{Request, Response};
 use http_body::Body;
 use tower_service::Service;
 
+use super::admission::Turn;
 use super::body::{BufferedBody, ResponseBody};
 use super::credentials::EarlierRules;
-use super::identity::Identities;
+use super::identity::{Identities, Identity};
 use super::record_id::RecordId;
-use super::recorder::{Recorder, Recording, find, identify};
+use super::recorder::{Recorder, Recording, identify, replay};
 use super::settings::Settings;
-use super::store::RecordStore;
+use super::store::{Entry, RecordStore};
 use crate::lock::{self, Requester};
 use crate::read_body;
 use crate::rejection::{Mark, Rejection, RejectionKind, Work};
+use crate::store_call::in_time;
 use crate::{BoxError, BoxFuture};
 
 /// A service that handles a request with an `Idempotency-Key` once. [`IdempotencyLayer`](super::IdempotencyLayer)
@@ -104,12 +106,13 @@ where
             let identities = Identities::new(ids, &settings, &parts, &bytes);
             let earlier =
                 earlier.map(|ids| EarlierRules(Identities::new(ids, &settings, &parts, &bytes)));
-            let identity = match identify(&*store, identities, earlier).await {
-                Ok((identity, ..)) => identity,
+            let (identity, found) = match look_up(&*store, identities, earlier).await {
+                Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
+            settings.outage.succeeded();
             // An attempt without a response may still be running. If it is, its lock is held.
-            let is_new = match find(&*store, &settings, &identity).await {
+            let is_new = match replay(&settings, &identity, found) {
                 ControlFlow::Continue(attempt) => attempt.is_none(),
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
@@ -152,6 +155,23 @@ where
             Ok(response)
         })
     }
+}
+
+/// Returns the identity and the entry of a request. These are the only calls that wait for admission.
+async fn look_up(
+    store: &impl RecordStore,
+    identities: Identities,
+    earlier: Option<EarlierRules>,
+) -> Result<(Identity, Option<Entry>), BoxError> {
+    let mut turn = match store.admission() {
+        Some(admission) => Some(admission.turn().await?),
+        None => None,
+    };
+    let (identity, ..) = identify(store, identities, earlier).await?;
+    turn.iter_mut().for_each(Turn::begin_last_lookup);
+    let found = in_time(store.find(&identity.id)).await?;
+    turn.into_iter().for_each(Turn::answered);
+    Ok((identity, found))
 }
 
 /// Handles a request without a record.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use redlock_core::FencingToken;
 
+use super::admission::Admission;
 use super::fingerprint::Fingerprint;
 use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
@@ -155,6 +156,14 @@ pub trait RecordStore: Send + Sync + 'static {
     /// **A store that wraps another store has to forward this call.** Otherwise `RedisRecords` may get no prefix, and then
     /// shares its records with other services on the same server.
     fn inherit_key_prefix(&self, _prefix: &[u8]) {}
+
+    /// Returns the queue in which new requests wait while the store is busy. By default there is none, so the store gets
+    /// the lookups of all requests at once, and may finish none of them under [overload](crate::guide::overload).
+    ///
+    /// A store that wraps another store should forward this call.
+    fn admission(&self) -> Option<&Admission> {
+        None
+    }
 }
 
 /// An entry of a [`RecordStore`].
@@ -304,5 +313,9 @@ impl<T: RecordStore> RecordStore for Arc<T> {
 
     fn inherit_key_prefix(&self, prefix: &[u8]) {
         T::inherit_key_prefix(self, prefix);
+    }
+
+    fn admission(&self) -> Option<&Admission> {
+        T::admission(self)
     }
 }

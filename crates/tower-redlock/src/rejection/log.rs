@@ -6,7 +6,7 @@ use std::fmt;
 use http::StatusCode;
 use redlock_core::Key;
 
-use super::{Outage, Rejection, RejectionKind};
+use super::{Outage, Overloaded, Rejection, RejectionKind};
 
 /// The lock that an event is about.
 #[derive(Clone, Copy, Debug, Default)]
@@ -40,15 +40,27 @@ impl Rejection {
     /// | rejection | level |
     /// |---|---|
     /// | 500, a mistake in the service | ERROR |
-    /// | the first one of an outage, a lost lock, a stopped handler, another 5xx | WARN |
-    /// | later ones of an outage, a closing service, 4xx and a 503 in its place | DEBUG |
+    /// | the first one of an outage or of overload, a lost lock, a stopped handler, another 5xx | WARN |
+    /// | later ones of these two, a closing service, 4xx and a 503 in its place | DEBUG |
     pub(crate) fn logged_about(self, about: About<'_>, outage: &Outage) -> Self {
         let is_outage = self.kind().is_outage();
-        let begins = is_outage && outage.affects(self.kind(), about.name);
+        let is_overload = self.source().is_some_and(|source| source.is::<Overloaded>());
+        let begins = match is_overload {
+            true => outage.overload_affects(self.kind(), about.name),
+            false => is_outage && outage.affects(self.kind(), about.name),
+        };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
         // Not `status()`, which is also 500 after a lost lock.
         match self.status {
             StatusCode::INTERNAL_SERVER_ERROR => log!(error, self, about, "{self}"),
+            _ if begins && is_overload => {
+                log!(
+                    warn,
+                    self,
+                    about,
+                    "the store of records is overloaded, so some requests are refused: give it more capacity if this lasts"
+                );
+            }
             _ if begins => {
                 log!(warn, self, about, "an outage begins; requests are refused until it ends");
             }

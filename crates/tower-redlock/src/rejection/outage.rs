@@ -1,5 +1,7 @@
-//! Tracks outages of the lock service and of stores, as seen by the requests of one layer.
+//! Tracks outages of the lock service and of stores, and the overload of stores, as seen by the requests of one layer.
 
+use std::error::Error;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -13,14 +15,33 @@ use super::kind::RejectionKind;
 /// it, because a server may flap, or only one of several groups may be down.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
+/// The error of a request that has waited in vain for a store that answers other requests.
+#[derive(Debug)]
+pub(crate) struct Overloaded;
+
+impl fmt::Display for Overloaded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("too many requests wait for the store")
+    }
+}
+
+impl Error for Overloaded {}
+
 /// Tracks whether the lock service or the store of a layer is available, by the outcome of its requests.
 /// Clones share the state.
 #[derive(Clone, Default)]
-pub(crate) struct Outage(Arc<State>);
+pub(crate) struct Outage(Arc<Periods>);
+
+/// Overload is tracked apart, because an outage often ends in it, and must not hide behind it.
+#[derive(Default)]
+struct Periods {
+    outage: Period,
+    overload: Period,
+}
 
 #[derive(Default)]
-struct State {
-    /// Lets successful requests skip the mutex while there is no outage.
+struct Period {
+    /// Lets successful requests skip the mutex while no requests are refused.
     is_on: AtomicBool,
     affected: Mutex<Option<Affected>>,
 }
@@ -37,46 +58,59 @@ struct Affected {
 impl Outage {
     /// Returns whether there is an outage.
     pub(crate) fn is_on(&self) -> bool {
-        self.0.is_on.load(Ordering::Relaxed)
+        self.0.outage.is_on.load(Ordering::Relaxed)
     }
 
     /// Counts a request that an outage affects. Returns whether the outage begins with it.
     pub(crate) fn affects(&self, kind: RejectionKind, name: &'static str) -> bool {
-        let now = Instant::now();
-        let mut affected = self.0.affected.lock();
-        let begins = affected.is_none();
-        let outage =
-            affected.get_or_insert(Affected { kind, name, first: now, last: now, requests: 0 });
-        outage.last = now;
-        outage.requests += 1;
-        self.0.is_on.store(true, Ordering::Relaxed);
-        begins
+        self.0.outage.affects(kind, name)
     }
 
-    /// Reports a success, which may end an outage. The end is one event in the log, with the number of affected
-    /// requests.
+    /// The same for overload.
+    pub(crate) fn overload_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
+        self.0.overload.affects(kind, name)
+    }
+
+    /// Reports a success, which may end an outage or overload. The end is one event in the log, with the number of
+    /// affected requests.
     pub(crate) fn succeeded(&self) {
-        if !self.is_on() {
-            return;
-        }
-        let mut affected = self.0.affected.lock();
-        if affected.as_ref().is_none_or(|affected| affected.last.elapsed() < QUIET_PERIOD) {
-            return;
-        }
-        self.0.is_on.store(false, Ordering::Relaxed);
-        let ended = affected.take();
-        drop(affected);
-        if let Some(ended) = ended {
-            ended.log();
+        for (period, what) in [(&self.0.outage, "outage"), (&self.0.overload, "overload")] {
+            if let Some(ended) = period.end_if_quiet() {
+                ended.log(what);
+            }
         }
     }
 }
 
+impl Period {
+    fn affects(&self, kind: RejectionKind, name: &'static str) -> bool {
+        let now = Instant::now();
+        let mut affected = self.affected.lock();
+        let begins = affected.is_none();
+        let period =
+            affected.get_or_insert(Affected { kind, name, first: now, last: now, requests: 0 });
+        period.last = now;
+        period.requests += 1;
+        self.is_on.store(true, Ordering::Relaxed);
+        begins
+    }
+
+    fn end_if_quiet(&self) -> Option<Affected> {
+        if !self.is_on.load(Ordering::Relaxed) {
+            return None;
+        }
+        let mut affected = self.affected.lock();
+        let ended = affected.take_if(|affected| affected.last.elapsed() >= QUIET_PERIOD)?;
+        self.is_on.store(false, Ordering::Relaxed);
+        Some(ended)
+    }
+}
+
 impl Affected {
-    fn log(&self) {
+    fn log(&self, what: &str) {
         let name = Some(self.name).filter(|name| !name.is_empty());
         // A single request shows when there was an outage, but not for how long.
         let lasted = (self.requests > 1).then(|| tracing::field::debug(self.last - self.first));
-        tracing::info!(name, kind = ?self.kind, requests = self.requests, lasted, "the outage is over");
+        tracing::info!(name, kind = ?self.kind, requests = self.requests, lasted, "the {what} is over");
     }
 }

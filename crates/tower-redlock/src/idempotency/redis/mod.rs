@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 pub(super) use self::error::is_refused;
 use self::error::{Failure, Kind};
 use self::place::{Call, Origin, Place};
+use super::admission::Admission;
 use super::cleanup::Cleanup;
 use super::overdue::Overdue;
 use super::record::{Record, unix_seconds};
@@ -38,6 +39,9 @@ const PAGE: usize = 250;
 
 /// The pause after each page of a cleanup, as a multiple of the time that the page took.
 const PAUSE_FACTOR: u32 = 3;
+
+/// The most lookups of new requests at a time. The connection has room for twice as many calls.
+const MAX_LOOKUPS: usize = 512;
 
 /// A store of records in Redis or Valkey. It needs the feature `bb8-redis`.
 ///
@@ -67,6 +71,7 @@ pub struct RedisRecords {
     /// `None` if the store keeps expired records.
     cleanup: Option<Arc<Mutex<Cleanup>>>,
     overdue: Arc<Overdue>,
+    admission: Arc<Admission>,
 }
 
 impl RedisRecords {
@@ -132,6 +137,7 @@ impl RedisRecords {
             prefixed: Arc::default(),
             cleanup: Some(Arc::default()),
             overdue: Arc::default(),
+            admission: Admission::new(MAX_LOOKUPS).into(),
         }
     }
 
@@ -344,6 +350,10 @@ impl RecordStore for RedisRecords {
         attempts.dedup_by_key(|(id, _)| *id);
         attempts.truncate(limit);
         Ok(attempts)
+    }
+
+    fn admission(&self) -> Option<&Admission> {
+        Some(&self.admission)
     }
 
     fn inherit_key_prefix(&self, prefix: &[u8]) {
