@@ -48,7 +48,8 @@ impl List {
     /// Lists the locks. All commands to the servers are read-only.
     pub(crate) async fn report(&self, config: &Config) -> Result<Report, Failure> {
         let prefix = config.key_prefix();
-        let deadline = Instant::now() + self.timeout;
+        // A clock can't count to every time that the option accepts.
+        let deadline = Instant::now() + self.timeout.min(Duration::from_secs(u32::MAX.into()));
         let groups = KeyReader::connect(config).await.into_iter();
         let groups = groups.map(|servers| self.locks_of(servers, prefix, deadline));
         let (mut locks, mut is_complete) = (Vec::new(), true);
