@@ -176,7 +176,29 @@ async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn version_0_2_3_and_this_version_take_over_the_servers_of_each_other() {
+    take_over_the_servers_of_each_other(&released("f3b14870")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_3_and_of_this_version_exclude_each_other() {
+    exclude_each_other(&released("f3b14870")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other_through_evictions() {
+    exclude_each_other_through_evictions(&released("3317d7b")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_3_and_of_this_version_exclude_each_other_through_evictions() {
+    exclude_each_other_through_evictions(&released("f3b14870")).await;
+}
+
+async fn exclude_each_other_through_evictions(released: &Path) {
     let server = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
     let (fleet, histories) = (Fleet::start_with(1, server).await, TempDir::new().unwrap());
     let evict = async || {
@@ -195,8 +217,8 @@ async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other_through_e
     let current = Peer::start("current", Path::new(CURRENT), &fleet, &histories);
     current.works("at first").await;
     works_during_evictions(&current, "on a full cache").await;
-    // It arrives while locks have entries, and has no entries for its own.
-    let released = Peer::start("released", &released("3317d7b"), &fleet, &histories);
+    // It arrives while locks have entries, and before version 0.2.3 has no entries for its own.
+    let released = Peer::start("released", released, &fleet, &histories);
     for _ in 0..2 {
         released.works("between evictions").await;
         for _ in 0..50 {
