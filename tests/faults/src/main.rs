@@ -17,7 +17,7 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
         return Ok(ExitCode::SUCCESS);
     }
     let options = Options::parse();
-    if options.kinds().is_empty() && options.full_cache.is_none() {
+    if options.kinds().is_empty() && options.full_cache.is_none() && !options.has_overload() {
         return Err(
             "no kind of fault is left: --only names none that suits the other options".into()
         );

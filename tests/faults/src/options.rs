@@ -63,6 +63,10 @@ pub struct Options {
     #[arg(long, value_name = "POLICY", help_heading = "Faults")]
     #[arg(conflicts_with_all = ["cluster", "growth", "only"])]
     pub full_cache: Option<String>,
+    /// The stores of idempotency records that are overloaded, separated by commas.
+    #[arg(long, value_enum, value_delimiter = ',', help_heading = "Faults")]
+    #[arg(default_value = "postgres,sqlite,redis")]
+    pub records: Vec<Records>,
     /// The average interval between faults.
     #[arg(long, value_parser = parse_duration, default_value = "400ms", help_heading = "Faults")]
     #[arg(default_value_ifs = [("growth", "true", "20s"), ("client", "http", "2500ms"), ("cluster", "true", "15s"), ("name", "true", "18s")])]
@@ -149,6 +153,18 @@ pub enum Client {
     Http,
 }
 
+/// A store of idempotency records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Records {
+    /// PostgreSQL.
+    Postgres,
+    /// A SQLite file.
+    Sqlite,
+    /// Redis.
+    Redis,
+}
+
 /// On or off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 pub enum Switch {
@@ -168,7 +184,7 @@ impl Options {
         Self::parse_from(["faults"])
     }
 
-    /// The kinds of faults to choose from.
+    /// The kinds of faults to choose from for the plan of a run.
     #[must_use]
     pub fn kinds(&self) -> Vec<Kind> {
         let is_steady = self.growth || self.client == Client::Http;
@@ -181,7 +197,7 @@ impl Options {
             true => kind.is_promised(),
         };
         let mut kinds = Kind::value_variants().to_vec();
-        kinds.retain(|kind| is_chosen(*kind));
+        kinds.retain(|kind| is_chosen(*kind) && *kind != Kind::Overload);
         match self.cluster {
             true => kinds.retain(|kind| kind.suits_a_cluster()),
             false if self.name => kinds.retain(|kind| {
@@ -195,6 +211,14 @@ impl Options {
         // Growth is measured in one process, and the locks of a killed service would outlive their requests.
         kinds.retain(|kind| !is_steady || !matches!(kind, Kind::Epoch | Kind::KillClient));
         kinds
+    }
+
+    /// Whether [`Kind::Overload`] follows the planned faults.
+    #[must_use]
+    pub fn has_overload(&self) -> bool {
+        let is_default =
+            self.only.is_empty() && self.seconds >= 60 && !self.growth && self.full_cache.is_none();
+        self.client == Client::Http && (is_default || self.only.contains(&Kind::Overload))
     }
 
     /// Whether the servers have a memory limit and an eviction policy.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::charges::Charges;
 use super::growth::{self, Sample};
 use super::locks::LOST_RENEWED;
-use super::{Client, Kind, Options, Orphan};
+use super::{Client, Kind, Options, Orphan, Overload};
 
 /// The number of violations of each kind that are printed in full.
 const SHOWN: usize = 5;
@@ -65,6 +65,8 @@ pub struct Report {
     pub unexplained: Vec<Acquisition>,
     /// The charges of the web services.
     pub charges: Option<Charges>,
+    /// How services have come back from overload, for each kind of store.
+    pub overload: Vec<Overload>,
     /// The attempts of clients, by outcome.
     pub tally: Tally,
     /// Clients that failed.
@@ -91,6 +93,7 @@ impl Report {
         problems.extend(all("fencing tokens smaller than an earlier one", &tokens.regressions));
         problems.extend(all("unexplained tokens by the clock", &self.unexplained));
         problems.extend(all("keys left behind", &self.orphans));
+        problems.extend(self.overload.iter().flat_map(Overload::problems));
         if options.strict_tokens {
             problems.extend(all("unreported smaller tokens", &self.strict_regressions));
         }
@@ -159,6 +162,7 @@ impl Report {
             "tokens_by_clock": self.tokens.by_clock,
             "token_regressions_strict": self.strict_regressions.len(),
             "charges": self.charges,
+            "overload": self.overload,
             "clients": self.tally,
             "growth": growth,
             "latency_by_quarter": format!("{:?}", self.latencies),

@@ -77,6 +77,7 @@ pub(crate) async fn run<S: Service>(
         strict_regressions: Vec::new(),
         unexplained: Vec::new(),
         charges: None,
+        overload: Vec::new(),
         tally: finished.tally,
         clients_failed: finished.failed,
         orphans: Vec::new(),
