@@ -75,7 +75,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             methods: [Method::POST, Method::PATCH].into(),
-            timeout: Duration::from_secs(30),
+            timeout: Duration::from_secs(60),
             try_timeout: Duration::MAX,
             max_retry: 15,
             retry_interval: (Duration::from_millis(100), Duration::from_secs(5)),
@@ -98,7 +98,8 @@ impl RetryLayer {
     }
 
     /// Limits the total time of all attempts and pauses. An attempt that has no response by then is stopped. The limit
-    /// does not apply to requests that the layer can't repeat, such as streamed uploads. Default: 30 seconds.
+    /// does not apply to requests that the layer can't repeat, such as streamed uploads. Default: 60 seconds, which
+    /// outlasts the default quarantine of a lock server.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self

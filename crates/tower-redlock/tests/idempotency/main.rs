@@ -19,6 +19,7 @@ mod metrics;
 mod operator_steps;
 #[cfg(all(feature = "bb8-redis", feature = "metrics", feature = "sqlite"))]
 mod overdue_requests;
+mod overload;
 #[cfg(feature = "postgres")]
 mod postgresql;
 #[cfg(all(feature = "serve", feature = "sqlite"))]

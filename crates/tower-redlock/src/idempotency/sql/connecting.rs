@@ -58,7 +58,7 @@ pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     /// SQLite refuses no connections.
-    is_postgres: bool,
+    pub(super) is_postgres: bool,
     next_question: Mutex<Option<Instant>>,
     last: Mutex<Option<(Instant, String)>>,
 }

@@ -11,6 +11,7 @@ mod transaction;
 mod url;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use redlock_core::FencingToken;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};
@@ -25,10 +26,14 @@ pub(super) use self::run::is_refused;
 use self::statement::{Statement, StatementResult};
 pub use self::transaction::{RecordConnection, SaveError};
 use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory};
+use super::admission::Admission;
 use super::record::Record;
 use super::record_id::RecordId;
 use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+
+/// The time after which an idle connection to PostgreSQL is closed. Some firewalls forget it after four minutes.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the table in PostgreSQL. `CREATE INDEX IF NOT EXISTS` waits for all writers and blocks new ones, even if the
 /// index exists. Concurrent `CREATE TABLE IF NOT EXISTS` statements can fail, so this acquires an advisory lock until
@@ -64,11 +69,17 @@ const CREATE: &str = concat!(
 /// The store deletes expired records once a minute while it gets requests, beginning a minute after the first request.
 /// [`keep_expired`](Self::keep_expired) turns that off.
 ///
+/// Under [overload](crate::guide::overload), new requests wait in a queue that the clones of a store share. So create one
+/// store for each pool, and clone it for further layers.
+///
 /// # Failovers, isolation levels and poolers
 ///
 /// - If PostgreSQL has closed a connection, the store repeats its statement on another one, so it needs no ping before a
 ///   statement. A repeated write recognizes its own row by the fencing token. Writes without a token and deletions are not
 ///   repeated, and ping first.
+/// - A firewall may drop idle connections without telling either side. If a statement gets no answer for four seconds, the
+///   store closes the idle connections of the pool, so that a retry gets a new one. [`connect`](Self::connect) also closes
+///   connections that have been idle for a minute; set `idle_timeout` for that on your own pool.
 /// - After a failover, pooled connections may lead to a server that has become read-only. The store closes these
 ///   connections and repeats its statement on a new connection. While the whole database is read-only, which some
 ///   providers enforce when its disk is full, stored responses are still replayed, and other requests get a 503.
@@ -85,6 +96,7 @@ const CREATE: &str = concat!(
 pub struct SqlRecords {
     pool: Pool,
     state: Arc<State>,
+    admission: Arc<Admission>,
     keeps_expired: bool,
 }
 
@@ -125,7 +137,8 @@ impl SqlRecords {
     pub fn from_pool(pool: impl RecordPool) -> Self {
         let pool = pool.into_pool();
         let state = Arc::new(State::new(Refusals::new(pool.is_postgres())));
-        Self { pool, state, keeps_expired: false }
+        let admission = Admission::new(pool.max_connections() as usize).into();
+        Self { pool, state, admission, keeps_expired: false }
     }
 
     /// Creates a store on an `AnyPool`. [`from_pool`](Self::from_pool) also accepts a `PgPool` or a `SqlitePool`.
@@ -177,7 +190,7 @@ impl SqlRecords {
         } else {
             let options =
                 options.after_connect(|connection, _| Box::pin(notice_closed(connection)));
-            let options = options.test_before_acquire(false);
+            let options = options.test_before_acquire(false).idle_timeout(IDLE_TIMEOUT);
             let database: AnyConnectOptions = url.parse()?;
             let pool = Box::pin(options.connect_with(database.clone()));
             Refusals::new(is_postgres(url)).wait_for(&database, pool).await
@@ -325,6 +338,10 @@ impl RecordStore for SqlRecords {
             Entry::Finished(_) => None,
         };
         Ok(rows.into_iter().filter_map(|row| row.entry.and_then(attempt)).collect())
+    }
+
+    fn admission(&self) -> Option<&Admission> {
+        Some(&self.admission)
     }
 }
 

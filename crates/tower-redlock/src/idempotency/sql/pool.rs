@@ -69,6 +69,16 @@ impl Pool {
         }
     }
 
+    pub(super) fn max_connections(&self) -> u32 {
+        match self {
+            Self::Any(pool) => pool.options().get_max_connections(),
+            #[cfg(feature = "postgres")]
+            Self::Postgres(pool) => pool.options().get_max_connections(),
+            #[cfg(feature = "sqlite")]
+            Self::Sqlite(pool) => pool.options().get_max_connections(),
+        }
+    }
+
     pub(super) async fn run(
         &self,
         state: &State,

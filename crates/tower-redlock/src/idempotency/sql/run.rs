@@ -1,5 +1,6 @@
 //! Runs a statement, and runs it again if PostgreSQL has refused it for a temporary reason or has closed its connection.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -22,6 +23,9 @@ const MAX_RUNS: u32 = 5;
 
 /// The time in which no connections are replaced after new ones were read-only as well.
 const READ_ONLY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The time without an answer after which the idle connections are closed. It is over before a request gets its 503.
+const SILENCE: Duration = Duration::from_secs(4);
 
 /// The longest time for a late answer.
 const LATE_ANSWER_WAIT: Duration = Duration::from_secs(10);
@@ -70,7 +74,18 @@ where
 {
     // A write that may have run must not end with an error that says that nothing was written.
     let mut unknown_write = None;
-    let answer = run_until_answered(pool, state, &mut statement, &mut unknown_write).await;
+    let answer = {
+        let mut answer = pin!(run_until_answered(pool, state, &mut statement, &mut unknown_write));
+        // A SQLite database in memory ends with its connection.
+        if !state.refusals.is_postgres {
+            answer.await
+        } else if let Ok(answer) = timeout(SILENCE, &mut answer).await {
+            answer
+        } else {
+            close_idle(pool);
+            answer.await
+        }
+    };
     answer.map_err(|error| unknown_write.unwrap_or(error))
 }
 
@@ -164,8 +179,8 @@ where
     Ok(answer)
 }
 
-/// Closes the idle connections of a pool after one of them led to a server that has become read-only. The pool would keep
-/// them for up to half an hour.
+/// Closes the idle connections of a pool after one of them was silent, or led to a server that has become read-only. The
+/// others are probably no better, and the pool would keep them for up to half an hour.
 fn close_idle<DB: Database>(pool: &Pool<DB>) {
     while let Some(mut connection) = pool.try_acquire() {
         connection.close_on_drop();
@@ -207,11 +222,15 @@ impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
             return;
         };
         let Ok(runtime) = Handle::try_current() else { return drop(late.detach()) };
-        let mut closed = self.pool.close_event();
+        let (pool, mut closed) = (self.pool.clone(), self.pool.close_event());
         runtime.spawn(async move {
             let answered = closed.do_until(timeout(LATE_ANSWER_WAIT, late.ping())).await;
             if !matches!(answered, Ok(Ok(Ok(())))) {
                 drop(late.detach());
+            }
+            // The client may have left before the silence was long enough.
+            if matches!(answered, Ok(Err(_))) {
+                close_idle(&pool);
             }
         });
     }
