@@ -8,10 +8,12 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::routing::post;
+use futures_util::future::join_all;
 use futures_util::stream;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
+use redlock_core::testing::Cluster;
 use tokio::time::{Instant, sleep};
 use tower::{Layer, Service, ServiceExt, service_fn};
 use tower_http::timeout::TimeoutLayer;
@@ -97,11 +99,14 @@ async fn a_request_without_a_response_fails_after_the_timeout() {
     let start = Instant::now();
     let error = send(client, Request::post("/"), "").await.unwrap_err();
     assert!(error.is_timeout() && error.lock_error().is_none(), "{error:?}");
-    assert_eq!((start.elapsed().as_secs(), error.tries()), (30, 1));
+    assert_eq!((start.elapsed().as_secs(), error.tries()), (60, 1));
 
-    let client = RetryLayer::new().try_timeout(Duration::from_secs(8)).layer(silent);
+    let client = RetryLayer::new()
+        .try_timeout(Duration::from_secs(8))
+        .retry_interval(Duration::ZERO, Duration::ZERO)
+        .layer(silent);
     let error = send(client, Request::post("/"), "").await.unwrap_err();
-    assert!(error.is_timeout() && error.tries() == 4, "{error:?}");
+    assert!(error.is_timeout() && error.tries() == 8, "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -111,9 +116,29 @@ async fn the_last_response_is_returned_if_the_next_try_would_be_too_late() {
         Ok::<_, io::Error>(response.header("retry-after", "9").body(Body::empty()).unwrap())
     });
     let start = Instant::now();
-    let answer = send(RetryLayer::new().layer(busy), Request::post("/"), "").await.unwrap();
+    let client = RetryLayer::new().timeout(Duration::from_secs(30)).layer(busy);
+    let answer = send(client, Request::post("/"), "").await.unwrap();
     assert_eq!((answer.status, answer.tries), (StatusCode::SERVICE_UNAVAILABLE, 4));
     assert_eq!(start.elapsed().as_secs(), 27);
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_clients_outlast_a_default_quarantine_and_return_at_different_times() {
+    let cluster = Cluster::new(1);
+    let redlock = cluster.redlock();
+    redlock.lock("k").await.unwrap().release().await;
+    let once = IdempotencyLayer::new(redlock, MemoryRecords::new()).shared_between_callers();
+    let client = RetryLayer::new().layer(Router::new().route("/", post(async || ())).layer(once));
+    cluster.server(0).restart_empty();
+    let start = Instant::now();
+    let pay = async |_| {
+        let answer = send(client.clone(), Request::post("/"), "").await.unwrap();
+        assert_eq!(answer.status, StatusCode::OK);
+        start.elapsed().as_secs()
+    };
+    let mut seconds = join_all((0..100).map(pay)).await;
+    seconds.sort_unstable();
+    assert!(seconds[0] >= 30 && seconds[99] - seconds[0] >= 10, "{seconds:?}");
 }
 
 #[tokio::test(start_paused = true)]
