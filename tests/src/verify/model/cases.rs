@@ -381,9 +381,13 @@ fn names() -> Vec<Case> {
 
 fn evictions() -> Vec<Case> {
     use Effort::{Normal, Quick};
-    use Version::{New, Old};
+    use Version::{Keeping, New, Old};
     let evicting = |effort, versions, evictions, fails_over, mutant| {
-        let protocol = Evictions { versions, evictions, fails_over, mutant };
+        let protocol = Evictions { versions, evictions, fails_over, restarts: 0, mutant };
+        case(Subject::Quarantine, effort, mutant, protocol)
+    };
+    let durable = |effort, versions, restarts, mutant| {
+        let protocol = Evictions { versions, evictions: 2, fails_over: false, restarts, mutant };
         case(Subject::Quarantine, effort, mutant, protocol)
     };
     let broken = |versions, mutant| evicting(Quick, versions, 3, false, Some(mutant));
@@ -405,6 +409,13 @@ fn evictions() -> Vec<Case> {
         broken(&[New, New], Mutant::EntriesWithoutQuarantine),
         broken(&[New, New], Mutant::ReclaimIgnoresEntry),
         broken(&[New, New], Mutant::ReleaseTrustsKey),
+        durable(Quick, &[New, New], 2, None),
+        durable(Quick, &[New, Keeping], 2, None),
+        durable(Normal, &[New, Old], 2, None),
+        durable(Quick, &[New, New], 1, Some(Mutant::EntriesEndAfterEviction)),
+        durable(Quick, &[New, New], 1, Some(Mutant::EntriesEndAfterReset)),
+        durable(Quick, &[New, New], 1, Some(Mutant::EntriesEndAtRestart)),
+        durable(Quick, &[New, New], 1, Some(Mutant::RestartHidesEviction)),
     ]
 }
 

@@ -9,6 +9,11 @@
 //! Processes of version 0.2.2 know no entries. Their script replaces a notice by a quarantine, and begins that quarantine
 //! again at each eviction.
 //!
+//! A durable server keeps its record through a restart, but not its count. So a quarantine follows if the server may evict,
+//! or if it has a notice. Entries end with a quarantine if the server can't evict, and has evicted nothing since its start:
+//! each valid lock was reclaimed in this run then, and still has its key. Processes of version 0.2.3 never end entries. The
+//! operator may change the policy at any time, but does not restart without it while an eviction is still unnoticed.
+//!
 //! These quarantines leave the counters and the incarnation in place, so that they do not stop processes that accept
 //! evictions. The server therefore still runs the votes of open connections, and only the witness makes them void.
 //!
@@ -19,6 +24,7 @@
 //! after its lease. The answers to reclaims take no time here. [`reclaim`](super::reclaim) has those that arrive late.
 
 use std::fmt;
+use std::mem::take;
 
 use super::mutant::Mutant;
 use super::search::Protocol;
@@ -36,6 +42,8 @@ pub struct Evictions {
     pub evictions: u8,
     /// Whether another server may take over, once.
     pub fails_over: bool,
+    /// The most restarts of a durable server. With any, its operator also changes its policy and resets its statistics.
+    pub restarts: u8,
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
 }
@@ -43,8 +51,10 @@ pub struct Evictions {
 /// The version of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// It keeps entries.
+    /// It keeps entries, and ends them.
     New,
+    /// Version 0.2.3, which keeps entries.
+    Keeping,
     /// Version 0.2.2.
     Old,
 }
@@ -57,7 +67,7 @@ type Lock = Option<(usize, u8)>;
 pub struct State {
     key: Lock,
     entry: Lock,
-    /// The count of evictions in the statistics of the server.
+    /// The count of evictions in all runs of the server.
     evicted: u8,
     /// The count of evictions in the record.
     recorded: u8,
@@ -72,7 +82,20 @@ pub struct State {
     has_failed_over: bool,
     /// The time for which the previous server grants locks, and the life of its lock.
     previous: (u8, u8),
+    run: Run,
     clients: [Client; 3],
+}
+
+/// The process of a durable server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Run {
+    restarts: u8,
+    /// The next call of the script begins a quarantine because of the restart.
+    is_suspect: bool,
+    has_noeviction: bool,
+    /// Its statistics show an eviction.
+    shows_eviction: bool,
+    was_reset: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -113,6 +136,12 @@ pub enum Step {
     EvictRecord,
     /// A server without the lock takes over, and its quarantine begins.
     FailOver,
+    /// The server restarts with its data.
+    Restart,
+    /// The operator turns eviction off or on.
+    ChangePolicy,
+    /// The operator resets the statistics while locks have entries.
+    ResetStatistics,
     /// A client reads the state of the server.
     Read(usize),
     /// A client ends the quarantine.
@@ -152,14 +181,15 @@ impl Evictions {
 
     /// The first step of each call of the quarantine script. Returns the notice, if the client knows notices.
     fn call_script(&self, state: &mut State, client: usize) -> Option<u8> {
+        let is_suspect = take(&mut state.run.is_suspect);
         let has_evicted = state.evicted != state.recorded;
         state.recorded = state.evicted;
-        let is_new = self.versions[client] == Version::New;
+        let is_new = self.versions[client] != Version::Old;
         let begins = match state.notice {
             Some(_) => !is_new && !self.has(Mutant::NoticeOutlastsOldProcess),
             None => has_evicted,
         };
-        if begins {
+        if begins || is_suspect {
             state.notice = is_new.then_some(state.evicted);
             let is_skipped = self.has(Mutant::EntriesWithoutQuarantine)
                 || self.has(Mutant::FurtherEvictionIgnored) && state.quarantine.is_some();
@@ -209,6 +239,32 @@ impl Evictions {
             }
     }
 
+    fn open(&self, state: &mut State, client: usize) {
+        self.call_script(state, client);
+        let Run { has_noeviction, shows_eviction, was_reset, .. } = state.run;
+        let ends_entries = self.versions[client] == Version::New
+            && has_noeviction
+            && (!shows_eviction || self.has(Mutant::EntriesEndAfterEviction))
+            && (!was_reset || self.has(Mutant::EntriesEndAfterReset));
+        if state.quarantine.take_if(|left| *left == 0).is_some() && ends_entries {
+            state.notice = None;
+        }
+    }
+
+    fn restart(&self, state: &mut State) {
+        let Run { restarts, has_noeviction, is_suspect, .. } = state.run;
+        if has_noeviction && self.has(Mutant::EntriesEndAtRestart) {
+            state.notice = None;
+        }
+        let hides_eviction = !has_noeviction && !self.has(Mutant::RestartHidesEviction);
+        let is_suspect = is_suspect || hides_eviction || state.notice.is_some();
+        state.run = Run { restarts: restarts + 1, is_suspect, has_noeviction, ..Run::default() };
+        state.recorded = state.evicted;
+        for client in &mut state.clients {
+            (client.report, client.vote) = (None, None);
+        }
+    }
+
     fn lose_record(&self, state: &mut State) {
         (state.entry, state.notice, state.recorded) = (None, None, state.evicted);
         (state.quarantine, state.incarnation) = (Some(self.length()), state.incarnation + 1);
@@ -225,10 +281,18 @@ impl Protocol for Evictions {
 
     fn steps(&self, state: &State, steps: &mut Vec<Step>) {
         steps.push(Step::Tick);
-        if state.evicted < self.evictions {
+        if state.evicted < self.evictions && !state.run.has_noeviction {
             steps.push(Step::EvictOther);
             steps.extend(state.key.map(|_| Step::EvictLock));
             steps.extend(state.notice.filter(|_| !self.fails_over).map(|_| Step::EvictRecord));
+        }
+        if self.restarts > 0 {
+            steps.push(Step::ChangePolicy);
+            steps.extend(state.notice.map(|_| Step::ResetStatistics));
+            let is_noticed = state.evicted == state.recorded || state.notice.is_some();
+            if state.run.restarts < self.restarts && (is_noticed || !state.run.has_noeviction) {
+                steps.push(Step::Restart);
+            }
         }
         if self.fails_over && !state.has_failed_over {
             steps.push(Step::FailOver);
@@ -259,6 +323,8 @@ impl Protocol for Evictions {
     fn take(&self, state: &State, step: &Step) -> State {
         let mut state = state.clone();
         let less = |ticks: u8| ticks.saturating_sub(1);
+        let evicts = matches!(step, Step::EvictLock | Step::EvictOther | Step::EvictRecord);
+        state.run.shows_eviction |= evicts;
         match *step {
             Step::Tick => {
                 for lock in [&mut state.key, &mut state.entry] {
@@ -289,11 +355,13 @@ impl Protocol for Evictions {
                 self.lose_record(&mut state);
                 (state.key, state.blocked, state.has_failed_over) = (None, LEAVING, true);
             }
-            Step::Read(index) => self.read(&mut state, index),
-            Step::Open(index) => {
-                self.call_script(&mut state, index);
-                state.quarantine = state.quarantine.filter(|left| *left > 0);
+            Step::Restart => self.restart(&mut state),
+            Step::ChangePolicy => state.run.has_noeviction ^= true,
+            Step::ResetStatistics => {
+                (state.run.shows_eviction, state.run.was_reset) = (false, true)
             }
+            Step::Read(index) => self.read(&mut state, index),
+            Step::Open(index) => self.open(&mut state, index),
             Step::Acquire(index) => {
                 let keeps_entries = state.clients[index].keeps_entries();
                 Self::acquire(&mut state, index, keeps_entries);
@@ -365,7 +433,15 @@ impl Protocol for Evictions {
     }
 
     /// A holder has kept its lock through all evictions and their quarantine. Only its entry is left, if it can have one.
+    /// On a durable server, entries have ended while a holder has kept its lock.
     fn is_witness(&self, state: &State) -> bool {
+        if self.restarts > 0 {
+            let run = Run { restarts: self.restarts, has_noeviction: true, ..Run::default() };
+            return state.run == run
+                && (state.notice, state.quarantine, state.incarnation) == (None, None, 0)
+                && state.clients.iter().any(|client| client.has_reclaimed)
+                && state.entry.is_some();
+        }
         state.recorded == self.evictions
             && state.quarantine.is_none()
             && state.has_failed_over == self.fails_over
@@ -373,9 +449,13 @@ impl Protocol for Evictions {
             && (state.key.is_none() || !self.versions.contains(&Version::New))
     }
 
-    fn describe(&self, _before: &State, step: &Step) -> String {
+    fn describe(&self, before: &State, step: &Step) -> String {
         let name = |client: usize| {
-            let version = if self.versions[client] == Version::Old { " (0.2.2)" } else { "" };
+            let version = match self.versions[client] {
+                Version::New => "",
+                Version::Keeping => " (0.2.3)",
+                Version::Old => " (0.2.2)",
+            };
             format!("{}{version}", ["A", "B", "C"][client])
         };
         match *step {
@@ -384,6 +464,10 @@ impl Protocol for Evictions {
             Step::EvictOther => "the server evicts another key".into(),
             Step::EvictRecord => "the server evicts its record".into(),
             Step::FailOver => "a server without the lock takes over".into(),
+            Step::Restart => "the server restarts with its data".into(),
+            Step::ChangePolicy if before.run.has_noeviction => "eviction is turned on".into(),
+            Step::ChangePolicy => "eviction is turned off".into(),
+            Step::ResetStatistics => "the statistics are reset".into(),
             Step::Read(client) => format!("{} reads the state of the server", name(client)),
             Step::Open(client) => format!("{} tries to open the server", name(client)),
             Step::Acquire(client) => format!("{} tries to set the key", name(client)),
@@ -405,6 +489,10 @@ impl fmt::Display for Evictions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let failover = if self.fails_over { ", a failover" } else { "" };
         let versions = format!("{:?}", self.versions).to_lowercase();
-        write!(f, "of 1, {versions}, evictions {}{failover}", self.evictions)
+        write!(f, "of 1, {versions}, evictions {}{failover}", self.evictions)?;
+        match self.restarts {
+            0 => Ok(()),
+            restarts => write!(f, ", durable restarts {restarts}"),
+        }
     }
 }

@@ -220,6 +220,18 @@ pub enum Mutant {
     /// A release removes the entry of another holder if the key has its token.
     #[value(name = "M87")]
     ReleaseTrustsKey,
+    /// Entries end with a quarantine although the server has evicted a key since its restart.
+    #[value(name = "M88")]
+    EntriesEndAfterEviction,
+    /// Entries end with a quarantine although a reset of the statistics may hide an eviction.
+    #[value(name = "M89")]
+    EntriesEndAfterReset,
+    /// Entries end at the restart of a durable server that can't evict any more, without a quarantine.
+    #[value(name = "M90")]
+    EntriesEndAtRestart,
+    /// The restart of a durable server that may evict begins no quarantine, although it erases the count of evictions.
+    #[value(name = "M91")]
+    RestartHidesEviction,
 }
 
 impl fmt::Display for Mutant {
