@@ -9,13 +9,24 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
         Some((limit, percent)) => format!("memory {percent}% of {}", megabytes(limit)),
         None => format!("memory {} without a limit", megabytes(memory.used)),
     };
-    match memory.evicted_keys {
-        _ if memory.keeps_entries && !memory.evicts_all_keys => {
-            format!("{used}, it has evicted keys and locks are protected against that")
-        }
+    let used = match memory.evicted_keys {
         Some(evicted @ 1..) => format!("{used}, evicted_keys {evicted}"),
         _ => used,
-    }
+    };
+    let effect = match memory.keeps_entries {
+        false => return used,
+        true if protects_locks(memory) => "which protect locks against evictions",
+        true => "which its policy can evict too",
+    };
+    format!(
+        "{used}. It keeps entries, {effect}. They cost CPU time; to end them, restart it with `maxmemory-policy \
+         noeviction`."
+    )
+}
+
+/// An `allkeys-*` policy can evict the record with all entries.
+fn protects_locks(memory: MemoryFacts) -> bool {
+    memory.keeps_entries && !memory.evicts_all_keys
 }
 
 pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
@@ -52,7 +63,8 @@ pub(super) fn json(memory: MemoryFacts) -> Value {
         "limit_bytes": memory.limit,
         "used_percent": memory.percent,
         "evicted_keys": memory.evicted_keys,
-        "locks_protected": memory.keeps_entries,
+        "keeps_entries": memory.keeps_entries,
+        "locks_protected": protects_locks(memory),
         "warning": warning(memory),
     })
 }
@@ -67,6 +79,14 @@ pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
             facts.epoch.is_some() && memory.evicts && memory.evicted_keys > Some(0)
         }
     };
+    if has_evicted && facts.memory.is_some_and(|memory| memory.evicted_keys == Some(0)) {
+        return Some(
+            "It may have evicted locks before its last restart or CONFIG RESETSTAT, which erase the count of evicted \
+             keys. A connected service or job ends the quarantine. With `maxmemory-policy noeviction`, later restarts \
+             of a durable server need none."
+                .into(),
+        );
+    }
     has_evicted.then(|| {
         "It has evicted keys, which may have included locks. A connected service or job ends the quarantine, and locks \
          are protected against evictions afterwards. If the quarantine begins again, upgrade all processes of version \

@@ -74,6 +74,28 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
 }
 
 #[tokio::test]
+async fn doctor_says_that_a_server_keeps_entries_how_to_end_that_and_whether_they_protect() {
+    let options = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
+    let fleet = Fleet::start_with(1, options).await;
+    let config = Config::servers(fleet.urls()).server_deadline(DEADLINE);
+    let redlock = Redlock::new(config.build().unwrap());
+    // Whether the text names entries and their end, and the two fields of the JSON.
+    let doctor = async || {
+        let text = answered(|| with_servers(&fleet, &["doctor"])).await.stdout;
+        let json = answered(|| with_servers(&fleet, &["doctor", "--json"])).await.json();
+        let flag = |name: &str| json["servers"][0]["memory"][name] == true;
+        let says = ["keeps entries", "restart it with `maxmemory-policy noeviction`"];
+        (says.map(|part| text.contains(part)), flag("keeps_entries"), flag("locks_protected"))
+    };
+    provision(&redlock).await;
+    assert_eq!(doctor().await, ([false; 2], false, false));
+    keep_entries(&fleet, &redlock).await;
+    assert_eq!(doctor().await, ([true; 2], true, true));
+    fleet[0].config_set("maxmemory-policy", "allkeys-lru").await;
+    assert_eq!(doctor().await, ([true; 2], true, false));
+}
+
+#[tokio::test]
 async fn a_job_whose_key_may_be_evicted_is_skipped_in_one_line() {
     let options = RedisServer::options().maxmemory(32 << 20, "allkeys-lru");
     for evicts_record in [false, true] {

@@ -137,6 +137,8 @@ impl Names {
                 number("least", closed.least),
                 number("floor", closed.floor),
                 longest(closed.longest),
+                (closed.may_have_entries != state.has_evicted())
+                    .then(|| "earlier-entries".to_owned()),
                 stage(closed.stage),
             ],
             State::Refused(Vote { answer: ServerAnswer::Refused(why), .. }) => {

@@ -2,6 +2,8 @@
 //!
 //! The quarantine of an idle service then begins soon after the loss, and not with its next lock. The read also tells the
 //! server again how long the locks of this process last, before a process with a shorter `max_ttl` ends the quarantine.
+//!
+//! Each read is also a step of the *sweep*, which removes ended entries from the record.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -11,10 +13,14 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::group::Group;
+use crate::quarantine::state::{Report, State};
 use crate::recovery::read_states::read_states;
 
 /// The number of reads in the time of the shortest quarantine. There is at most one in a second.
 const READS: u64 = 10;
+
+/// The time between two reads while the sweep hurries. It is longer than `HURRIED_PAUSE` in the quarantine script.
+const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the states of a group until the future is dropped.
 pub(crate) async fn poll_states(group: Weak<Group>) -> Infallible {
@@ -24,12 +30,22 @@ pub(crate) async fn poll_states(group: Weak<Group>) -> Infallible {
     while group.upgrade().is_some_and(|group| is_polled(&group)) {
         sleep(Duration::from_secs(1)).await;
         seconds += 1;
-        if let Some(group) = group.upgrade()
-            && seconds >= group.states().shortest_quarantine().as_secs() / READS
-        {
-            read_states(&group).await;
+        let interval = |group: &Group| group.states().shortest_quarantine().as_secs() / READS;
+        if group.upgrade().is_some_and(|group| seconds >= interval(&group)) {
+            while read(&group).await.iter().flatten().any(sweep_hurries) {
+                sleep(HURRIED_INTERVAL).await;
+            }
             seconds = 0;
         }
     }
     pending().await
+}
+
+async fn read(group: &Weak<Group>) -> Vec<Option<Report>> {
+    let Some(group) = group.upgrade() else { return Vec::new() };
+    read_states(&group).await
+}
+
+fn sweep_hurries(report: &Report) -> bool {
+    matches!(&report.state, State::Voting(incarnation) if incarnation.sweep_hurries)
 }

@@ -409,7 +409,6 @@ fn evictions() -> Vec<Case> {
         broken(&[New, New], Mutant::EntriesWithoutQuarantine),
         broken(&[New, New], Mutant::ReclaimIgnoresEntry),
         broken(&[New, New], Mutant::ReleaseTrustsKey),
-        durable(Quick, &[New, New], 2, None),
         durable(Quick, &[New, Keeping], 2, None),
         durable(Normal, &[New, Old], 2, None),
         durable(Quick, &[New, New], 1, Some(Mutant::EntriesEndAfterEviction)),

@@ -192,7 +192,6 @@ async fn a_server_that_is_out_of_memory_extends_and_releases_evicted_locks_and_n
     rival.lock("order").wait(HANG).await.unwrap().release().await;
 }
 
-/// Each field keeps only the entries that were valid at its last write, and the number of fields is fixed.
 #[tokio::test]
 async fn the_entries_of_crashed_holders_are_dropped_by_the_next_write_of_their_field() {
     let fleet = Fleet::start(1).await;

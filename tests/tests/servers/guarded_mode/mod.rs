@@ -4,6 +4,7 @@ mod clock_skew;
 mod config_epochs;
 mod configurations;
 mod different_max_ttl;
+mod end_of_entries;
 mod entries;
 mod evictions;
 mod failback;

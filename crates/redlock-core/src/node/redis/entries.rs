@@ -1,6 +1,7 @@
 //! Locks on a server that has [evicted](super::eviction) keys: each one also has an *entry* in the record of the server.
 //!
-//! `scripts/entries.lua` has the stored format, and `scripts/with_entries.lua` the operations.
+//! `scripts/entries.lua` has the stored format, `scripts/with_entries.lua` the operations, and
+//! `scripts/sweep.lua` removes the entries that have ended.
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use self::entries::{Entry, field_of, has_notice};
+use self::entries::{Entry, entries_count, field_of};
 use super::cluster_mode::check_reader;
 use super::decode::describe;
 use crate::cause::Cause;
@@ -247,7 +247,7 @@ impl KeyReader {
                     check_reader(connection, server, config).await?;
                     let record = Key::internal(config.key_prefix(), "node");
                     let is_guarded = config.settings.safety == Safety::Guarded;
-                    Ok((is_guarded && has_notice(connection, &record).await?).then_some(record))
+                    Ok((is_guarded && entries_count(connection, &record).await?).then_some(record))
                 };
                 reader.record_with_entries = reader.call(check).await?;
                 Ok(reader)

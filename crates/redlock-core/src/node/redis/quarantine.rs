@@ -161,6 +161,7 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
             used,
             policy,
             notice,
+            sweep_hurries,
         ] => {
             let (used, policy) = (optional(used)?.unwrap_or_default(), Policy::of(policy));
             let incarnation = Incarnation {
@@ -175,6 +176,7 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
                 evictions: optional(evictions)?,
                 memory: optional(limit)?.map(|limit| MemoryUse { used, limit, policy }),
                 notice: (!notice.is_empty()).then(|| notice.into()),
+                sweep_hurries: sweep_hurries.parse().ok()?,
                 stage: Stage::of(stage, epoch)?,
             };
             Some((whole_number(micros)?, State::Voting(incarnation)))
@@ -193,6 +195,7 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
             epoch,
             least,
             evicts_record,
+            may_have_entries,
         ] => {
             let quarantine = Quarantine {
                 number: if number.is_empty() { 0 } else { number.parse().ok()? },
@@ -202,6 +205,7 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
                 highest: optional(highest)?,
                 least: whole_number(least)?,
                 evicts_record: evicts_record.parse().ok()?,
+                may_have_entries: may_have_entries.parse().ok()?,
                 floor: whole_number(floor)?,
                 longest: whole_number(longest)?,
                 stage: Stage::of(stage, epoch)?,
@@ -235,7 +239,7 @@ mod tests {
 
     #[test]
     fn the_state_of_an_open_server_has_its_incarnation() {
-        let reply = "open 1764000000000000 10102 1.764e+15 0 abc 7f 1 6 20 40000 30302 3 900 450 volatile-lru text";
+        let reply = "open 1764000000000000 10102 1.764e+15 0 abc 7f 1 6 20 40000 30302 3 900 450 volatile-lru text true";
         let read = state(&reply.split(' ').collect::<Vec<_>>());
         let (micros, State::Voting(incarnation)) = read.unwrap() else { panic!() };
         assert_eq!(micros, 1_764_000_000_000_000);
@@ -248,6 +252,7 @@ mod tests {
             Some(MemoryUse { used: 450, limit: 900, policy: Policy::Volatile })
         );
         assert_eq!(incarnation.notice.as_deref(), Some("text"));
+        assert!(incarnation.sweep_hurries);
     }
 
     #[test]
@@ -255,6 +260,7 @@ mod tests {
         let number = u64::MAX.to_string();
         let read = state(&[
             "closed", "5", "1000", "", "0", &number, "250", "flushed", "", "0", "6", "7", "false",
+            "true",
         ]);
         let (_, State::Quarantined(quarantine)) = read.unwrap() else { panic!() };
         assert_eq!((quarantine.number, quarantine.highest), (u64::MAX, None));
@@ -267,14 +273,20 @@ mod tests {
         for malformed in [
             &[
                 "open", "5", "1000", "x", "0", "abc", "7f", "0", "6", "20", "", "", "", "", "", "",
-                "",
+                "", "false",
             ][..],
             &[
                 "open", "5", "1000", "7", "0", "abc", "7f", "9", "6", "20", "", "", "", "", "", "",
-                "",
+                "", "false",
             ],
-            &["closed", "5", "1000", "", "0", "-1", "250", "flushed", "", "0", "6", "7", "false"],
-            &["closed", "5", "1000", "", "0", "1", "250", "bored", "", "0", "6", "7", "false"],
+            &[
+                "closed", "5", "1000", "", "0", "-1", "250", "flushed", "", "0", "6", "7", "false",
+                "true",
+            ],
+            &[
+                "closed", "5", "1000", "", "0", "1", "250", "bored", "", "0", "6", "7", "false",
+                "true",
+            ],
             &["ajar"],
             &[],
         ] {

@@ -21,15 +21,29 @@ pub(super) struct Entry {
     pub(super) left: Duration,
 }
 
-/// Whether the record has a notice that locks have entries. Without it, entries are left over from an earlier time.
-pub(super) async fn has_notice(
+/// Whether entries hold locks: with a notice, and during a quarantine that may have removed one.
+pub(super) async fn entries_count(
     connection: &mut PrimaryConnection,
     record: &Key,
 ) -> Result<bool, Cause> {
-    connection.requests().command(3).arg("HMGET").arg(record.as_bytes()).arg("evicted");
+    let requests = connection.requests();
+    requests
+        .command(6)
+        .arg("HMGET")
+        .arg(record.as_bytes())
+        .arg("evicted")
+        .arg("id")
+        .arg("number")
+        .arg("swept");
     let Frame::Array(fields) = connection.reply().await? else { return Ok(false) };
-    let Some([Frame::Bulk(evicted)]) = fields.exactly() else { return Ok(false) };
-    Ok(evicted.split(|byte| *byte == b' ').any(|part| part.starts_with(b"notice=")))
+    let Some([Frame::Bulk(evicted), Frame::Bulk(id), Frame::Bulk(number), swept]) =
+        fields.exactly()
+    else {
+        return Ok(false);
+    };
+    let has_notice = evicted.split(|byte| *byte == b' ').any(|part| part.starts_with(b"notice="));
+    let is_swept = matches!(swept, Frame::Bulk(swept) if swept.strip_prefix(b"#") == Some(number));
+    Ok(has_notice || id.is_empty() && !is_swept)
 }
 
 /// The number of the field that has the entry of a key.

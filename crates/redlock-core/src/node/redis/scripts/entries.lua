@@ -2,7 +2,7 @@
 -- front of `with_entries.lua` and of `quarantine.lua`. `key_reader/entries.rs` reads the same stored format.
 --
 -- The field `entries:<4 hexadecimal digits of the SHA-1 of the key>` has a line `<end in ms since 1970> <token> <key>`
--- for each of its locks. A write drops the lines that have ended, so nothing has to sweep the record.
+-- for each of its locks. A write drops the lines of its field that have ended, and `sweep.lua` drops the others.
 -- With 3 digits, 100,000 held locks make each call about ten times as expensive.
 
 -- Returns the entry of a key. It has no `token` if the key has no entry, and `left` is its remaining time in ms.
