@@ -15,12 +15,13 @@ fn rights() -> Vec<&'static str> {
     // Only a cluster needs `cluster|nodes`.
     let is_right = |word: &&str| word.starts_with('+') && *word != "+cluster|nodes";
     let rights: Vec<_> = line.split(' ').filter(is_right).collect();
-    assert_eq!(rights.len(), 22, "{line}");
+    assert_eq!(rights.len(), 23, "{line}");
     rights
 }
 
-/// Optional rights: without them a lock needs another round trip or lacks a defense.
-const OPTIONAL: [&str; 8] = [
+/// Optional rights: without them a lock needs another round trip, lacks a defense, or leaves an empty field.
+const OPTIONAL: [&str; 9] = [
+    "+hdel",
     "+script|load",
     "+hello",
     "+auth",
