@@ -2,6 +2,7 @@
 
 mod advice;
 mod memory;
+mod records;
 mod resharding;
 
 use std::collections::HashMap;
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::advice::{OWN_QUARANTINE, SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
 use self::memory::advice_on_eviction;
+use self::records::Unfinished;
 use self::resharding::refuse_unprepared;
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::prefix::Prefix;
@@ -35,6 +37,7 @@ struct Seen {
     round_trip: Duration,
     /// `None` if the server was too slow to report them.
     facts: Option<ServerFacts>,
+    unfinished: Option<Unfinished>,
     /// Whether its address leads to different servers.
     is_one_of_several: bool,
     /// Its refusal of a write. Only tried without a record, because a server with a record gets a probe instead.
@@ -55,6 +58,7 @@ struct Finding<'r> {
     /// The next step of an operator.
     advice: Option<String>,
     facts: ServerFacts,
+    unfinished: Option<Unfinished>,
 }
 
 /// The time that services need to restore their renewed locks on a server that has started to vote again.
@@ -221,7 +225,7 @@ async fn look_at(
 ) -> HashMap<String, Seen> {
     let seen = servers.map(async |mut server| {
         let round_trip = server.round_trip().unwrap_or_default();
-        let facts = server.describe(config).await.ok();
+        let mut facts = server.describe(config).await.ok();
         let is_one_of_several = config.check(ServerCheck::Identity) == CheckPolicy::Refuse
             && server.has_several_servers().await;
         let refused_write = match &facts {
@@ -230,7 +234,12 @@ async fn look_at(
             }
             _ => None,
         };
-        (server.server().to_owned(), Seen { round_trip, facts, is_one_of_several, refused_write })
+        let unfinished = match &mut facts {
+            Some(facts) => Box::pin(records::examine(facts, server.server(), config)).await,
+            None => None,
+        };
+        let seen = Seen { round_trip, facts, unfinished, is_one_of_several, refused_write };
+        (server.server().to_owned(), seen)
     });
     join_all(seen).await.into_iter().collect()
 }
@@ -242,8 +251,8 @@ impl<'r> Finding<'r> {
         config: &Config,
         may_be_new: bool,
     ) -> Self {
-        let mut facts = seen.and_then(|seen| seen.facts.clone()).unwrap_or_default();
-        facts.warnings.extend(memory::warning_on_records(&facts));
+        let facts = seen.and_then(|seen| seen.facts.clone()).unwrap_or_default();
+        let unfinished = seen.and_then(|seen| seen.unfinished);
         let is_late = matches!(server.answer, ServerAnswer::TimedOut | ServerAnswer::NoAnswer)
             || matches!(server.cause(), Some(CauseKind::TimedOut | CauseKind::TlsTimedOut));
         let particular = match &server.answer {
@@ -256,11 +265,16 @@ impl<'r> Finding<'r> {
             }
             _ => None,
         };
-        Self { server, advice: particular.or_else(|| advice(server, may_be_new)), facts }
+        Self {
+            server,
+            advice: particular.or_else(|| advice(server, may_be_new)),
+            facts,
+            unfinished,
+        }
     }
 
     fn text(&self) -> String {
-        let Self { server, advice, facts } = self;
+        let Self { server, advice, facts, unfinished } = self;
         let mut text = match votes(&server.answer) {
             true => format!("{}: votes\n", server.server),
             false => format!("{server}\n"),
@@ -268,7 +282,9 @@ impl<'r> Finding<'r> {
         let warnings = facts.warnings.iter().map(|(_, warning)| warning.clone());
         let warnings = warnings.chain(facts.memory.and_then(memory::warning));
         let warnings = warnings.map(|warning| format!("Warning: {warning}"));
-        let details = facts.details.iter().map(|(name, value)| format!("{name} {value}"));
+        let warnings = warnings.chain(records::line(*unfinished, facts));
+        let details = facts.details.iter().filter(|(name, _)| *name != records::INDEX_SIZE);
+        let details = details.map(|(name, value)| format!("{name} {value}"));
         let facts = details.chain(facts.memory.map(memory::summary));
         let facts = facts.collect::<Vec<_>>().join(", ");
         let lines = advice.iter().cloned().chain(warnings).chain([printable(&facts)]);
@@ -279,7 +295,7 @@ impl<'r> Finding<'r> {
     }
 
     fn json(&self) -> Value {
-        let Self { server, advice, facts } = self;
+        let Self { server, advice, facts, unfinished } = self;
         let votes = votes(&server.answer);
         let memory = facts.memory.map(memory::json);
         let facts: HashMap<_, _> = facts.named().into_iter().collect();
@@ -290,6 +306,7 @@ impl<'r> Finding<'r> {
             "advice": advice,
             "facts": facts,
             "memory": memory,
+            "unfinished_requests": unfinished.map(records::json),
         })
     }
 }

@@ -10,6 +10,8 @@ use rustix::process::Signal;
 
 /// An argument is not valid (`EX_USAGE`).
 pub(crate) const USAGE: u8 = 64;
+/// An id is not that of an unfinished request (`EX_DATAERR`).
+pub(crate) const NO_REQUEST: u8 = 65;
 /// No majority of the lock servers votes (`EX_UNAVAILABLE`).
 pub(crate) const UNAVAILABLE: u8 = 69;
 /// The lock was lost, and the command was stopped (`EX_SOFTWARE`).

@@ -1,5 +1,6 @@
 //! `redlock`: runs a command under a distributed lock, and shows locks and their servers.
 
+mod confirm;
 mod doctor;
 mod failure;
 mod finish_resharding;
@@ -9,6 +10,7 @@ mod pages;
 mod prefix;
 mod provision;
 mod quarantine;
+mod records;
 mod release;
 mod report;
 mod retry;
@@ -29,6 +31,7 @@ use crate::failure::Failure;
 use crate::list::List;
 use crate::prefix::Prefix;
 use crate::quarantine::warn_of_forgotten_locks;
+use crate::records::Records;
 use crate::release::Release;
 use crate::report::{Format, Report, print, print_message};
 use crate::ring::Ring;
@@ -43,7 +46,9 @@ Exit codes:
   0    success
   1    `redlock doctor`: a majority of the lock servers grants locks, but not all of them
   64   an argument or a setting is invalid
-  69   too few lock servers grant locks, or a scheduled job was skipped because it may have run elsewhere
+  65   `redlock records`: an id is not that of an unfinished request
+  69   too few lock servers grant locks, the store of records has failed, or a scheduled job was skipped because it
+       may have run elsewhere
   70   the lock was lost or reached --max-hold, and the command was stopped
   71   the operating system reported an error
   75   the key is locked; `redlock run -E NUMBER` sets another code
@@ -171,6 +176,11 @@ enum Command {
     },
     /// Release a lock that another process holds
     Release(Release),
+    /// List, show and settle the unfinished requests of an idempotency layer
+    ///
+    /// If a service crashes during a request, nobody knows whether its work was done, so its retries get a 409. Find out
+    /// what happened, and store that outcome with `redlock records settle`.
+    Records(Records),
     /// Show which group of servers owns each key
     ///
     /// The result is computed from the settings. No server is contacted.
@@ -263,6 +273,7 @@ impl Cli {
                 let report = self.looking(async |redlock| release.report(redlock).await);
                 self.print_keys(report, &release.format).await
             }
+            Command::Records(records) => records.execute(&self.servers).await,
             Command::Ring(ring) => ring.execute(&self.config()?),
             Command::Completions { shell } => pages::completions(*shell),
             Command::Man { command } => pages::man(command.as_deref()),

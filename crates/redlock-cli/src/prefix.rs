@@ -82,10 +82,7 @@ impl Prefix {
     }
 
     pub(crate) fn name(&self) -> String {
-        match self.own.is_empty() {
-            true => "no key prefix".into(),
-            false => format!("key prefix {}", quoted(&self.own)),
-        }
+        name(&self.own)
     }
 
     /// Says on standard error if the servers don't know this prefix, and which others the search has found.
@@ -103,6 +100,14 @@ impl Prefix {
         };
         let article = if self.own.is_empty() { "" } else { "the " };
         print_message(&format!("this command has {article}{}{found}", self.name()));
+    }
+}
+
+/// Describes a prefix in a sentence.
+pub(crate) fn name(prefix: &[u8]) -> String {
+    match prefix.is_empty() {
+        true => "no key prefix".into(),
+        false => format!("key prefix {}", quoted(prefix)),
     }
 }
 

@@ -1,14 +1,13 @@
 //! `redlock release`: releases a lock that another process holds.
 
 use std::collections::HashSet;
-use std::io::{IsTerminal, Write, stderr, stdin};
 
 use clap::{ArgGroup, Args};
 use futures_util::future::join_all;
 use redlock_core::{Config, KeyReader, Redlock, Released, ServerReport, Token};
 use serde_json::json;
-use tokio::task::spawn_blocking;
 
+use crate::confirm::confirm;
 use crate::failure::{Failure, LOCKED, UNAVAILABLE, USAGE};
 use crate::inspect::{describe, inspect, slots};
 use crate::report::{Format, Report, printable};
@@ -97,19 +96,11 @@ impl Release {
         if self.yes {
             return Ok(());
         }
-        let _asked = writeln!(
-            stderr(),
+        let question = format!(
             "{holder}.\nThe holder may still be working. After the release, another process can lock the key \
-             and work at the same time.\nIs the holder stopped? [y/N]"
+             and work at the same time.\nIs the holder stopped?"
         );
-        // Read the answer on another thread, so that the runtime keeps running. Otherwise, connections to a primary
-        // that Sentinels named would be closed during the wait.
-        let answer = spawn_blocking(|| {
-            let mut answer = String::new();
-            let is_read = stdin().is_terminal() && stdin().read_line(&mut answer).is_ok();
-            is_read && matches!(answer.trim(), "y" | "Y" | "yes")
-        });
-        match answer.await.unwrap_or_default() {
+        match confirm(&question).await {
             true => Ok(()),
             false => Err(Failure::new(USAGE, "nothing was released: answer y, or add --yes")),
         }

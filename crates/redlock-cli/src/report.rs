@@ -31,7 +31,9 @@ impl Report {
         } else {
             printable_lines(&self.text)
         };
-        print(|out| writeln!(out, "{text}"))?;
+        if !text.is_empty() {
+            print(|out| writeln!(out, "{text}"))?;
+        }
         Ok(self.code)
     }
 }

@@ -75,6 +75,10 @@ impl Servers {
         self.read(ttl.unwrap_or(Duration::MAX)).map_err(|error| self.name_option(&error))
     }
 
+    pub(crate) fn has_key_prefix_option(&self) -> bool {
+        self.key_prefix.is_some()
+    }
+
     fn read(&self, ttl: Duration) -> Result<Config, ConfigError> {
         let options = self.options().into_iter().filter_map(|(variable, value)| {
             value.map(|value| (OsString::from(variable), OsString::from(value)))

@@ -1,6 +1,7 @@
 //! The advice of `doctor` and the patience of `run` follow the kind of a failure, and not the words in its message.
 
 use std::process::Stdio;
+use std::time::UNIX_EPOCH;
 
 use redlock_tests::{
     FakeServer, HANG, Proxy, RedisCluster, RedisServer, Reply, Sentinels, eventually, free_port,
@@ -170,18 +171,73 @@ async fn doctor_names_announced_addresses_that_it_can_not_reach() {
     says(&url, &["doctor", "--safety", "plain"], 0, &warning).await;
 }
 
+/// Stores an attempt as `RedisRecords` does.
+async fn store_attempt(server: &RedisServer, number: u8, started_at: u64) {
+    let (id, start, end) = (format!("{number:064x}"), started_at.to_string(), "99999999999");
+    let (key, fingerprint) = (format!("{{redlock}}:records:{id}"), "f".repeat(32));
+    server.run(&["HSET", &key, "version", "1", "state", "attempt", "token", "0"]).await;
+    server
+        .run(&["HSET", &key, "fingerprint", &fingerprint, "started_at", &start, "expires_at", end])
+        .await;
+    server.run(&["ZADD", "{redlock}:records:expiry", end, &id]).await;
+    server.run(&["ZADD", "{redlock}:records:unfinished", &start, &id]).await;
+}
+
 #[tokio::test]
-async fn doctor_counts_idempotency_records_and_warns_if_they_may_be_evicted() {
-    let server = RedisServer::start().await;
-    server.run(&["ZADD", "{redlock}:records:expiry", "1", "a", "1", "b"]).await;
-    server.run(&["ZADD", "{redlock}:records:unfinished", "1", "b"]).await;
+async fn doctor_has_a_line_for_unfinished_requests_and_counts_no_alias() {
+    let server = RedisServer::options().acl("user locks on >word ~* +@all -hgetall").start().await;
     says(&server.url(), &["provision"], 0, "the servers").await;
-    let counts = "idempotency records 2, unfinished records 1";
-    let text = says(&server.url(), &["doctor"], 0, counts).await;
+    store_attempt(&server, 1, 253_402_300_799).await;
+    let text = says(&server.url(), &["doctor"], 0, "idempotency records 1").await;
+    assert!(!text.to_lowercase().contains("unfinished"), "{text}");
+    store_attempt(&server, 2, 1).await;
+    store_attempt(&server, 3, UNIX_EPOCH.elapsed().unwrap().as_secs()).await;
+    let line = "\n  Unfinished requests: 2, of which 1 began more than 15 minutes ago. `redlock records list`";
+    says(&server.url(), &["doctor"], 0, line).await;
+    let restricted = server.url().replace("://", "://locks:word@");
+    says(&restricted, &["doctor"], 0, "\n  Unfinished requests: at most 3.").await;
+}
+
+#[tokio::test]
+async fn doctor_warns_of_a_missing_append_only_file_only_if_the_server_has_records() {
+    let server = RedisServer::start().await;
+    says(&server.url(), &["provision"], 0, "the servers").await;
+    let text = says(&server.url(), &["doctor"], 0, "votes").await;
     assert!(!text.contains("Warning"), "{text}");
-    server.config_set("maxmemory", "1gb").await;
-    server.config_set("maxmemory-policy", "allkeys-lru").await;
-    says(&server.url(), &["doctor"], 0, "Warning: Its policy may evict idempotency records").await;
+    store_attempt(&server, 1, 1).await;
+    says(&server.url(), &["doctor"], 0, "reports no append-only file").await;
+    server.config_set("appendonly", "yes").await;
+    let text = says(&server.url(), &["doctor"], 0, "Unfinished requests: 1").await;
+    assert!(!text.contains("Warning"), "{text}");
+}
+
+#[tokio::test]
+async fn doctor_warns_of_exactly_the_policies_that_the_store_refuses() {
+    let server = RedisServer::start().await;
+    store_attempt(&server, 1, 1).await;
+    for (policy, limit, is_refused) in [
+        ("optimistic-volatile", 0, true),
+        ("allkeys-lru", 1 << 30, true),
+        ("allkeys-lru", 0, false),
+        ("volatile-lru", 1 << 30, false),
+    ] {
+        let info = format!(
+            "# Memory\r\nused_memory:1\r\nmaxmemory:{limit}\r\nmaxmemory_policy:{policy}\r\n"
+        );
+        let vendor = FakeServer::in_front_of(&server, move |command| {
+            let has_memory = command.args().first().is_none_or(|section| section == "memory");
+            (command.name() == "INFO" && has_memory).then(|| Reply::Bulk(info.clone()))
+        });
+        eventually(HANG, policy, async || {
+            let doctor = redlock(&vendor.url(), "shop", &["doctor", "--json", "--safety", "plain"]);
+            let facts = ended(doctor).await.json()["servers"][0]["facts"].take();
+            let warning = facts["evictable records"].as_str().unwrap_or_default();
+            let is_right =
+                facts["maxmemory_policy"] == policy && warning.contains(policy) == is_refused;
+            if is_right { Ok(()) } else { Err(facts.to_string()) }
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

@@ -59,7 +59,7 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let some = list(&fleet, &["--json", "--limit", "1"]).await;
     assert_eq!((keys(&some), &some.json()["complete"]), (vec!["job".into()], &json!(false)));
     let text = list(&fleet, &[]).await.stdout;
-    assert!(text.contains("\njob      web-1  "), "{text}");
+    assert!(text.starts_with("job      web-1  "), "{text}");
     assert!(text.ends_with("\n3 keys are locked (key prefix \"app:\")\n"), "{text}");
 
     fleet.kill(1);

@@ -12,6 +12,8 @@ mod logins;
 mod lost_data;
 mod memory;
 mod prefixes;
+#[cfg(feature = "sql")]
+mod records;
 mod reports;
 mod scheduled_jobs;
 mod signals;

@@ -5,17 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, Response};
+use http::{HeaderMap, Response, StatusCode, response};
 use redlock_core::{Guard, Lease};
+use tokio::time::sleep;
 
 use super::credentials::Alias;
 use super::pending::PendingRecord;
+use super::record::unix_seconds;
 use super::record_id::RecordId;
 use super::settings::Settings;
 use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
+use crate::cause::root_cause;
 use crate::lock::{self, Access};
-use crate::store_call::in_time;
+use crate::store_call::{in_time, within};
+
+/// The pause between two passes of [`Recovery::run`], and its deadline for one request.
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The most requests that one pass of [`Recovery::run`] lists.
+const MOST_IN_A_PASS: usize = 10_000;
 
 pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fencing token, but the locks of this layer \
                            have no tokens: recover the request with a layer whose `Redlock` has `Safety::Guarded`";
@@ -23,8 +32,43 @@ pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fenc
 /// Finds interrupted requests and stores their outcome, so that their clients get a response.
 /// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`.
 ///
-/// Run a recovery task regularly, for example once a minute. Several instances may run the task at the same time,
-/// because each request is locked while it is recovered. Follow two rules:
+/// A recovery task looks up what each interrupted request has done:
+///
+#[cfg_attr(feature = "axum", doc = "```")]
+#[cfg_attr(not(feature = "axum"), doc = "```ignore")]
+/// # use std::time::Duration;
+/// # use axum::{Json, Router, body::Body, response::IntoResponse, routing::post};
+/// # use http::{Request, StatusCode};
+/// # use redlock_core::Redlock;
+/// # use tower::ServiceExt;
+/// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, RecordId};
+/// # async fn is_in_our_payments(_: RecordId) -> std::io::Result<bool> { Ok(true) }
+/// # async fn find_charge(_: RecordId) -> std::io::Result<Option<u64>> { Ok(Some(42)) }
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+/// # let pay = async |record: PendingRecord| record.leave_unfinished(StatusCode::GATEWAY_TIMEOUT.into_response());
+/// # let app: Router = Router::new().route("/payments", post(pay).layer(once.clone()));
+/// # let request = || Request::post("/payments").header("idempotency-key", "1").body(Body::empty());
+/// # for status in [504, 409] { assert_eq!(app.clone().oneshot(request()?).await?.status(), status); }
+/// let min_age = Duration::from_secs(15 * 60); // a charge that was sent arrives within this time or never
+/// # let min_age = min_age * 0;
+/// tokio::spawn(once.recovery().run(min_age, |recovery, id| async move {
+///     if is_in_our_payments(id).await? && let Some(request) = recovery.lock(&id).await? {
+///         match find_charge(id).await? {
+///             Some(charge) => request.complete_with((StatusCode::CREATED, Json(charge))).await?,
+///             None => request.abort().await?, // the next retry is handled
+///         };
+///     }
+///     Ok(())
+/// }));
+/// # tokio::time::sleep(Duration::from_secs(1)).await;
+/// # assert_eq!(app.oneshot(request()?).await?.status(), StatusCode::CREATED);
+/// # Ok(()) }
+/// ```
+///
+/// Several instances may run the task at the same time, because each request is locked while it is recovered. Follow two
+/// rules:
 ///
 /// - Recover only requests that you find in your own data, such as a table of payments that has the id of each record.
 ///   The store may also contain requests of other layers and services.
@@ -33,65 +77,7 @@ pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fenc
 ///   [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler), the last attempt is more recent than
 ///   [`started_at`](Attempt::started_at).
 ///
-/// ```
-/// use std::error::Error;
-/// use std::time::{Duration, SystemTime};
-///
-/// use http::{Response, StatusCode};
-/// use tower_redlock::idempotency::{RecordId, RecordStore, Recovery};
-///
-/// async fn recover<T: RecordStore>(
-///     recovery: Recovery<T>,
-///     min_age: Duration,
-/// ) -> Result<(), Box<dyn Error + Send + Sync>> {
-///     let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
-///     for (id, attempt) in recovery.unfinished(1000).await? {
-///         let is_recent = attempt.started_at + min_age.as_secs() > now;
-///         if is_recent || !is_in_our_payments(id).await {
-///             continue;
-///         }
-///         // `None` if the request is still running, or has finished by now.
-///         let Some(attempt) = recovery.lock(&id).await? else { continue };
-///         if was_charged(id).await {
-///             let mut response = Response::new("charged");
-///             *response.status_mut() = StatusCode::CREATED;
-///             attempt.complete(response).await?; // the client gets this response when it retries
-///         } else {
-///             attempt.abort().await?; // a retry is handled
-///         }
-///     }
-///     Ok(())
-/// }
-/// # async fn is_in_our_payments(_: RecordId) -> bool { true }
-/// # async fn was_charged(_: RecordId) -> bool { true }
-///
-/// # use axum::{Router, body::Body, routing::post};
-/// # use http::Request;
-/// # use redlock_core::Redlock;
-/// # use tower::ServiceExt;
-/// # use tower_redlock::Disconnect;
-/// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
-/// # let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new())
-/// #     .lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).wait(std::time::Duration::from_secs(9))))?;
-/// # let app: Router = Router::new()
-/// #     .route("/payments", post(std::future::pending::<()>).layer(once.clone()));
-/// # let request = || Request::post("/payments").header("idempotency-key", "1").body(Body::empty());
-/// # let charge = app.clone().oneshot(request()?);
-/// # let gone = tokio::time::timeout(std::time::Duration::from_millis(20), charge).await;
-/// # assert!(gone.is_err());
-/// # let retry = app.clone().oneshot(request()?).await?;
-/// # assert_eq!(retry.status(), StatusCode::CONFLICT);
-/// // A charge that was sent arrives within 15 minutes or never.
-/// recover(once.recovery(), Duration::from_secs(15 * 60)).await?;
-/// # assert_eq!(app.clone().oneshot(request()?).await?.status(), StatusCode::CONFLICT);
-/// # recover(once.recovery(), Duration::ZERO).await?;
-/// # let retry = app.oneshot(request()?).await?;
-/// # assert_eq!(retry.status(), StatusCode::CREATED);
-/// # assert!(once.recovery().unfinished(100).await?.is_empty());
-/// # Ok(()) }
-/// ```
+/// Without a task, an operator does the same with the command `redlock records`.
 pub struct Recovery<T> {
     lock: Arc<lock::Settings>,
     settings: Arc<Settings>,
@@ -105,6 +91,42 @@ impl<T> Recovery<T> {
 }
 
 impl<T: RecordStore> Recovery<T> {
+    /// Once a minute, calls `recover` for each unfinished request that began at least `min_age` ago. This future never
+    /// ends, so spawn it. [`Recovery`] has an example.
+    ///
+    /// The calls come one after the other, for the oldest 10,000 requests. The request is not locked yet, so that `recover`
+    /// can skip those of other services. If a call fails or takes more than a minute, the next pass repeats it, and the
+    /// other requests are still recovered. A pass with failures logs one warning.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future may be dropped at any time. That drops the running call of `recover`.
+    pub async fn run<F, R>(self, min_age: Duration, mut recover: F)
+    where
+        F: FnMut(Self, RecordId) -> R,
+        R: Future<Output = Result<(), BoxError>>,
+    {
+        loop {
+            let listed = self.unfinished(MOST_IN_A_PASS).await.inspect_err(|error| {
+                tracing::warn!(error = %root_cause(error), "the recovery could not list the unfinished requests, and tries again in a minute");
+            });
+            let now = unix_seconds(Duration::ZERO);
+            let (mut failures, mut first) = (0, None);
+            for (id, attempt) in listed.unwrap_or_default() {
+                if Duration::from_secs(now.saturating_sub(attempt.started_at)) >= min_age
+                    && let Err(error) = within(MINUTE, recover(self.clone(), id)).await
+                {
+                    failures += 1;
+                    first.get_or_insert((id, error));
+                }
+            }
+            if let Some((id, error)) = first {
+                tracing::warn!(failures, %id, error = %root_cause(&error), "the recovery of interrupted requests has failed, and is tried again in a minute");
+            }
+            sleep(MINUTE).await;
+        }
+    }
+
     /// Returns up to `limit` requests without a response, the oldest first. This includes requests that are still
     /// running, and the requests of all other layers and services that share the store. Requests of a layer with
     /// [`Unfinished::Rerun`](super::Unfinished::Rerun) are never listed, because that layer stores no attempts.
@@ -182,6 +204,15 @@ impl<T: RecordStore> Recovery<T> {
     }
 }
 
+impl Attempt {
+    /// Returns the id that this entry leads to, if the entry is no request but a
+    /// [second entry](crate::guide::without_caller#what-is-stored) of one. Such an entry needs no recovery.
+    #[must_use]
+    pub fn alias_of(&self) -> Option<RecordId> {
+        Alias::is(self).then(|| RecordId::from_bytes(*self.fingerprint.as_bytes()))
+    }
+}
+
 impl<T> Clone for Recovery<T> {
     fn clone(&self) -> Self {
         Self::new(Arc::clone(&self.lock), Arc::clone(&self.settings), Arc::clone(&self.store))
@@ -221,7 +252,8 @@ impl<T: RecordStore> LockedAttempt<T> {
         self.guard.lease()
     }
 
-    /// Stores the response of the request, and releases the lock. The client gets this response when it retries.
+    /// Stores the response of the request, and releases the lock. The client gets this response when it retries. For a
+    /// response of axum, use `complete_with`.
     ///
     /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the entry.
     ///
@@ -237,7 +269,57 @@ impl<T: RecordStore> LockedAttempt<T> {
         response: Response<B>,
     ) -> Result<WriteResult, BoxError> {
         let (parts, body) = response.into_parts();
-        let record = self.record.finished(&parts, Some((body.into(), HeaderMap::new())));
+        self.save(&parts, Some((body.into(), HeaderMap::new()))).await
+    }
+
+    /// Like [`complete`](Self::complete), for anything that a handler of axum can return.
+    ///
+    /// # Errors
+    ///
+    /// An error of the store, or a body that fails or exceeds the layer's
+    /// [`max_response_body`](super::IdempotencyLayer::max_response_body) or
+    /// [`max_response_wait`](super::IdempotencyLayer::max_response_wait). The outcome stays unknown then.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the response may or may not be stored.
+    #[cfg(feature = "axum")]
+    pub async fn complete_with(
+        self,
+        response: impl axum::response::IntoResponse,
+    ) -> Result<WriteResult, BoxError> {
+        let (parts, body) = response.into_response().into_parts();
+        let (mut body, settings) = (super::BufferedBody::unread(body), &self.record.settings);
+        body.read_for(settings.max_response_body, settings.max_response_wait).await;
+        let whole = body.as_whole().ok_or(
+            "the body of the response has failed, or exceeds `max_response_body` or `max_response_wait`: raise that \
+             limit, or call `complete_without_body`",
+        )?;
+        self.save(&parts, Some(whole)).await
+    }
+
+    /// Like [`complete`](Self::complete), if the work was done and only its status is known. Retries are not handled, and
+    /// get a 410 that names this status.
+    ///
+    /// # Errors
+    ///
+    /// An error of the store. The outcome stays unknown then.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the status may or may not be stored.
+    pub async fn complete_without_body(self, status: StatusCode) -> Result<WriteResult, BoxError> {
+        let (mut parts, ()) = Response::new(()).into_parts();
+        parts.status = status;
+        self.save(&parts, None).await
+    }
+
+    async fn save(
+        self,
+        parts: &response::Parts,
+        whole: Option<(Bytes, HeaderMap)>,
+    ) -> Result<WriteResult, BoxError> {
+        let record = self.record.finished(parts, whole);
         let written = in_time(self.store.save(&self.record.id, record, self.record.token)).await?;
         self.guard.release().await;
         Ok(written)

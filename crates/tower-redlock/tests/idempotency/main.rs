@@ -24,6 +24,7 @@ mod overload;
 mod postgresql;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod readme_service;
+mod recovery_task;
 #[cfg(feature = "bb8-redis")]
 mod redis_records;
 mod refused_locks;

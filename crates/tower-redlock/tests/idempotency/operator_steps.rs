@@ -1,4 +1,5 @@
-//! The commands in the guide's section "What to do about a 409", run as they are written there.
+//! The statements with which released guides have operators settle a request by hand. Runbooks have copied them, so they must
+//! keep working as they are written here.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -17,14 +18,39 @@ use tower_redlock::idempotency::{
 
 use crate::{TIMEOUT, keyed, send};
 
+const SQL: &str = "\
+-- List the unfinished requests, with their start in Unix time.
+SELECT id, unfinished_since FROM idempotency_records WHERE unfinished_since < 253402300799 ORDER BY unfinished_since;
+
+-- No work was done.
+DELETE FROM idempotency_records WHERE id = '<id>' AND unfinished_since IS NOT NULL RETURNING 1;
+
+-- The work was done.
+UPDATE idempotency_records SET status = 201, unfinished_since = NULL WHERE id = '<id>' AND unfinished_since IS NOT NULL RETURNING 1;
+";
+
+const SHELL: &str = r#"# List the unfinished requests, with their start in Unix time.
+redis-cli -u "$URL" ZRANGEBYSCORE '{redlock}:records:unfinished' 0 '(253402300799' WITHSCORES
+
+# No work was done.
+redis-cli -u "$URL" EVAL "if redis.call('HGET', KEYS[1], 'state') ~= 'attempt' then return 0 end
+  redis.call('DEL', KEYS[1])
+  redis.call('ZREM', KEYS[2], ARGV[1])
+  return 1" 2 "{redlock}:records:$ID" '{redlock}:records:unfinished' "$ID"
+
+# The work was done.
+redis-cli -u "$URL" EVAL "if redis.call('HGET', KEYS[1], 'state') ~= 'attempt' then return 0 end
+  redis.call('HSET', KEYS[1], 'state', 'no-body', 'status', '201', 'started_at', '')
+  redis.call('ZREM', KEYS[2], ARGV[1])
+  return 1" 2 "{redlock}:records:$ID" '{redlock}:records:unfinished' "$ID"
+"#;
+
 /// Follows the steps for two interrupted requests. `run` gets a command and an id, and returns the output.
-async fn follow_the_guide(
+async fn follow_the_runbook(
     store: impl RecordStore,
-    language: &str,
+    block: &str,
     run: impl AsyncFn(&str, &str) -> String,
 ) {
-    let guide = include_str!("../../src/guide/interrupted_requests.md");
-    let block = guide.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
     let [list, no_work, work_done] = block.split("\n\n").collect::<Vec<_>>()[..] else { panic!() };
 
     let handled = Arc::new(Mutex::new(Vec::new()));
@@ -69,7 +95,7 @@ async fn the_commands_of_the_guide_recover_requests_in_sqlite_and_postgresql() {
         let records = eventually(TIMEOUT, "the database accepts connections", connect).await;
         records.create_table().await.unwrap();
         let pool = AnyPool::connect(&url).await.unwrap();
-        follow_the_guide(records, "sql\n", async |command, id| {
+        follow_the_runbook(records, SQL, async |command, id| {
             let statement = sqlx::query(AssertSqlSafe(command.trim().replace("<id>", id)));
             let rows = statement.fetch_all(&pool).await.unwrap();
             let first_column = |row: &sqlx::any::AnyRow| {
@@ -85,7 +111,7 @@ async fn the_commands_of_the_guide_recover_requests_in_sqlite_and_postgresql() {
 async fn the_commands_of_the_guide_recover_requests_in_redis() {
     let server = RedisServer::start().await;
     let records = RedisRecords::connect(&server.url()).await.unwrap();
-    follow_the_guide(records, "sh\n", async |command, id| {
+    follow_the_runbook(records, SHELL, async |command, id| {
         let mut shell = Command::new("sh");
         let output = shell.args(["-c", command]).env("URL", server.url()).env("ID", id).output();
         let output = output.unwrap();

@@ -102,11 +102,22 @@ impl SharedConnection {
     /// The configuration has no server or several. The error has this `fix`.
     pub fn to_server_of(config: &Config, fix: &str) -> Result<Self, ConfigError> {
         let servers: Vec<_> = config.all_groups().flat_map(|group| group.servers()).collect();
-        let age = (config.max_ttl() / 2).clamp(SHORTEST_AGE, LONGEST_AGE);
         match servers[..] {
-            [server] => Ok(Self::new(server.clone(), age)),
+            [server] => Ok(Self::new(server.clone(), Self::age_for(config))),
             _ => Err(ConfigError::new("servers", format!("{} servers", servers.len()), fix)),
         }
+    }
+
+    /// Prepares a connection to the server of a configuration that has this address in reports.
+    #[must_use]
+    pub fn to_address_in(config: &Config, address: &str) -> Option<Self> {
+        let mut servers = config.all_groups().flat_map(|group| group.servers());
+        let server = servers.find(|server| server.address() == address)?;
+        Some(Self::new(server.clone(), Self::age_for(config)))
+    }
+
+    fn age_for(config: &Config) -> Duration {
+        (config.max_ttl() / 2).clamp(SHORTEST_AGE, LONGEST_AGE)
     }
 
     /// Prepares a connection with the settings of a pool.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::Failure;
+use super::error::{Failure, Kind};
 
 /// The beginnings of the lines that the script reads.
 const SCRIPT_FIELDS: [&str; 2] = ["role:", "maxmemory"];
@@ -46,15 +46,30 @@ impl Info {
 
     /// Warns about a server that may lose records.
     pub(super) fn warn(&self) {
-        if self.field("maxmemory_policy").is_none_or(str::is_empty) {
-            tracing::warn!(
-                "`RedisRecords` can't check whether Redis evicts records, because `INFO` is forbidden or has no `maxmemory_policy`: make sure that the policy is `noeviction` or `volatile-*`"
-            );
+        for (_, risk) in self.risks() {
+            tracing::warn!("{risk}");
         }
-        if self.field("aof_enabled") != Some("1") {
-            tracing::warn!(
-                "the Redis of `RedisRecords` reports no append-only file, so a restart may lose records, and their requests would be handled again: set `appendonly yes`"
-            );
-        }
+    }
+
+    /// The refusal and the warnings, each after its name in the report of `redlock doctor`.
+    pub(super) fn diagnose(&self) -> Vec<(&'static str, String)> {
+        let refusal = self.check().err().map(|failure| {
+            let is_replica = failure.kind == Kind::WrongServer;
+            let name = if is_replica { "records on a replica" } else { "evictable records" };
+            (name, format!("new requests that need an idempotency record are refused: {failure}"))
+        });
+        refusal.into_iter().chain(self.risks().map(|(name, risk)| (name, risk.into()))).collect()
+    }
+
+    fn risks(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let unknown_policy = self.field("maxmemory_policy").is_none_or(str::is_empty).then_some((
+            "unchecked records",
+            "`RedisRecords` can't check whether Redis evicts records, because `INFO` is forbidden or has no `maxmemory_policy`: make sure that the policy is `noeviction` or `volatile-*`",
+        ));
+        let no_file = (self.field("aof_enabled") != Some("1")).then_some((
+            "records without an append-only file",
+            "the Redis of `RedisRecords` reports no append-only file, so a restart may lose records, and their requests would be handled again: set `appendonly yes`",
+        ));
+        unknown_policy.into_iter().chain(no_file)
     }
 }

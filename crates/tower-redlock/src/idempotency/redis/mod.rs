@@ -20,7 +20,7 @@ use bb8_redis::redis::aio::MultiplexedConnection;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use redlock_core::client_for_records::{Reply, SharedConnection};
-use redlock_core::{ConfigError, FencingToken, Redlock};
+use redlock_core::{Config, ConfigError, FencingToken, Redlock};
 use tokio::time::{Instant, sleep};
 
 pub(super) use self::error::is_refused;
@@ -125,6 +125,22 @@ impl RedisRecords {
     /// The future may be dropped at any time.
     pub async fn connect(url: &str) -> io::Result<Self> {
         url::connect(url).await.map(Self::at)
+    }
+
+    /// For the program `redlock`: creates a store on the lock server with this address, with the key prefix of the locks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_lock_server(config: &Config, address: &str) -> Option<Self> {
+        let records = Self::on(&SharedConnection::to_address_in(config, address)?);
+        records.inherit_key_prefix(config.key_prefix());
+        Some(records)
+    }
+
+    /// For `redlock doctor`: returns why the store refuses its server or warns of it, each after a name. It is empty if the
+    /// server does not answer.
+    #[doc(hidden)]
+    pub async fn diagnose(&self) -> Vec<(&'static str, String)> {
+        self.place().read_info().await.map(|info| info.diagnose()).unwrap_or_default()
     }
 
     fn on(server: &SharedConnection) -> Self {

@@ -1,0 +1,371 @@
+//! `redlock records` on the records of a service.
+
+use std::env::{current_exe, var};
+use std::future::pending;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::response::IntoResponse;
+use axum::routing::post;
+use http::{HeaderMap, Request, StatusCode, request::Parts};
+use redlock_core::{Config, Redlock, Safety};
+use redlock_tests::{Fleet, HANG, Postgres, eventually, guarded_config, provision};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Command;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+use tower::ServiceExt;
+use tower_redlock::idempotency::{
+    Attempt, Existing, Fingerprint, IdempotencyLayer, PendingRecord, RecordStore, RedisRecords,
+    SqlRecords,
+};
+
+use super::{Ended, SECRET, code, ended, in_terminal, with_servers};
+
+const PREFIX: &str = "shop:";
+
+const IN_FLIGHT: usize = 200;
+
+/// Runs `redlock records` with the prefix of the service, unless the arguments have another one.
+async fn records(fleet: &Fleet, store: &str, arguments: &[&str], input: &str) -> Ended {
+    let mut command = with_servers(fleet, &[&["records"], arguments].concat());
+    command.env("REDLOCK_KEY_PREFIX", PREFIX).env("IDEMPOTENCY_STORE", store);
+    let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+    // The program may end without reading.
+    let _written = child.stdin.take().unwrap().write_all(input.as_bytes()).await;
+    let output = timeout(3 * HANG, child.wait_with_output()).await.unwrap().unwrap();
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert!(!stdout.contains(SECRET) && !stderr.contains(SECRET), "{stdout}{stderr}");
+    Ended { code: code(output.status), stdout, stderr }
+}
+
+/// The JWT gives each request of a layer without `caller` an alias.
+async fn pay(app: &Router, key: &str) -> u16 {
+    let request = Request::post("/").header("idempotency-key", key);
+    let request = request.header("authorization", "Bearer e30.eyJzdWIiOiJhIn0.c2ln");
+    app.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap().status().as_u16()
+}
+
+/// A service whose handler reports the id of each request, and never returns if `hangs`.
+async fn bank(locks: &str, store: &str, hangs: bool) -> (Router, mpsc::Receiver<String>) {
+    let config = Config::servers([locks]).key_prefix(PREFIX).ttl(Duration::from_secs(4));
+    let redlock = Redlock::new(config.server_deadline(Duration::from_secs(1)).build().unwrap());
+    provision(&redlock).await;
+    let (report, handled) = mpsc::channel(IN_FLIGHT);
+    let handler = post(async move |record: PendingRecord| {
+        report.send(record.id().to_string()).await.unwrap();
+        if hangs {
+            pending::<()>().await;
+        }
+        StatusCode::CREATED
+    });
+    let ann = |_: &Parts| Some("ann");
+    let handler = if store.is_empty() {
+        let store = RedisRecords::from_redlock(&redlock).unwrap();
+        handler.layer(IdempotencyLayer::new(redlock, store).caller(ann))
+    } else {
+        let store =
+            eventually(HANG, "the database", async || SqlRecords::connect(store).await).await;
+        store.create_table().await.unwrap();
+        handler.layer(IdempotencyLayer::new(redlock, store).caller(ann))
+    };
+    (Router::new().route("/", handler), handled)
+}
+
+#[tokio::test]
+#[ignore = "the process that other tests kill"]
+async fn service_with_requests_in_flight() {
+    let (Ok(locks), Ok(store)) = (var("CRASH_LOCKS"), var("CRASH_STORE")) else { return };
+    let (app, mut handled) = bank(&locks, &store, true).await;
+    for key in 0..IN_FLIGHT {
+        let app = app.clone();
+        tokio::spawn(
+            async move { while matches!(pay(&app, &key.to_string()).await, 423 | 503) {} },
+        );
+        println!("\nin flight: {}", handled.recv().await.unwrap());
+    }
+    pending().await
+}
+
+async fn settles_a_crash(store: &str) {
+    let fleet = Fleet::start(1).await;
+    let mut service = Command::new(current_exe().unwrap());
+    service.args([
+        "records::service_with_requests_in_flight",
+        "--exact",
+        "--ignored",
+        "--nocapture",
+    ]);
+    service.env("CRASH_LOCKS", fleet[0].url()).env("CRASH_STORE", store);
+    let mut service = service.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let (mut lines, mut ids) = (BufReader::new(service.stdout.take().unwrap()).lines(), Vec::new());
+    while ids.len() < IN_FLIGHT {
+        let line = timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap();
+        ids.extend(line.strip_prefix("in flight: ").map(str::to_owned));
+    }
+    service.kill().await.unwrap();
+    // The provider has charged all but each tenth.
+    let is_charged = |key: usize| !key.is_multiple_of(10);
+    let charged: Vec<_> =
+        (0..IN_FLIGHT).filter(|key| is_charged(*key)).map(|key| &*ids[key]).collect();
+
+    let (app, mut handled) = bank(&fleet[0].url(), store, false).await;
+    let retry = async |key: usize| {
+        eventually(HANG, "a final answer", async || match pay(&app, &key.to_string()).await {
+            status @ (423 | 503) => Err(status.to_string()),
+            status => Ok(status),
+        })
+        .await
+    };
+    eventually(HANG, "the locks to expire", async || {
+        let locks = ended(with_servers(&fleet, &["ls", "--key-prefix", PREFIX])).await;
+        locks.stdout.starts_with("no key is locked")
+    })
+    .await;
+    assert_eq!(retry(1).await, 409);
+    let shown = records(&fleet, store, &["show", &ids[1], "--json"], "").await.json();
+    assert_eq!(shown["state"], "unfinished", "{shown}");
+    let listed = records(&fleet, store, &["list"], "").await;
+    assert_eq!(listed.stdout.lines().count(), IN_FLIGHT, "{listed:?}");
+
+    let done = records(&fleet, store, &["settle", "--done", "--json"], &charged.join("\n")).await;
+    assert_eq!((done.code, &done.json()["settled"]), (Some(0), &charged.len().into()), "{done:?}");
+    let rest = records(&fleet, store, &["list"], "").await.stdout;
+    let not_done = records(&fleet, store, &["settle", "--not-done", "--yes"], &rest).await;
+    assert_eq!(not_done.code, Some(0), "{not_done:?}");
+    assert_eq!(records(&fleet, store, &["list"], "").await.stdout, "");
+
+    for (key, id) in ids.iter().enumerate() {
+        let expected = if is_charged(key) { (410, None) } else { (201, Some(id.clone())) };
+        assert_eq!((retry(key).await, handled.try_recv().ok()), expected, "{key}");
+    }
+    let shown = records(&fleet, store, &["show", &ids[1]], "").await.stdout;
+    assert!(shown.contains("status 201, and retries get a 410"), "{shown}");
+}
+
+#[tokio::test]
+async fn a_crash_with_200_requests_in_flight_is_settled_in_redis() {
+    settles_a_crash("").await;
+}
+
+#[tokio::test]
+async fn a_crash_with_200_requests_in_flight_is_settled_in_sqlite() {
+    let directory = tempfile::tempdir().unwrap();
+    settles_a_crash(&format!("sqlite://{}/records.db", directory.path().display())).await;
+}
+
+#[tokio::test]
+async fn a_crash_with_200_requests_in_flight_is_settled_in_postgresql() {
+    settles_a_crash(&Postgres::start().url("postgres")).await;
+}
+
+/// A service with records in Redis. The key `running` waits at the gate, `paid` gets a 201, and others stay unfinished.
+struct Shop {
+    fleet: Fleet,
+    redlock: Redlock,
+    store: RedisRecords,
+    gate: Arc<Semaphore>,
+    handled: Arc<Mutex<Vec<String>>>,
+}
+
+impl Shop {
+    async fn start(safety: Safety) -> Self {
+        let fleet = Fleet::start(1).await;
+        let config = guarded_config(fleet.urls()).key_prefix(PREFIX).safety(safety);
+        let redlock = Redlock::new(config.build().unwrap());
+        if safety == Safety::Guarded {
+            provision(&redlock).await;
+        }
+        let store = RedisRecords::from_redlock(&redlock).unwrap();
+        Self { fleet, redlock, store, gate: Arc::new(Semaphore::new(0)), handled: Arc::default() }
+    }
+
+    fn layer(&self) -> IdempotencyLayer<RedisRecords> {
+        IdempotencyLayer::new(self.redlock.clone(), self.store.clone())
+    }
+
+    fn app(&self, layer: IdempotencyLayer<RedisRecords>) -> Router {
+        let (gate, handled) = (Arc::clone(&self.gate), Arc::clone(&self.handled));
+        let handler = async move |record: PendingRecord, headers: HeaderMap| {
+            handled.lock().unwrap().push(record.id().to_string());
+            match headers["idempotency-key"].as_bytes() {
+                b"running" => gate.acquire().await.unwrap().forget(),
+                b"paid" => {}
+                _ => return record.leave_unfinished(StatusCode::GATEWAY_TIMEOUT.into_response()),
+            }
+            (StatusCode::CREATED, SECRET).into_response()
+        };
+        Router::new().route("/", post(handler).layer(layer))
+    }
+
+    /// Sends a request, and returns its id once its lock is free.
+    async fn handle(&self, app: &Router, key: &str, status: u16) -> String {
+        eventually(HANG, key, async || pay(app, key).await == status).await;
+        eventually(HANG, "the release", async || {
+            self.fleet[0].keys().await.iter().all(|key| !key.contains("idempotency:"))
+        })
+        .await;
+        self.handled.lock().unwrap().last().unwrap().clone()
+    }
+
+    async fn run(&self, arguments: &[&str]) -> Ended {
+        records(&self.fleet, "", arguments, "").await
+    }
+
+    /// All entries, byte by byte.
+    async fn stored(&self) -> Vec<(String, Vec<Vec<u8>>)> {
+        let server = &self.fleet[0];
+        let ids = server.try_run::<Vec<String>>("ZRANGE shop:{redlock}:records:expiry 0 -1").await;
+        let mut entries = Vec::new();
+        for id in ids.unwrap() {
+            let fields = server.try_run(&format!("HGETALL shop:{{redlock}}:records:{id}")).await;
+            entries.push((id, fields.unwrap()));
+        }
+        entries
+    }
+}
+
+#[tokio::test]
+async fn a_running_request_is_settled_neither_under_its_prefix_nor_under_an_unknown_one() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let app = shop.app(shop.layer());
+    let running = tokio::spawn(async move { pay(&app, "running").await });
+    let began = async || shop.handled.lock().unwrap().first().cloned();
+    let (id, before) = (eventually(HANG, "the handler", began).await, shop.stored().await);
+    for outcome in ["--done", "--not-done"] {
+        let settle = ["settle", outcome, "--yes", "--store-prefix", PREFIX, &id];
+        let locked = shop.run(&settle).await;
+        assert!(locked.code == Some(75) && locked.stdout.contains("is locked"), "{locked:?}");
+        for prefix in ["", "shop"] {
+            let refused = shop.run(&[&settle[..], &["--key-prefix", prefix]].concat()).await;
+            assert_eq!(refused.code, Some(64), "{refused:?}");
+            assert!(refused.stderr.contains("don't know this key prefix"), "{refused:?}");
+        }
+    }
+    assert_eq!(shop.stored().await, before);
+    shop.gate.add_permits(1);
+    assert_eq!(running.await.unwrap(), 201);
+}
+
+#[tokio::test]
+async fn in_the_plain_mode_the_operator_has_to_name_the_prefix() {
+    let shop = Shop::start(Safety::Plain).await;
+    let app = shop.app(shop.layer());
+    let id = shop.handle(&app, "lost", 504).await;
+    let settle = ["settle", "--done", "--safety", "plain", &id];
+    let refused = shop.run(&settle).await;
+    assert!(refused.code == Some(64) && refused.stderr.contains("--key-prefix"), "{refused:?}");
+    let settled = shop.run(&[&settle[..], &["--key-prefix", PREFIX]].concat()).await;
+    assert_eq!((settled.code, pay(&app, "lost").await), (Some(0), 410), "{settled:?}");
+}
+
+#[tokio::test]
+async fn not_done_needs_the_confirmation_of_the_operator() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let app = shop.app(shop.layer());
+    let id = shop.handle(&app, "lost", 504).await;
+    let before = shop.stored().await;
+    // A pipe is no person.
+    for (arguments, input) in
+        [(&["settle", "--not-done"][..], &*id), (&["settle", "--not-done", &id], "y\n")]
+    {
+        let refused = records(&shop.fleet, "", arguments, input).await;
+        assert!(refused.code == Some(64) && refused.stderr.contains("--yes"), "{refused:?}");
+    }
+    for (answer, expected) in [("\n", 64), ("y\n", 0)] {
+        assert_eq!(shop.stored().await, before);
+        let shell = format!("$PROGRAM records settle --not-done {id} --key-prefix {PREFIX}");
+        let mut asked = in_terminal(&shop.fleet, &shell).spawn().unwrap();
+        let mut keyboard = asked.stdin.take().unwrap();
+        keyboard.write_all(answer.as_bytes()).await.unwrap();
+        let output = timeout(HANG, asked.wait_with_output()).await.unwrap().unwrap();
+        assert_eq!(output.status.code(), Some(expected), "{output:?}");
+    }
+    assert_eq!((pay(&app, "lost").await, shop.handled.lock().unwrap().len()), (504, 2));
+}
+
+#[tokio::test]
+async fn done_gives_retries_a_410_that_names_the_status() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let app = shop.app(shop.layer());
+    let id = shop.handle(&app, "lost", 504).await;
+    for status in ["401", "403", "102", "paid"] {
+        assert_eq!(shop.run(&["settle", "--done", "--status", status, &id]).await.code, Some(64));
+    }
+    let expiry = async || shop.run(&["show", &id, "--json"]).await.json()["expires_at"].clone();
+    let before = expiry().await;
+    let settled = shop.run(&["settle", "--done", "--status", "402", &id, &id]).await;
+    assert_eq!((settled.code, pay(&app, "lost").await), (Some(0), 410), "{settled:?}");
+    let shown = shop.run(&["show", &id, "--json"]).await.json();
+    assert!(shown["status"] == 402 && shown["has_body"] == false, "{shown}");
+    assert_eq!((expiry().await, shop.handled.lock().unwrap().len()), (before, 1));
+}
+
+#[tokio::test]
+async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let named = shop.layer().caller(|_: &Parts| Some("ann")).previously_without_caller();
+    let (guessing, named) = (shop.app(shop.layer()), shop.app(named));
+    let paid = shop.handle(&guessing, "paid", 201).await;
+    let lost = [shop.handle(&guessing, "a", 504).await, shop.handle(&named, "b", 504).await];
+    let (expired, fingerprint) =
+        ("e".repeat(64).parse().unwrap(), Fingerprint::from_bytes([0; 32]));
+    shop.store
+        .begin(&expired, Attempt::new(fingerprint, 1, 2), Existing::Keep, None)
+        .await
+        .unwrap();
+    let before = shop.stored().await;
+
+    let listed = shop.run(&["list"]).await.stdout;
+    assert!(listed.lines().count() == 2 && lost.iter().all(|id| listed.contains(id)), "{listed}");
+    assert_eq!(shop.run(&["list", "--older-than", "1h"]).await.stdout, "");
+    assert_eq!(shop.run(&["list", "--limit", "1", "--json"]).await.json()["complete"], false);
+    assert!(shop.run(&["show", &paid]).await.stdout.contains("retries get that response"));
+
+    let others = before.iter().map(|(id, _)| &**id).filter(|id| !listed.contains(id));
+    let others = others.collect::<Vec<_>>().join("\n");
+    for outcome in ["--done", "--not-done"] {
+        let told = records(&shop.fleet, "", &["settle", outcome, "--yes", "--json"], &others).await;
+        let json = told.json();
+        let count = |result| {
+            json["requests"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|one| one["result"] == result)
+                .count()
+        };
+        assert_eq!(
+            (told.code, ["finished", "alias", "missing"].map(count)),
+            (Some(65), [2, 3, 1]),
+            "{json}"
+        );
+    }
+    let told = records(&shop.fleet, "", &["settle", "--done"], &others).await.stdout;
+    assert!(lost.iter().all(|id| told.contains(&format!("its request has the id {id}"))), "{told}");
+    // An invalid line stops the lines before it too.
+    let invalid = format!("{}\nredis://:{SECRET}@host", lost[0]);
+    assert_eq!(records(&shop.fleet, "", &["settle", "--done"], &invalid).await.code, Some(64));
+    assert_eq!(shop.stored().await, before);
+}
+
+#[tokio::test]
+async fn a_wrong_store_is_an_error_and_is_not_created() {
+    let (fleet, directory) = (Fleet::start(3).await, tempfile::tempdir().unwrap());
+    let missing = format!("sqlite://{}/missing.db", directory.path().display());
+    for (store, code, text) in [
+        (&*missing, 69, "can't read the records in SQLite"),
+        (&format!("{missing}?mode=rwc"), 69, "can't read the records in SQLite"),
+        (&format!("mysql://app:{SECRET}@127.0.0.1/shop"), 64, "has to begin with"),
+        ("", 64, "several lock servers"),
+        (&fleet[1].url(), 0, "0 unfinished requests in Redis (key prefix \"shop:\")"),
+    ] {
+        let told = records(&fleet, store, &["list"], "").await;
+        assert!(told.code == Some(code) && told.stderr.contains(text), "{told:?}");
+    }
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+}
