@@ -48,15 +48,6 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
     Some(format!("Its memory is {percent}% full. {effect}"))
 }
 
-/// The warning if `RedisRecords` refuses the server, which locks can still use.
-pub(super) fn warning_on_records(facts: &ServerFacts) -> Option<(&'static str, String)> {
-    let memory = facts.memory.filter(|_| facts.has_records)?;
-    let warning = "Its policy may evict idempotency records, so services refuse new requests that need one. Set \
-                   `maxmemory-policy` to `noeviction` or `volatile-lru`.";
-    (memory.evicts_all_keys && memory.limit.is_some())
-        .then(|| ("evictable records", warning.into()))
-}
-
 pub(super) fn json(memory: MemoryFacts) -> Value {
     json!({
         "used_bytes": memory.used,

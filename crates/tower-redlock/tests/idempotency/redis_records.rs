@@ -630,3 +630,27 @@ async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
     server.restart_torn(0).await;
     assert_eq!(crate::support::text(send(&app, keyed("k"), "").await).await, first);
 }
+
+#[tokio::test]
+async fn a_server_that_comes_back_empty_logs_a_warning_and_a_first_start_does_not() {
+    own_process!();
+    const EMPTY: &str = "WARN redlock_core::node::state: server has lost all of its data";
+    let (log, server) = (Log::listen(Level::INFO), RedisServer::start().await);
+    let redlock = Redlock::new(guarded_config([server.url()]).build().unwrap());
+    let is_logged = async || !log.lines("server is in quarantine").is_empty();
+    eventually(TIMEOUT, "the first quarantine", is_logged).await;
+    for losses in 0..2 {
+        redlock_tests::provision(&redlock).await;
+        redlock_tests::all_vote(&redlock).await;
+        assert_eq!(log.lines(EMPTY).len(), losses, "{}", log.text());
+        match losses {
+            0 => server.run(&["FLUSHALL"]).await,
+            _ => server.restart().await,
+        }
+        eventually(TIMEOUT, "the warning", async || {
+            let _refused = redlock.try_lock("order").await;
+            if log.lines(EMPTY).len() > losses { Ok(()) } else { Err(log.text()) }
+        })
+        .await;
+    }
+}
