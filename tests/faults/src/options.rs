@@ -63,9 +63,10 @@ pub struct Options {
     #[arg(long, value_name = "POLICY", help_heading = "Faults")]
     #[arg(conflicts_with_all = ["cluster", "growth", "only"])]
     pub full_cache: Option<String>,
-    /// The stores of idempotency records that are overloaded, separated by commas.
+    /// The stores of idempotency records that are overloaded, separated by commas. In a debug build, each needs a
+    /// quarter of a processor.
     #[arg(long, value_enum, value_delimiter = ',', help_heading = "Faults")]
-    #[arg(default_value = "postgres,sqlite,redis")]
+    #[arg(default_value = "postgres")]
     pub records: Vec<Records>,
     /// The average interval between faults.
     #[arg(long, value_parser = parse_duration, default_value = "400ms", help_heading = "Faults")]

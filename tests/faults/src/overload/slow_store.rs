@@ -1,6 +1,6 @@
 //! A real database that runs a fixed number of statements a second, for all its clients together.
 //!
-//! Statements wait instead of using the processor, so the capacity is the same on a busy machine.
+//! Statements wait instead of using the processor, so the capacity does not depend on the speed of the machine.
 
 use std::io;
 use std::sync::Arc;
@@ -83,7 +83,8 @@ impl SlowStore {
         match &self.database {
             Database::Postgres { .. } => {
                 let url = format!("postgres://redlock@127.0.0.1:{port}/postgres?sslmode=disable");
-                Store::Sql(SqlRecords::connect(&url).await.expect("PostgreSQL answers"))
+                let connect = async || SqlRecords::connect(&url).await;
+                Store::Sql(eventually(HANG, "PostgreSQL answers through the relay", connect).await)
             }
             Database::Redis { .. } => {
                 let records = RedisRecords::connect(&format!("redis://127.0.0.1:{port}")).await;
