@@ -3,7 +3,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use redlock_core::internals::resolve_by;
@@ -64,6 +64,18 @@ impl Service {
         self.resolver.1.notify_all();
     }
 
+    /// Connects again and again, until connections no longer share the last answer of the resolver. They do that for a
+    /// second, which begins with the next connection if the lookup was late.
+    async fn outlives_the_last_answer(&self) {
+        let mut first_connection = None;
+        eventually(HANG, "the last answer to be too old", async || {
+            self.proxy.cut().await;
+            all_answer(&self.redlock).await;
+            first_connection.get_or_insert_with(Instant::now).elapsed() > Duration::from_secs(1)
+        })
+        .await;
+    }
+
     /// Breaks connections until a new one fails with this reason. On a busy machine any lookup can be late.
     async fn is_refused(&self, reason: &str) {
         eventually(HANG, reason, async || {
@@ -81,6 +93,7 @@ async fn a_lock_outlives_broken_connections_while_the_resolver_gives_no_answer()
         let service = Service::start(host, safety).await;
         let guard = service.redlock.lock("job").wait(HANG).await.unwrap();
         service.resolve(reply);
+        service.outlives_the_last_answer().await;
         for _ in 0..2 {
             service.proxy.cut().await;
             eventually(HANG, host, async || guard.extend(LONG).await).await;
@@ -114,8 +127,7 @@ async fn a_late_answer_of_the_resolver_replaces_the_last_known_address() {
     let new_address = Ipv4Addr::new(127, 0, 0, 2);
     let moved = TcpListener::bind((new_address, service.proxy.port())).await.unwrap();
     service.resolve(Reply::Hang);
-    service.proxy.cut().await;
-    eventually(HANG, "the last known address", async || service.redlock.inspect("job").await).await;
+    service.outlives_the_last_answer().await;
     service.resolve(Reply::Address(new_address));
     let reconnects = eventually(HANG, "a connection to the new address", async || {
         service.proxy.cut().await;
@@ -134,11 +146,7 @@ async fn another_server_at_the_last_known_address_grants_no_lock() {
     let service = Service::start("reused.test", Safety::Plain).await;
     let other = RedisServer::start().await;
     service.resolve(Reply::Hang);
-    // A lookup that was late may have left an answer, which the next connection takes.
-    for _ in 0..3 {
-        service.proxy.cut().await;
-        all_answer(&service.redlock).await;
-    }
+    service.outlives_the_last_answer().await;
     service.proxy.lead_to(&[&other]).await;
     eventually(HANG, "the refusal", async || {
         let shown = service.redlock.try_lock("job").await.unwrap_err().to_string();

@@ -1,5 +1,7 @@
 //! A primary with a replica behind one host name, which moves to the replica at a failover.
 
+mod lookups;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -267,10 +269,14 @@ async fn a_primary_that_is_cut_off_at_an_ip_address_allows_a_second_lock_and_is_
 
 /// Whether `redlock doctor` shows the warning.
 async fn is_warned_of(config: &redlock_core::Config) -> bool {
+    has_fact(config, "cut-off primary").await
+}
+
+async fn has_fact(config: &redlock_core::Config, fact: &str) -> bool {
     let facts = eventually(HANG, "the facts of the server", async || {
         KeyReader::connect(config).await.remove(0).remove(0)?.facts(config).await
     });
-    facts.await.iter().any(|(name, _)| *name == "cut-off primary")
+    facts.await.iter().any(|(name, _)| *name == fact)
 }
 
 #[tokio::test]
@@ -387,6 +393,8 @@ async fn a_connection_to_the_last_known_address_ends_when_the_resolver_names_ano
     let (pair, resolver) = (Pair::without_replication().await, Resolver::of("returns.test"));
     let _first = connected(plain_config(pair.url("returns.test"))).await;
     resolver.answer(Reply::Error("Temporary failure in name resolution"));
+    let before = resolver.lookups();
+    eventually(HANG, "a lookup without an answer", async || resolver.lookups() > before).await;
     let second = connected(plain_config(pair.url("returns.test"))).await;
     resolver.answer(Reply::OneOf(&[REPLICA]));
     eventually(HANG, "a lock of the other server", async || {

@@ -166,3 +166,24 @@ async fn locks_need_no_command_that_elasticache_or_memorystore_blocks() {
         fleet.eventually_empty(HANG).await;
     }
 }
+
+#[tokio::test]
+async fn a_smaller_max_ttl_is_safe_only_after_every_ttl_is_as_small() {
+    const SMALL: Duration = Duration::from_secs(3);
+    let has_two_holders = async |earlier_ttl| {
+        let server = RedisServer::start().await;
+        let link = Proxy::in_front_of(&server).await;
+        let process = |url, ttl, max_ttl| {
+            let config = Config::servers([url]).ttl(ttl).max_ttl(max_ttl).server_deadline(SECOND);
+            Redlock::new(config.build().unwrap())
+        };
+        let earlier = process(link.url(), earlier_ttl, 10 * HANG);
+        provision(&earlier).await;
+        let first = earlier.lock("seat").wait(HANG).await.unwrap();
+        link.refuse().await;
+        server.restart().await;
+        let _second = process(server.url(), SMALL, SMALL).lock("seat").wait(HANG).await.unwrap();
+        !first.lease().is_lost()
+    };
+    assert_eq!(tokio::join!(has_two_holders(SMALL), has_two_holders(10 * HANG)), (false, true));
+}

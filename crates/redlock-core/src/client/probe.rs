@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::connection::Connection;
-use super::lookup::addresses;
+use super::lookup::{refresh, route};
 use super::server_info::ServerInfo;
 use crate::cause::Cause;
 use crate::config::{CheckedServer, Endpoint, Login};
@@ -24,13 +24,37 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The run ids of the servers behind further connections to the same address. Failed connections are
 /// ignored.
+///
+/// A name may lead to several servers in turn, with one address in each answer. Only another lookup shows that. It is made
+/// only after a server has answered, so an outage causes none.
 pub(crate) async fn runs_behind(server: &CheckedServer, login: Option<&Login>) -> Vec<Arc<str>> {
-    let addresses = addresses(server).await.unwrap_or_default();
-    let tried: Vec<Option<SocketAddr>> = match addresses.len() {
-        0 | 1 => vec![None; TRIES],
-        _ => addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect(),
+    let Ok(route) = route(server).await else { return Vec::new() };
+    let runs_at = |addresses| runs_at(server, login, addresses);
+    let only = match route.addresses[..] {
+        [] => None,
+        [only] => Some(only),
+        _ => {
+            return runs_at(route.addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect())
+                .await;
+        }
     };
-    let infos = tried.into_iter().map(|address| read_info(server, address, login, "server"));
+    let mut runs = runs_at(vec![only; TRIES]).await;
+    if let (Some(name), Some(only)) = (route.name.filter(|_| !runs.is_empty()), only)
+        && let Some((_, next)) = refresh(&name, Duration::ZERO).await
+    {
+        let others = next.into_iter().filter(|other| *other != only.ip().to_canonical());
+        let others = others.take(MAX_ADDRESSES).map(|other| Some((other, only.port()).into()));
+        runs.extend(runs_at(others.collect()).await);
+    }
+    runs
+}
+
+async fn runs_at(
+    server: &CheckedServer,
+    login: Option<&Login>,
+    addresses: Vec<Option<SocketAddr>>,
+) -> Vec<Arc<str>> {
+    let infos = addresses.into_iter().map(|address| read_info(server, address, login, "server"));
     join_all(infos).await.into_iter().filter_map(|info| info.ok()?.run_id()).collect()
 }
 

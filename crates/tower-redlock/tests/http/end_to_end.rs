@@ -12,13 +12,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, Proxy, eventually, provision};
+use redlock_tests::{Fleet, Proxy, RedisServer, Sentinels, eventually, provision};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tower_redlock::{Disconnect, RedlockLayer, idempotency, key};
 
-use crate::support::{Gate, redlock_on};
+use crate::support::{Gate, redlock_on, send};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -96,6 +96,42 @@ async fn a_handler_finishes_although_the_only_server_loses_all_keys() {
     sleep(ttl * 5 / 4).await;
     gate.open();
     assert_eq!(finish(response.await.unwrap().unwrap()).await, StatusCode::OK);
+}
+
+/// The recipe of the guide, with its settings.
+async fn rides_out(url: String, event: impl Future<Output = ()>) {
+    let config = Config::servers([url]).max_ttl(Duration::from_secs(10));
+    let redlock = Redlock::new(config.build().unwrap());
+    provision(&redlock).await;
+    let (gate, hasty) = (Gate::default(), locking(redlock));
+    let patient = hasty.clone().wait(Duration::from_secs(20));
+    let app = Router::new()
+        .route("/running", post(gate.handler()).layer(patient.clone()))
+        .route("/patient", post(|| async {}).layer(patient))
+        .route("/hasty", post(|| async {}).layer(hasty));
+    let status = async |path: &str| {
+        send(app.clone(), Request::post(path).header("idempotency-key", path)).await.status()
+    };
+    let during_the_pause = async {
+        gate.entered().await;
+        event.await;
+        let is_refused = async || status("/hasty").await == StatusCode::SERVICE_UNAVAILABLE;
+        eventually(TIMEOUT, "the pause", is_refused).await;
+        let delayed = status("/patient").await;
+        gate.open();
+        delayed
+    };
+    let statuses = tokio::join!(status("/running"), during_the_pause);
+    assert_eq!(statuses, (StatusCode::OK, StatusCode::OK));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_a_short_max_ttl_and_a_wait_a_restart_or_a_planned_failover_refuses_no_request() {
+    let (server, sentinels) = tokio::join!(RedisServer::start(), Sentinels::start());
+    tokio::join!(
+        rides_out(server.url(), server.restart()),
+        rides_out(sentinels.url(), sentinels.fail_over()),
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -147,7 +147,7 @@ async fn the_slow_lookups_of_sentinels_go_on_and_their_results_are_used() {
         cannot_lock(&redlock, &["the resolver of this machine has not answered"]).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    assert_eq!(lookups.load(Ordering::SeqCst), 3, "one for each Sentinel");
+    assert_eq!(lookups.load(Ordering::SeqCst), 1, "the Sentinels have one host");
     drop(resolver);
     can_lock(&redlock).await;
 }

@@ -14,6 +14,8 @@ use crate::config::server::{Endpoint, Fault, NodeAddress, Password, Server, Tls}
 pub(crate) struct CheckedServer {
     pub(super) address: String,
     pub(crate) endpoint: Endpoint,
+    /// The host names that were written with a final dot. They keep it where a node or a Sentinel announces them.
+    pub(super) absolute_names: Arc<[String]>,
     pub(super) username: Option<Arc<str>>,
     pub(super) password: Password,
     pub(crate) database: u32,
@@ -36,6 +38,14 @@ impl CheckedServer {
     /// `host:port/database`, `unix:/path/database`, `name/database` or `cluster:host:port/0`, for reports.
     pub(crate) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// A host name as the resolver gets it. Only here does it have its final dot, which turns the search domains off.
+    pub(crate) fn name_to_look_up(&self, host: &str) -> String {
+        match self.absolute_names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
+            true => format!("{host}."),
+            false => host.to_owned(),
+        }
     }
 
     /// The address in the fingerprint, which servers store. Reports have a better name for a pool without an address.
@@ -164,9 +174,12 @@ impl Server {
             }
             read_password(path).map_err(error)?;
         }
+        let of_sentinels = sentinels.iter().flat_map(|sentinel| &*sentinel.absolute_names);
+        let absolute_names = self.absolute_names.iter().chain(of_sentinels).cloned().collect();
         Ok(CheckedServer {
             address: self.address(),
             endpoint: self.endpoint.clone(),
+            absolute_names,
             username: self.username.clone(),
             password: self.password.clone(),
             database: self.database,

@@ -23,7 +23,7 @@ pub use self::credentials::Credentials;
 use self::file::in_utf8;
 #[cfg(feature = "toml")]
 pub(in crate::config) use self::file::read as read_file;
-use self::host::checked_host;
+use self::host::{absolute_names, checked_host};
 use self::login::Password;
 pub(crate) use self::login::{Login, RenewalTime};
 #[cfg(feature = "bb8-redis")]
@@ -64,7 +64,8 @@ const DEFAULT_PORT: u16 = 6379;
 /// | `rediss+cluster://…` | TLS to all nodes of the cluster |
 ///
 /// `valkey://`, `valkeys://`, `valkey+unix://` and so on mean the same. The default port is 6379, or 26379 for a
-/// Sentinel, and the default database is 0.
+/// Sentinel, and the default database is 0. A host name with a final dot is looked up without the search domains of the
+/// machine, and is otherwise the same name as without the dot.
 ///
 /// A password needs a colon in front of it, even without a user: `redis://:password@host`. A user without a
 /// password is an ACL user with `nopass`. In the user and the password, write `@ : / ? # % &` as
@@ -116,6 +117,8 @@ const DEFAULT_PORT: u16 = 6379;
 #[derive(Clone)]
 pub struct Server {
     endpoint: Endpoint,
+    /// The hosts of the endpoint that were written with a final dot.
+    absolute_names: Arc<[String]>,
     username: Option<Arc<str>>,
     password: Password,
     database: u32,
@@ -175,14 +178,13 @@ impl Server {
     pub fn new(host: impl Into<String>) -> Self {
         let host = host.into();
         if let Some((name, port)) = host.rsplit_once(':')
-            && let (Ok(name), Ok(port)) = (checked_host(name), port.parse())
+            && let (Ok(server), Ok(port)) = (Self::on_host(name, false), port.parse())
             && checked_host(&host).is_err()
         {
-            return Self::at(Endpoint::Tcp { host: name, port: DEFAULT_PORT, tls: false })
-                .port(port);
+            return server.port(port);
         }
-        match checked_host(&host) {
-            Ok(host) => Self::at(Endpoint::Tcp { host, port: DEFAULT_PORT, tls: false }),
+        match Self::on_host(&host, false) {
+            Ok(server) => server,
             Err(fix) if host.is_empty() => Self::unusable(Fault::new("(empty)", fix)),
             // The text may be a whole URL, or a password.
             Err(fix) => Self::unusable(Fault::new("***", fix)),
@@ -357,9 +359,16 @@ impl Server {
         }
     }
 
+    /// Creates a server at the default port of a host, as the user has written it.
+    fn on_host(written: &str, tls: bool) -> Result<Self, String> {
+        let endpoint = Endpoint::Tcp { host: checked_host(written)?, port: DEFAULT_PORT, tls };
+        Ok(Self { absolute_names: absolute_names([written]), ..Self::at(endpoint) })
+    }
+
     fn at(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
+            absolute_names: Arc::default(),
             username: None,
             password: Password::Fixed(None),
             database: 0,

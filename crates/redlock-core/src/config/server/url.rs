@@ -7,7 +7,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::config::server::sentinel::checked_name;
 use crate::config::server::{
-    DEFAULT_PORT, Endpoint, Fault, NodeAddress, Password, Server, checked_host, non_empty,
+    DEFAULT_PORT, Endpoint, Fault, NodeAddress, Password, Server, absolute_names, checked_host,
+    non_empty,
 };
 use crate::config::text;
 
@@ -115,7 +116,7 @@ impl Server {
             _ => return Err(format!("{NO_SCHEME}: {URL_FIX}")),
         };
         let host = url.host_str().filter(|host| !host.is_empty());
-        let host = checked_host(host.ok_or("it has no host: write redis://host:6379")?)?;
+        let on_host = Self::on_host(host.ok_or("it has no host: write redis://host:6379")?, tls)?;
         if url.fragment().is_some() {
             return Err(PARAMETERS_FIX.into());
         }
@@ -125,7 +126,7 @@ impl Server {
         let mut server = Self {
             username: non_empty(&decoded(url.username())?),
             password: Password::Fixed(non_empty(&decoded(password)?)),
-            ..Self::at(Endpoint::Tcp { host, port: DEFAULT_PORT, tls }).database(database)
+            ..on_host.database(database)
         };
         if let Some(port) = url.port() {
             server = server.port(port);
@@ -187,17 +188,20 @@ impl Server {
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
         let url = parse_url(&format!("{scheme}://{login}@cluster{rest}"))?;
         let server = Self::parse_tcp(&url, parameters(&url)?)?;
-        let mut seeds = Vec::new();
+        let (mut seeds, mut written) = (Vec::new(), Vec::new());
         for host in hosts.split(',').map(str::trim) {
             let url = Url::parse(&format!("redis://{host}")).map_err(|_| CLUSTER_FIX)?;
             let host = url.host_str().filter(|host| !host.is_empty() && url.port() != Some(0));
+            written.extend(host.map(str::to_owned));
             let host = checked_host(host.ok_or(CLUSTER_FIX)?)?;
             let seed = NodeAddress { host, port: url.port().unwrap_or(DEFAULT_PORT) };
             if !seeds.contains(&seed) {
                 seeds.push(seed);
             }
         }
-        Ok(Self { endpoint: Endpoint::Cluster { seeds, tls: server.endpoint.has_tls() }, ..server })
+        let endpoint = Endpoint::Cluster { seeds, tls: server.endpoint.has_tls() };
+        let absolute_names = absolute_names(written.iter().map(String::as_str));
+        Ok(Self { endpoint, absolute_names, ..server })
     }
 
     fn parse_password_file(self, path: &str) -> Result<Self, String> {

@@ -1,0 +1,212 @@
+//! The lookups of each host name, which all connections of the process share. At most one runs for a name.
+
+use std::collections::VecDeque;
+use std::io;
+use std::mem::take;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::process;
+use std::thread;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::cause::{Cause, CauseKind};
+use crate::clock::{Moment, system_now};
+
+/// For how long new connections use a result, and do not ask again.
+pub(super) const REUSE: Duration = Duration::from_secs(1);
+
+/// The longest wait for a lookup if the name had an address before. It is far shorter than a lease.
+const KNOWN_NAME_WAIT: Duration = Duration::from_millis(500);
+
+/// How long the result of a slow lookup is kept for the next caller. An address can change.
+const RESULT_LIFETIME: Duration = Duration::from_secs(30);
+
+/// The largest number of names. Beyond it, the one with the oldest lookup is forgotten.
+const MOST_HOSTS: usize = 1_024;
+
+/// The name with the oldest lookup is the first.
+static HOSTS: Mutex<VecDeque<Host>> = Mutex::new(VecDeque::new());
+
+#[derive(Debug)]
+struct Host {
+    name: String,
+    latest: Lookup,
+    /// Of the last lookup that has ended.
+    result: Option<Kept>,
+    /// Of the last answer. Empty if the name does not exist.
+    addresses: Vec<SocketAddr>,
+}
+
+#[derive(Debug)]
+struct Kept {
+    resolution: Resolution,
+    /// When its time of [`REUSE`] began.
+    since: Moment,
+    /// It came so late that its callers may have given up, and no connection has taken it since.
+    is_late: bool,
+}
+
+/// One question to the resolver.
+#[derive(Clone, Debug)]
+pub(super) struct Lookup {
+    pub(super) began: Moment,
+    /// A child process has no thread that ends the lookup of its parent.
+    process: u32,
+    result: watch::Receiver<Option<Resolution>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Resolution {
+    pub(super) addresses: Result<Vec<SocketAddr>, Cause>,
+    /// The resolver reached no name server, so the error says nothing about the name.
+    pub(super) is_missing: bool,
+}
+
+/// Returns the lookup that runs for a name, or that began less than `max_age` ago. Otherwise begins one.
+pub(super) fn look_up(name: &str, max_age: Duration) -> io::Result<Lookup> {
+    let mut hosts = HOSTS.lock();
+    let place = hosts.iter().position(|host| host.name == name);
+    if let Some(Host { latest, .. }) = place.and_then(|place| hosts.get(place))
+        && latest.process == process::id()
+        && (latest.is_running() || system_now().since(latest.began) < max_age)
+    {
+        return Ok(latest.clone());
+    }
+    let lookup = Lookup::begin(name.to_owned())?;
+    let earlier = place.and_then(|place| hosts.remove(place));
+    let (result, addresses) = earlier.map(|host| (host.result, host.addresses)).unwrap_or_default();
+    if hosts.len() >= MOST_HOSTS {
+        hosts.pop_front();
+    }
+    hosts.push_back(Host { name: name.to_owned(), latest: lookup.clone(), result, addresses });
+    Ok(lookup)
+}
+
+/// Returns the result for a name that a new connection uses without asking again.
+pub(super) fn take_recent(name: &str) -> Option<Resolution> {
+    let recent = with(name, |host| {
+        let (kept, now) = (host.result.as_mut()?, system_now());
+        if take(&mut kept.is_late) && now.since(kept.since) < RESULT_LIFETIME {
+            kept.since = now;
+        }
+        (now.since(kept.since) < REUSE).then(|| kept.resolution.clone())
+    });
+    recent.flatten()
+}
+
+/// The addresses in the last answer for a name.
+pub(super) fn last_addresses(name: &str) -> Vec<SocketAddr> {
+    with(name, |host| host.addresses.clone()).unwrap_or_default()
+}
+
+/// The same without ports, in the spelling of the peer of a connection.
+pub(super) fn last_ips(name: &str) -> Vec<IpAddr> {
+    last_addresses(name).iter().map(|address| address.ip().to_canonical()).collect()
+}
+
+pub(super) fn is_running(name: &str) -> bool {
+    with(name, |host| host.latest.is_running()).unwrap_or(false)
+}
+
+fn with<T>(name: &str, visit: impl FnOnce(&mut Host) -> T) -> Option<T> {
+    HOSTS.lock().iter_mut().find(|host| host.name == name).map(visit)
+}
+
+impl Host {
+    fn keep(&mut self, resolution: Resolution, began: Moment) {
+        if !resolution.is_missing {
+            self.addresses = resolution.addresses.clone().unwrap_or_default();
+        }
+        let since = system_now();
+        // With a last known address, nothing is lost by asking again.
+        let is_news = !resolution.is_missing || self.addresses.is_empty();
+        let is_late = is_news && since.since(began) >= KNOWN_NAME_WAIT;
+        self.result = Some(Kept { resolution, since, is_late });
+    }
+}
+
+impl Lookup {
+    fn begin(name: String) -> io::Result<Self> {
+        let ((ended, result), began) = (watch::channel(None), system_now());
+        thread::Builder::new().name("redlock-lookup".into()).spawn(move || {
+            let addresses = resolve(&name);
+            let is_missing = addresses.as_ref().is_err_and(is_no_answer);
+            let kind = if is_missing { CauseKind::SlowResolver } else { CauseKind::UnknownHost };
+            let addresses = addresses.map_err(|error| Cause::new(kind, error.to_string()));
+            let resolution = Resolution { addresses, is_missing };
+            with(&name, |host| host.keep(resolution.clone(), began));
+            ended.send_replace(Some(resolution));
+        })?;
+        Ok(Self { began, process: process::id(), result })
+    }
+
+    fn is_running(&self) -> bool {
+        // An error means that the thread has ended.
+        self.process == process::id()
+            && self.result.borrow().is_none()
+            && self.result.has_changed().is_ok()
+    }
+
+    /// Returns the result, unless the lookup takes longer than a caller with a known address waits.
+    pub(super) async fn briefly(&mut self) -> Option<Resolution> {
+        self.within(KNOWN_NAME_WAIT.saturating_sub(system_now().since(self.began))).await
+    }
+
+    /// Returns the result, unless the lookup still runs after this time.
+    pub(super) async fn within(&mut self, patience: Duration) -> Option<Resolution> {
+        let ended = timeout(patience, self.result.wait_for(Option::is_some)).await.ok()?;
+        ended.ok().and_then(|result| result.clone()).or_else(|| {
+            let failed = Cause::other("the lookup of its host name failed");
+            Some(Resolution { addresses: Err(failed), is_missing: true })
+        })
+    }
+}
+
+/// Asks the resolver of the machine.
+fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
+    #[cfg(feature = "__verify")]
+    if let Some(resolver) = replaced::of(host) {
+        return Ok(resolver()?.into_iter().map(|address| (address, 0).into()).collect());
+    }
+    Ok((host, 0).to_socket_addrs()?.collect())
+}
+
+/// Whether a lookup failed because no name server answered. An unknown error counts as the answer of one.
+fn is_no_answer(error: &io::Error) -> bool {
+    /// `WSATRY_AGAIN`. On Windows, answers have an error code as well.
+    const TRY_AGAIN: i32 = 11_002;
+    // The standard library has only the message of `EAI_AGAIN`, in the wording of glibc and the BSDs, or of musl.
+    let text = error.to_string();
+    error.raw_os_error().is_some_and(|code| cfg!(unix) || code == TRY_AGAIN)
+        || ["Temporary failure", "Try again"].iter().any(|again| text.contains(again))
+}
+
+/// Resolvers of tests, which ask no name server.
+#[cfg(feature = "__verify")]
+pub(crate) mod replaced {
+    use std::collections::BTreeMap;
+    use std::io;
+    use std::net::IpAddr;
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+
+    type Resolver = Arc<dyn Fn() -> io::Result<Vec<IpAddr>> + Send + Sync>;
+
+    static RESOLVERS: Mutex<BTreeMap<String, Resolver>> = Mutex::new(BTreeMap::new());
+
+    /// Answers lookups of `host` in this process by `resolver`, which may block.
+    pub fn resolve_by(
+        host: &str,
+        resolver: impl Fn() -> io::Result<Vec<IpAddr>> + Send + Sync + 'static,
+    ) {
+        RESOLVERS.lock().insert(host.to_owned(), Arc::new(resolver));
+    }
+
+    pub(crate) fn of(host: &str) -> Option<Resolver> {
+        RESOLVERS.lock().get(host).cloned()
+    }
+}
