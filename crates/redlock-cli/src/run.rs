@@ -161,7 +161,7 @@ impl Run {
 
     /// Waits until only `grace` of the lease is left, or until it is lost.
     async fn runs_out(&self, lease: &Lease, grace: Duration) {
-        let end = self.max_hold.map(|max_hold| Instant::now() + max_hold);
+        let end = self.max_hold.and_then(|max_hold| Instant::now().checked_add(max_hold));
         let left = || lease.remaining().checked_sub(grace).filter(|left| !left.is_zero());
         loop {
             while let Some(left) = left() {

@@ -192,8 +192,6 @@ impl Guard {
     /// Send the token to the other process, which continues with [`adopt`](crate::Redlock::adopt). A token can be
     /// adopted once. The other process sets its own [`min_hold`](crate::LockRequest::min_hold) if it needs one.
     ///
-    /// A [permit or a reader](crate::guide::sharing) is adopted by the key of its slot, such as `provider:acme#3`.
-    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_core::Redlock::in_memory();

@@ -284,3 +284,20 @@ async fn the_default_server_deadline_fits_a_short_ttl() {
         assert_ne!(run.code, Some(64), "{ttl}: {run:?}");
     }
 }
+
+#[tokio::test]
+async fn a_time_that_no_clock_can_count_is_unlimited_or_refused() {
+    let fleet = Fleet::start(1).await;
+    for (option, code) in [
+        ("--max-hold", 0),
+        ("--wait", 0),
+        ("--server-wait", 0),
+        ("--kill-after", 0),
+        ("--min-hold", 64),
+        ("--ttl", 64),
+    ] {
+        let arguments = ["run", option, "500000000000y", &option[2..], "--", "sleep", "0.1"];
+        let run = answered(|| redlock(&fleet, &arguments)).await;
+        assert_eq!(run.code, Some(code), "{option}: {run:?}");
+    }
+}
