@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use self::failure_note::{forget_failure, note_failure};
 pub(crate) use self::lock::RESTART_WAIT;
-use self::process::{MAY_STILL_RUN, Process};
+use self::process::Process;
 use self::program::find;
 use self::signals::{Signals, background_reads, resume_group, suspensions};
 use crate::failure::{Failure, LOCKED, LOST};
@@ -46,6 +46,9 @@ pub(crate) struct Run {
     ///
     /// After a restart, a server may grant no locks for --max-ttl. The default is long enough for the restart and for
     /// this quarantine. If --wait is longer than the default, `redlock` waits that long instead.
+    ///
+    /// It also waits for causes that an operator can repair, such as a rejected login. It ends at once if the URL or the
+    /// settings are wrong, or if the server is no suitable Redis.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     server_wait: Option<Duration>,
     /// Longest time to hold the lock; a command that still runs is stopped before this time is up [default: unlimited]
@@ -54,7 +57,10 @@ pub(crate) struct Run {
     /// Keep the key locked for at least this long, even if the command ends sooner or fails
     ///
     /// Use it for scheduled jobs, so that a machine whose clock is late does not run the job again. The time starts
-    /// when the key is locked, and can be at most --max-ttl.
+    /// when the key is locked. Keep it clearly below the period of the job, such as 55m for an hourly one.
+    ///
+    /// It may be longer than --max-ttl. Servers that lose their data then forget it, so the job may run again in that
+    /// time, but never beside itself.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     min_hold: Duration,
     /// How long the processes that outlive an interrupted command have to end, before they get SIGKILL
@@ -149,10 +155,7 @@ impl Run {
                 }
                 () = &mut runs_out => {
                     let loss = self.loss(lease);
-                    let outcome = match process.stop(lease).await {
-                        true => "The command was stopped",
-                        false => MAY_STILL_RUN,
-                    };
+                    let outcome = process.stop(lease).await;
                     return Err(Failure::new(LOST, format!("{loss}. {outcome}")));
                 }
             }

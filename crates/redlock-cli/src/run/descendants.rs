@@ -1,6 +1,7 @@
 //! The processes that the command has started, in any process group or session. Only Linux lists them, in `/proc`.
 
 use std::fs;
+use std::path::Path;
 
 use rustix::process::{Pid, getpid};
 
@@ -16,6 +17,8 @@ pub(super) struct Descendant {
     pub(super) name: String,
     /// `None` if the group was created outside of this container.
     pub(super) group: Option<Pid>,
+    /// Whether it has left the session of `redlock`, as `setsid` and daemons do.
+    pub(super) is_daemon: bool,
     parent: Pid,
 }
 
@@ -45,17 +48,23 @@ impl Descendants {
 }
 
 fn processes() -> impl Iterator<Item = Descendant> {
+    let id = |text: &str| Pid::from_raw(text.parse().ok().filter(|id| *id > 0)?);
+    let own_session = stat(Path::new("/proc/self")).map(|(_, [_, _, session])| session);
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| {
-        let id = |text: &str| Pid::from_raw(text.parse().ok().filter(|id| *id > 0)?);
+    entries.filter_map(move |entry| {
         let pid = id(entry.file_name().to_str()?)?;
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        // The parent and the group come after the name and the state. The name is in parentheses, and may contain any
-        // character.
-        let (name, fields) = stat.split_once(" (")?.1.rsplit_once(") ")?;
-        let mut fields = fields.split(' ').skip(1);
-        let (parent, group) = (id(fields.next()?)?, id(fields.next()?));
-        Some(Descendant { pid, name: name.to_owned(), group, parent })
+        let (name, [parent, group, session]) = stat(&entry.path())?;
+        let is_daemon = Some(session) != own_session;
+        Some(Descendant { pid, name, group: id(&group), is_daemon, parent: id(&parent)? })
     })
+}
+
+/// The name of the process with this folder, and the ids of its parent, its group and its session.
+fn stat(folder: &Path) -> Option<(String, [String; 3])> {
+    let stat = fs::read(folder.join("stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    // The ids come after the name and the state. The name is in parentheses, and may contain any character.
+    let (name, fields) = stat.split_once(" (")?.1.rsplit_once(") ")?;
+    let mut ids = fields.split(' ').skip(1).map(str::to_owned);
+    Some((name.to_owned(), [ids.next()?, ids.next()?, ids.next()?]))
 }

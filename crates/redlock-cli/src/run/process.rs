@@ -18,7 +18,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
-use super::descendants::Descendants;
+use super::descendants::{Descendant, Descendants};
 use super::program::find;
 use crate::failure::{Failure, USAGE};
 use crate::report::{print_message, printable};
@@ -29,13 +29,16 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A shorter wait for the processes that outlive the command is not reported.
 const SILENT_WAIT: Duration = Duration::from_secs(1);
 
-/// The most processes that the report of that wait names.
+/// The time in which a program that was started last can leave the session, and so become a daemon.
+const DETACH_WAIT: Duration = Duration::from_millis(500);
+
+/// The most processes that a report names.
 const MOST_NAMED: usize = 5;
 
 /// How long to wait for killed processes to end.
 const KILLED_WITHIN: Duration = Duration::from_secs(1);
 
-pub(super) const MAY_STILL_RUN: &str =
+const MAY_STILL_RUN: &str =
     "The command may still run, because `redlock` can't stop programs of other users";
 
 #[derive(Debug)]
@@ -51,11 +54,15 @@ pub(crate) struct Process {
     descendants: Descendants,
     /// Whether the command got a signal that usually ends a program.
     was_asked_to_end: bool,
-    /// Whether all processes got TERM. Many programs take a second one as the order to drop their work.
+    /// Whether `redlock` got TERM or loses its lock. Daemons end too then.
+    ends_all: bool,
+    /// Whether the processes got TERM. Many programs take a second one as the order to drop their work.
     got_term: bool,
+    /// The [`names`] of the processes that got it, except for the command.
+    stopped: String,
     /// When the command ended by a signal or after one.
     interrupted_at: Option<Instant>,
-    has_reported_wait: bool,
+    has_reported: bool,
 }
 
 impl Process {
@@ -102,16 +109,19 @@ impl Process {
             group,
             descendants,
             was_asked_to_end: false,
+            ends_all: false,
             got_term: false,
+            stopped: String::new(),
             interrupted_at: None,
-            has_reported_wait: false,
+            has_reported: false,
         })
     }
 
     /// Waits for the end of the command, and returns its exit code.
     ///
     /// After a signal, the processes that the command started get TERM, and KILL after `kill_after`, and it waits for them
-    /// too. A signal ends a shell at once, while the program that the shell runs may still finish its work.
+    /// too. A signal ends a shell at once, while the program that the shell runs may still finish its work. Daemons
+    /// are left alone if the command ends with 0 after another signal than TERM, because starting them was its purpose.
     ///
     /// After the future was dropped, the next call continues the same wait.
     pub(crate) async fn ended(&mut self, kill_after: Duration) -> Result<u8, Failure> {
@@ -126,19 +136,27 @@ impl Process {
     }
 
     async fn end_the_rest(&mut self, kill_after: Duration) {
-        if !self.got_term {
-            self.forward(Signal::TERM);
-        }
         let since = *self.interrupted_at.get_or_insert_with(Instant::now);
         let until = |time: Duration| time.saturating_sub(since.elapsed());
-        if timeout(until(SILENT_WAIT.min(kill_after)), self.all_ended()).await.is_ok() {
-            return;
+        if !self.got_term {
+            if self.keeps_daemons() {
+                let _detached_or_not = timeout(until(DETACH_WAIT), self.all_ended()).await;
+            }
+            self.send(Signal::TERM);
         }
-        if !replace(&mut self.has_reported_wait, true) {
-            let line = format!(
-                "the command has ended; holding the lock for its remaining processes{}, which get KILL in \
-                 {:.0?} (--kill-after)",
-                self.names(),
+        let has_ended = timeout(until(SILENT_WAIT.min(kill_after)), self.all_ended()).await.is_ok();
+        let mut line = match &*self.stopped {
+            "" if has_ended => return,
+            "" => "the command has ended".to_owned(),
+            names => format!("sent TERM to the programs that the command has started{names}"),
+        };
+        if !replace(&mut self.has_reported, true) {
+            if has_ended {
+                return print_message(&line);
+            }
+            line += &format!(
+                "; holding the lock for the remaining processes{}, which get KILL in {:.0?} (--kill-after)",
+                names(&self.to_end()),
                 until(kill_after)
             );
             // On another thread, because standard error may be a pipe that is full.
@@ -150,12 +168,15 @@ impl Process {
         }
     }
 
-    /// The first remaining processes in parentheses. Empty if the system does not list them.
-    fn names(&self) -> String {
-        let first = self.descendants.list().into_iter().take(MOST_NAMED);
-        let names: Vec<_> =
-            first.map(|one| format!("{} {}", printable(&one.name), one.pid)).collect();
-        if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
+    fn keeps_daemons(&self) -> bool {
+        !self.ends_all && self.status.and_then(WaitStatus::exit_status) == Some(0)
+    }
+
+    /// The processes that have to end with the command.
+    fn to_end(&self) -> Vec<Descendant> {
+        let mut processes = self.descendants.list();
+        processes.retain(|process| !(process.is_daemon && self.keeps_daemons()));
+        processes
     }
 
     async fn status(&mut self) -> io::Result<WaitStatus> {
@@ -185,6 +206,11 @@ impl Process {
     /// Passes a signal on to the command.
     pub(crate) fn forward(&mut self, signal: Signal) {
         self.was_asked_to_end |= !matches!(signal, Signal::USR1 | Signal::USR2);
+        self.ends_all |= signal == Signal::TERM;
+        self.send(signal);
+    }
+
+    fn send(&mut self, signal: Signal) {
         self.got_term |= signal == Signal::TERM;
         // While the command runs, it decides what the other signals mean for its processes.
         let to_all = signal == Signal::TERM || self.status.is_some();
@@ -198,15 +224,20 @@ impl Process {
         let _sent = self.signal(Signal::CONT, to_all);
     }
 
-    /// Sends TERM, and then KILL at the end of the lease if any process is left. Returns `false` if the
-    /// remaining processes belong to other users, and so do not get the signals.
-    pub(crate) async fn stop(&mut self, lease: &Lease) -> bool {
+    /// Sends TERM, and then KILL at the end of the lease if any process is left. Returns the outcome as a sentence.
+    pub(crate) async fn stop(&mut self, lease: &Lease) -> String {
         self.forward(Signal::TERM);
-        tokio::select! {
-            () = self.all_ended() => return true,
-            _ = timeout(lease.remaining(), lease.lost()) => {}
+        let has_ended = tokio::select! {
+            () = self.all_ended() => true,
+            _ = timeout(lease.remaining(), lease.lost()) => self.kill().await,
+        };
+        match &*self.stopped {
+            _ if !has_ended => MAY_STILL_RUN.to_owned(),
+            "" => "The command was stopped".to_owned(),
+            names => {
+                format!("The command was stopped, with the programs that it has started{names}")
+            }
         }
-        self.kill().await
     }
 
     /// Returns `false` if the remaining processes belong to other users.
@@ -230,7 +261,7 @@ impl Process {
     async fn all_ended(&mut self) {
         let _status = self.status().await;
         while self.group.is_some_and(|group| test_kill_process_group(group) != Err(Errno::SRCH))
-            || !self.descendants.list().is_empty()
+            || !self.to_end().is_empty()
         {
             let _ended_or_not = timeout(PAUSE, self.ended.recv()).await;
             let _reaped = self.reap();
@@ -239,9 +270,12 @@ impl Process {
 
     /// Sends a signal to the command with its process group, or `to_all` its processes. An error means that they have
     /// ended, or that all of them belong to other users.
-    fn signal(&self, signal: Signal, to_all: bool) -> Result<(), Errno> {
+    fn signal(&mut self, signal: Signal, to_all: bool) -> Result<(), Errno> {
         // Listed first, so that the programs with which a process cleans up do not get the signal.
-        let mut others = if to_all { self.descendants.list() } else { Vec::new() };
+        let mut others = if to_all { self.to_end() } else { Vec::new() };
+        if signal == Signal::TERM && self.stopped.is_empty() {
+            self.stopped = names(others.iter().filter(|other| other.pid != self.pid));
+        }
         let sent = match self.group {
             Some(group) => {
                 others.retain(|other| other.group != Some(group));
@@ -258,4 +292,13 @@ impl Process {
         let results = sent.into_iter().chain(others).filter(|sent| *sent != Err(Errno::SRCH));
         results.reduce(Result::or).unwrap_or(Err(Errno::SRCH))
     }
+}
+
+/// The first of the processes in parentheses, daemons before others. Empty if there are none, or the system does not list them.
+fn names<'p>(processes: impl IntoIterator<Item = &'p Descendant>) -> String {
+    let mut processes: Vec<_> = processes.into_iter().collect();
+    processes.sort_by_key(|process| !process.is_daemon);
+    let first = processes.into_iter().take(MOST_NAMED);
+    let names: Vec<_> = first.map(|one| format!("{} {}", printable(&one.name), one.pid)).collect();
+    if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
 }

@@ -168,8 +168,10 @@ async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
     let fleet = Fleet::start(1).await;
     let mut running = with_worker(&fleet, &["--max-hold", "5s", "job"], "setsid", STUBBORN);
     let ids = running.line().await;
-    assert_eq!(running.ended().await.code, Some(70));
-    assert!(!exists(ids.split_once(' ').unwrap().1));
+    let (ended, worker) = (running.ended().await, ids.split_once(' ').unwrap().1);
+    assert_eq!((ended.code, ended.stderr.lines().count()), (Some(70), 1), "{ended:?}");
+    assert!(ended.stderr.contains(&format!("sleep {worker}")), "{ended:?}");
+    assert!(!exists(worker));
 }
 
 #[tokio::test]
@@ -187,6 +189,53 @@ async fn a_command_that_ends_by_itself_leaves_its_background_programs_running() 
     assert_eq!(running.ended().await.code, Some(0));
     assert!(!fs::read_to_string(format!("/proc/{daemon}/stat")).unwrap().contains(") Z "));
     send(&daemon, Signal::KILL);
+}
+
+#[tokio::test]
+async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term() {
+    let fleet = Fleet::start(1).await;
+    let script = "trap 'exit $0' HUP INT TERM; exec 2>/dev/null; \
+                  setsid sleep 120 >/dev/null & daemon=$!; \
+                  (trap '' HUP; exec sleep 120 >/dev/null) & echo $daemon $!; wait";
+    for (signal, code, is_kept) in [
+        (Signal::HUP, "0", true),
+        (Signal::INT, "0", true),
+        (Signal::HUP, "3", false),
+        (Signal::TERM, "0", false),
+    ] {
+        let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", script, code];
+        let mut running = Running::start(redlock(&fleet, &arguments));
+        let ids = running.line().await;
+        let (daemon, worker) = ids.split_once(' ').unwrap();
+        let is_started = |pid| fs::read(format!("/proc/{pid}/comm")).unwrap() == b"sleep\n";
+        eventually(HANG, "both programs", async || is_started(daemon) && is_started(worker)).await;
+        running.send(signal);
+        let ended = running.ended().await;
+        let runs = exists(daemon);
+        if runs {
+            send(daemon, Signal::KILL);
+        }
+        let is_named = |pid| ended.stderr.contains(&format!("sleep {pid}"));
+        assert_eq!((runs, is_named(daemon)), (is_kept, !is_kept), "{signal:?}: {ended:?}");
+        assert!(!exists(worker) && is_named(worker), "{signal:?}: {ended:?}");
+        assert_eq!((ended.code, ended.stderr.lines().count()), (code.parse().ok(), 1));
+    }
+}
+
+#[tokio::test]
+async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_in_silence() {
+    let fleet = Fleet::start(1).await;
+    let script = "trap 'setsid sleep 120 >/dev/null 2>&1 & echo $!; exit 0' HUP; echo ready; \
+                  i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done 2>/dev/null";
+    let mut running =
+        Running::start(redlock(&fleet, &["run", "--wait", "60s", "job", "--", "sh", "-c", script]));
+    assert_eq!(running.line().await, "ready");
+    running.send(Signal::HUP);
+    let daemon = running.line().await;
+    let ended = running.ended().await;
+    assert!(exists(&daemon), "{ended:?}");
+    send(&daemon, Signal::KILL);
+    assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""));
 }
 
 /// Bash continues a script after Ctrl-C, unless the signal has ended the program in the foreground.
