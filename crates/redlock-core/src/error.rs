@@ -28,7 +28,7 @@ pub enum ErrorKind {
     /// The request is invalid: it has a bad key or duration, is awaited outside of a tokio runtime, or was made
     /// before a `fork`. A retry fails in the same way.
     Invalid,
-    /// The [`Redlock`](crate::Redlock) was closed.
+    /// The [`Redlock`](crate::Redlock) was closed, or its process is stopping and takes no more scheduled jobs or terms.
     Closed,
 }
 
@@ -61,6 +61,7 @@ struct Inner {
     held_for: Option<Duration>,
     was_held: bool,
     asked_at: Option<Instant>,
+    has_unread_holder: bool,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -196,6 +197,7 @@ impl LockError {
             held_for: None,
             was_held: false,
             asked_at: None,
+            has_unread_holder: false,
             source: None,
         }))
     }
@@ -285,6 +287,15 @@ impl LockError {
         Self::new(ErrorKind::Expired, reason)
     }
 
+    /// A lock was lost before a majority had its long hold.
+    pub(crate) fn lost_before_hold(reason: LostReason) -> Self {
+        if reason == LostReason::Closed {
+            return Self::closed();
+        }
+        let reason = format!("the lock was lost before its min_hold was stored: {reason}");
+        Self::new(ErrorKind::Expired, reason)
+    }
+
     pub(crate) fn lost(reason: LostReason) -> Self {
         Self::lost_by(reason, None)
     }
@@ -325,6 +336,23 @@ impl LockError {
 
     pub(crate) fn closed() -> Self {
         Self::new(ErrorKind::Closed, "the lock service was closed")
+    }
+
+    pub(crate) fn stopping() -> Self {
+        Self::new(
+            ErrorKind::Closed,
+            "this process is stopping, so the job is left to other instances",
+        )
+    }
+
+    /// Marks a denial whose holder is unknown only because servers have not answered in time.
+    pub(crate) fn with_unread_holder(self, is_unread: bool) -> Self {
+        self.with(|inner| inner.has_unread_holder = is_unread)
+    }
+
+    /// Whether another attempt may find the holder, or that the votes were only split.
+    pub(crate) fn has_unread_holder(&self) -> bool {
+        self.0.has_unread_holder
     }
 
     pub(crate) fn of_held_lock(self) -> Self {

@@ -201,3 +201,24 @@ async fn min_hold_of_several_keys_begins_with_the_last_one() {
         fleet.eventually_empty(HANG).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension_shortens_it() {
+    for servers in [1, 3] {
+        let fleet = Fleet::start(servers).await;
+        let redlock = redlock(&fleet, Safety::Guarded, LONG).await;
+        let is_stored = async || {
+            let mut copies = 0;
+            for server in &fleet {
+                copies += usize::from(server.pttl("job").await > Some(10 * LONG));
+            }
+            copies > servers / 2
+        };
+        let guard = redlock.lock("job").min_hold(12 * LONG).await.unwrap();
+        assert!(is_stored().await);
+        assert!(guard.extend(LONG).await.unwrap() <= LONG);
+        assert_eq!(guard.release().await, Released::Deferred);
+        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert!(is_stored().await);
+    }
+}

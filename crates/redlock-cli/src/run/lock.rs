@@ -276,6 +276,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn one_late_answer_does_not_hide_that_another_machine_has_the_job() {
+        let millis = Duration::from_millis;
+        // Each range has the last attempt.
+        for (servers, options, late_from) in [
+            (1, &JOB[..], 40..200),
+            (3, &JOB, 40..200),
+            (1, &["-E", "0", "--wait", "300ms"], 340..500),
+            (1, &["-E", "0", "--permits", "1"], 1_900..2_060),
+        ] {
+            let cluster = Cluster::new(servers);
+            let request = cluster.redlock().lock("report").wait(Duration::MAX).renew(true);
+            let request = if options.contains(&"--permits") { request.permits(1) } else { request };
+            let _held = request.await.unwrap();
+            cluster.servers().for_each(|server| server.delay(millis(10)));
+            for late_from in late_from.step_by(7) {
+                let (code, ()) = tokio::join!(run(&cluster, options), async {
+                    sleep(millis(late_from)).await;
+                    cluster.servers().for_each(|server| server.pause());
+                    sleep(millis(700)).await;
+                    cluster.servers().for_each(|server| server.resume());
+                });
+                assert_eq!(code, Err(0), "{servers} servers, {options:?}, {late_from} ms");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_job_that_waited_for_a_permit_runs() {
         let cluster = Cluster::new(3);
         let other = cluster.redlock();

@@ -70,19 +70,41 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
         RedisCluster::options().shards(1).start(),
         RedisServer::options().password(SECRET).start()
     );
-    let address = format!("127.0.0.1:{}", server.port());
+    let (address, web) = (format!("127.0.0.1:{}", server.port()), FakeServer::http());
     for (url, reason) in [
         (cluster.node_url(0), "use redis+cluster://"),
         (format!("redis+cluster://:{SECRET}@{address}"), "use redis://"),
-        (format!("redis://{address}"), "NOAUTH"),
-        (format!("redis://:wrong@{address}"), "WRONGPASS"),
         (format!("redis://:{SECRET}@{address}/99"), "database 99"),
-        (format!("redis+sentinel://{address}/main"), "sentinel_password"),
+        (web.url(), "Redis"),
     ] {
         let run =
             ended(redlock(&url, "shop", &["run", "--server-wait", "1h", "job", "--", "true"]))
                 .await;
         assert!(run.code == Some(69) && run.stderr.contains(reason), "{run:?}");
+    }
+}
+
+#[tokio::test]
+async fn run_names_a_cause_that_an_operator_can_repair_and_waits_for_the_repair() {
+    let server = RedisServer::options().password(SECRET).start().await;
+    server.run(&["ACL", "SETUSER", "limited", "on", ">pw", "~other", "+@all"]).await;
+    server.run(&["RPUSH", "list", "item"]).await;
+    let admin = format!(":{SECRET}@");
+    for (login, key, cause, repair) in [
+        ("late:pw@", "a", "WRONGPASS", "ACL SETUSER late on >pw ~* +@all"),
+        ("limited:pw@", "b", "NOPERM", "ACL SETUSER limited ~*"),
+        (&admin, "list", "another type", "DEL list"),
+        ("", "c", "NOAUTH", "ACL SETUSER default nopass"),
+    ] {
+        let url = format!("redis://{login}127.0.0.1:{}", server.port());
+        let arguments = ["--safety", "plain", "run", "--server-wait", "1h", key, "--", "true"];
+        let mut run = redlock(&url, "shop", &arguments).spawn().unwrap();
+        let mut lines = BufReader::new(run.stderr.take().unwrap()).lines();
+        let named =
+            async { while !lines.next_line().await.unwrap().expect(cause).contains(cause) {} };
+        timeout(HANG, named).await.expect(cause);
+        server.run(&repair.split(' ').collect::<Vec<_>>()).await;
+        assert_eq!(timeout(HANG, run.wait()).await.unwrap().unwrap().code(), Some(0), "{cause}");
     }
 }
 

@@ -19,7 +19,7 @@ const REDIS_SERVER: &str =
     include_str!("../../../../deploy/systemd/redis-server.service.d/locks.conf");
 const README: &str = include_str!("../../README.md");
 
-/// The longest time to live in these tests, and the longest `--min-hold`. No clock is later.
+/// The longest time to live in these tests. It is shorter than the `--min-hold` of the files.
 const MAX_TTL: &str = "10s";
 
 /// The value of a setting in a file of systemd.
@@ -54,7 +54,6 @@ fn start(command: &str, fleet: &Fleet, log: &Path) -> Command {
     let (redlock, report) = command.split_once(" nightly-report -- /usr/local/bin/report").unwrap();
     assert_eq!(report, "");
     let (_, options) = redlock.split_once("redlock ").unwrap();
-    let options = options.replace("--min-hold 30s", &format!("--min-hold {MAX_TTL}"));
     let script = format!("echo ran >>{}", log.display());
     let options = ["--max-ttl", MAX_TTL].into_iter().chain(options.split(' '));
     let job = ["nightly-report", "--", "sh", "-c", &script];

@@ -203,6 +203,26 @@ impl Config {
         Ok(usable)
     }
 
+    /// Whether a `min_hold` is too long to be the TTL of a lease. Only the key lasts that long then, and no quarantine waits
+    /// for it.
+    pub(crate) fn is_long_hold(&self, min_hold: Duration) -> bool {
+        self.settings.safety == Safety::Guarded && min_hold.as_millis() > self.max_ttl.as_millis()
+    }
+
+    /// The TTL of a lock with this `min_hold`. It covers a hold that is not long, so that the key outlasts this process.
+    pub(crate) fn ttl_with_hold(
+        &self,
+        ttl: Duration,
+        min_hold: Duration,
+    ) -> Result<Duration, ConfigError> {
+        if min_hold <= ttl {
+            return Ok(ttl);
+        }
+        let usable = check::usable_ttl(min_hold, self.drift(), self.server_deadline);
+        let usable = usable.map_err(|error| error.of("min_hold"))?;
+        Ok(if self.is_long_hold(min_hold) { ttl } else { usable })
+    }
+
     /// The time for which a server does not vote after it lost its data.
     pub(crate) fn quarantine(&self) -> Duration {
         self.lifetimes().of(self.max_ttl)

@@ -115,7 +115,7 @@ impl Election {
     /// than all earlier ones, except in [`Safety::Plain`](crate::Safety::Plain).
     ///
     /// Outages and quarantines of the servers do not end the election. Tasks that `work` has spawned run on
-    /// after a term, unless they check it.
+    /// after a term, unless they check it. [Blocking work](crate::guide::leader_election#blocking-work) needs a lock of its own.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

@@ -68,6 +68,7 @@ pub mod resharding {}
 pub mod servers {}
 
 /// [jobs]: crate::guide::scheduled_jobs
+/// [leader]: crate::guide::leader_election#blocking-work
 /// [quarantine]: crate::guide::default_mode
 #[doc = include_str!("timing.md")]
 ///

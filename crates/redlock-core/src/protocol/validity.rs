@@ -136,6 +136,8 @@ pub(crate) struct Validity {
     /// When the standby tries again. Set while no try has succeeded.
     standby_due: Option<Moment>,
     min_hold: Duration,
+    /// Whether `min_hold` is longer than any lease, so that only the key lasts for it.
+    is_long_hold: bool,
     /// The end of `min_hold`. The key is not released before it.
     release_from: Moment,
     /// When to release the key of a lock that was released before that.
@@ -161,6 +163,7 @@ impl Validity {
             overdue_before: valid_for / 2,
             standby_due: None,
             min_hold: Duration::ZERO,
+            is_long_hold: false,
             release_from: Moment::default(),
             release_due: Moment::NEVER,
         }
@@ -169,7 +172,14 @@ impl Validity {
     /// Begins `min_hold`, which the TTL must be long enough for.
     pub(crate) fn begin_min_hold(&mut self, min_hold: Duration, now: Moment) {
         self.min_hold = min_hold;
+        self.is_long_hold = false;
         self.release_from = now + min_hold;
+    }
+
+    /// Begins a `min_hold` that is longer than any lease. The key must have it as its time to live already.
+    pub(crate) fn begin_long_hold(&mut self, min_hold: Duration, now: Moment) {
+        self.begin_min_hold(min_hold, now);
+        self.is_long_hold = true;
     }
 
     /// The time that is left at `now`.
@@ -218,9 +228,10 @@ impl Validity {
         !self.min_hold.is_zero()
     }
 
-    /// The shortest TTL to which the key may be extended at `now`.
+    /// The shortest TTL to which the key may be extended at `now`. A long hold does not count, because the lease would
+    /// outlast a quarantine: `model --mutant M102`.
     pub(crate) fn shortest_ttl(&self, now: Moment) -> Duration {
-        if now < self.release_from { self.min_hold } else { Duration::ZERO }
+        if now < self.release_from && !self.is_long_hold { self.min_hold } else { Duration::ZERO }
     }
 
     /// The moment at which [`due`](Self::due) has something to do next.
@@ -440,10 +451,10 @@ impl Validity {
     }
 
     /// Puts off the release of the key until the end of `min_hold`. Returns the time until then, and `None` if
-    /// it has passed.
+    /// it has passed. A long hold just expires, because a timer would keep its lock in memory for up to a year.
     pub(crate) fn defer_release(&mut self, now: Moment) -> Option<Duration> {
         let is_early = now < self.release_from;
-        if is_early {
+        if is_early && !self.is_long_hold {
             self.release_due = self.release_from;
         }
         is_early.then(|| self.release_from.since(now))
@@ -709,6 +720,17 @@ mod tests {
             assert_eq!((validity.due(at(1_006)), validity.next_timer()), (Due::Nothing, None));
             assert_eq!(validity.defer_release(at(1_005)), None);
         }
+    }
+
+    #[test]
+    fn a_long_hold_lengthens_no_lease_and_leaves_no_timer() {
+        let terms = LeaseTerms { ttl: TTL, renew_after: None, hold_until: Moment::NEVER };
+        let mut validity = Validity::new(terms, at(0), at(0) + TTL);
+        validity.begin_long_hold(100 * TTL, at(5));
+        assert_eq!(validity.shortest_ttl(at(5)), Duration::ZERO);
+        validity.release();
+        assert_eq!(validity.defer_release(at(5)), Some(100 * TTL));
+        assert_eq!(validity.next_timer(), None);
     }
 
     #[test]

@@ -156,7 +156,11 @@ async fn an_extreme_request_returns_a_lock_or_an_error() {
     for min_hold in DURATIONS {
         let request = redlock.lock(format!("{min_hold:?}")).min_hold(min_hold);
         match timeout(HANG, request.into_future()).await.unwrap() {
-            Ok(guard) => assert!(guard.remaining() > min_hold.mul_f64(0.9), "{min_hold:?}"),
+            Ok(guard) => {
+                let key = redlock.inspect(guard.key().clone()).await.unwrap();
+                assert!(key.free_in >= Some(min_hold), "{min_hold:?}: {key:?}");
+                assert!(guard.remaining() < redlock.config().max_ttl(), "{min_hold:?}");
+            }
             Err(error) => assert_eq!(error.kind(), ErrorKind::Invalid, "{min_hold:?}: {error}"),
         }
     }
@@ -169,6 +173,7 @@ async fn an_extreme_request_returns_a_lock_or_an_error() {
     drop(held);
     for wait in DURATIONS {
         redlock.lock("wait").wait(wait).await.unwrap().release().await;
+        redlock.lock("wait").wait(wait).server_wait(wait).await.unwrap().release().await;
     }
 }
 

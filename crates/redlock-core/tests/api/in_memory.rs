@@ -319,9 +319,8 @@ async fn held_and_waiting_list_the_keys_of_this_process() {
 #[tokio::test(start_paused = true)]
 async fn an_error_names_the_invalid_option() {
     let redlock = Redlock::in_memory();
-    let minute = Duration::from_secs(60);
-    let error = redlock.lock("k").min_hold(minute).check().unwrap_err().to_string();
-    assert!(error.contains("min_hold = 60s") && error.contains("max_ttl, 30s"), "{error}");
+    let error = redlock.lock("k").min_hold(Duration::MAX).check().unwrap_err().to_string();
+    assert!(error.contains("min_hold = ") && error.contains("at most 365 days"), "{error}");
     for (request, expected) in [
         (redlock.lock(""), "key"),
         (redlock.lock("k").ttl(Duration::ZERO), "ttl"),
@@ -358,4 +357,29 @@ async fn the_token_of_a_permit_or_a_reader_works_with_the_shared_key() {
         assert_eq!(redlock.unlock("pool", &token).await.unwrap(), Released::AlreadyExpired);
     }
     assert_eq!(other.release().await, Released::Released);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_permit_or_a_reader_is_adopted_once_by_the_shared_key() {
+    let redlock = Redlock::in_memory();
+    for key in ["pool", "pool#0"] {
+        for request in [redlock.lock(key).permits(1), redlock.lock(key).read()] {
+            let guard = request.await.unwrap();
+            let (slot, token) = (guard.slot(), guard.into_token());
+            assert_eq!(redlock.adopt("another", &token).await.unwrap_err().kind(), ErrorKind::Lost);
+            let adopted = redlock.adopt(key, &token).await.unwrap();
+            assert_eq!((adopted.key().as_bytes(), adopted.slot()), (key.as_bytes(), slot));
+            assert_eq!(redlock.adopt(key, &token).await.unwrap_err().kind(), ErrorKind::Lost);
+            assert!(redlock.is_held_by(key, adopted.token()).await.unwrap());
+            assert_eq!(adopted.release().await, Released::Released);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ordinary_lock_whose_token_looks_like_that_of_a_slot_is_adopted_by_its_own_key() {
+    let redlock = Redlock::in_memory();
+    let token = redlock.lock("ticket#7").await.unwrap().into_token();
+    let adopted = redlock.adopt("ticket#7", &token).await.unwrap();
+    assert_eq!((adopted.key().as_bytes(), adopted.slot()), (&b"ticket#7"[..], None));
 }

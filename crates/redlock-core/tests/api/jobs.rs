@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redlock_core::testing::Cluster;
 use redlock_core::{ErrorKind, LockRequest, Redlock};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -19,7 +19,7 @@ async fn run(redlock: &Redlock) -> Result<(), ErrorKind> {
 }
 
 /// Servers that have granted a lock, and two instances.
-async fn service(servers: usize) -> (Cluster, [Redlock; 2]) {
+pub(crate) async fn service(servers: usize) -> (Cluster, [Redlock; 2]) {
     let cluster = Cluster::new(servers);
     let instances = [cluster.redlock(), cluster.redlock()];
     for instance in &instances {
@@ -96,6 +96,21 @@ async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
     redlock.finish_jobs().await;
     assert_eq!(began.elapsed(), 4 * SECOND);
     running.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn finish_jobs_does_not_wait_for_locks_that_are_granted_after_its_call() {
+    let redlock = Redlock::in_memory();
+    for key in ["a", "b"] {
+        let redlock = redlock.clone();
+        tokio::spawn(async move {
+            while redlock.lock(key).min_hold(SECOND).run(|_| sleep(2 * SECOND)).await.is_ok() {}
+        });
+        sleep(SECOND * 3 / 4).await;
+    }
+    let began = Instant::now();
+    timeout(60 * SECOND, redlock.finish_jobs()).await.unwrap();
+    assert_eq!(began.elapsed(), SECOND * 5 / 4, "the end of the call of `b`");
 }
 
 #[test]

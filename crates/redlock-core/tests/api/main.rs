@@ -5,5 +5,6 @@ mod extremes;
 mod in_memory;
 mod jobs;
 mod leaders;
+mod long_holds;
 mod provision;
 mod testing;

@@ -15,6 +15,7 @@ const SIGNAL_SPREAD: Duration = Duration::from_secs(5);
 
 /// Counts a server until it is dropped.
 pub(super) struct Member {
+    redlock: Redlock,
     registry: Arc<Registry>,
     phase: Phase,
 }
@@ -31,7 +32,8 @@ enum Phase {
 
 impl Member {
     pub(super) fn of(redlock: &Redlock) -> Self {
-        let mut member = Self { registry: Registry::of(redlock), phase: Phase::Ended };
+        let registry = Registry::of(redlock);
+        let mut member = Self { redlock: redlock.clone(), registry, phase: Phase::Ended };
         member.enter(Phase::Serving);
         member
     }
@@ -88,6 +90,8 @@ impl Member {
             count(&mut servers.running, |phase| phase != Phase::Ended);
             count(&mut servers.serving, |phase| phase == Phase::Serving);
             count(&mut servers.finishing, |phase| phase == Phase::Finishing);
+            // A job that began now could be stopped halfway, and no other instance would repeat it.
+            self.redlock.refuse_jobs(servers.running > 0 && servers.serving == 0);
         });
     }
 }

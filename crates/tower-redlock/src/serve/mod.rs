@@ -61,15 +61,16 @@ const RELEASE_WAIT: Duration = Duration::from_secs(5);
 /// shuts down in this order instead:
 ///
 /// 1. New connections are refused, and idle connections are closed. A request that is still waiting for a lock gets a
-///    503 at once, so that its client can retry with another instance.
+///    503 at once, so that its client can retry with another instance. Once all servers of the [`Redlock`] are stopping,
+///    [scheduled jobs](redlock_core::guide::scheduled_jobs) that have no lock yet are left to other instances too.
 /// 2. Running handlers finish under their locks. This includes [detached](crate::Disconnect::Detach) handlers, and the
 ///    locked handlers of all other layers of the [`Redlock`], whichever server runs them. It also includes responses
 ///    that stream under [`Hold::Body`](crate::Hold::Body), unless the client reads nothing for 5 seconds.
 /// 3. A request that the client is still sending must be complete within [5 seconds](Serve::max_request_wait). One
 ///    second later, its handler gets an error from the body. A response that is still being sent without a lock then
 ///    has one more second.
-/// 4. Leaders are told to stop, and running [scheduled jobs](redlock_core::guide::scheduled_jobs) finish, because no other
-///    instance would repeat them. [`Redlock::finish_jobs`] waits for all work under a lock with `min_hold`.
+/// 4. Leaders are told to stop, and running jobs finish, because no other instance would repeat them.
+///    [`Redlock::finish_jobs`] waits for the work that holds a lock with `min_hold` at this moment.
 /// 5. [`Redlock::shutdown`] tells other background work that its locks are lost. If that work may still be running, its
 ///    keys are not released, and a warning counts these keys.
 ///

@@ -301,3 +301,30 @@ async fn the_grace_of_a_server_stops_a_scheduled_job_that_hangs() {
     server.ended().await;
     assert!(job.await.unwrap().unwrap_err().was_held());
 }
+
+#[tokio::test]
+async fn scheduled_jobs_are_refused_only_while_all_servers_are_stopping() {
+    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let job = |key| redlock.lock(key).min_hold(MIN_HOLD).server_wait(FOREVER);
+    let (api, stop_api) =
+        Server::with_own_signal(transfers(&redlock, &gate), &redlock, FOREVER).await;
+    let (metrics, stop_metrics) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
+    let transfer = api.post("/7");
+    gate.entered().await;
+    drop(stop_api);
+    api.stops_listening().await;
+    drop(job("one server goes on").await.unwrap());
+
+    drop(stop_metrics);
+    metrics.stops_listening().await;
+    assert!(job("all stop").await.unwrap_err().is_closed());
+    drop(redlock.lock("rate limit").min_hold(MIN_HOLD).await.unwrap());
+    drop(redlock.lock("no schedule").server_wait(FOREVER).await.unwrap());
+
+    let (next, stop_next) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
+    drop(job("a new server has begun").await.unwrap());
+    drop(stop_next);
+    gate.open();
+    assert_eq!(transfer.await.unwrap(), StatusCode::OK);
+    tokio::join!(api.ended(), metrics.ended(), next.ended());
+}

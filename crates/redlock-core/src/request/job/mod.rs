@@ -55,15 +55,22 @@ impl<'r> Job<'r> {
         if !self.is_scheduled() {
             return self.wait_for_both(server_wait, report).await?;
         }
-        let finishing = &context.finishing_jobs;
-        let check_open = || finishing.get().map_or(Ok(()), |()| Err(LockError::closed()));
-        check_open()?;
-        let guard = or_closed(finishing, self.wait_for_both(server_wait, report)).await???;
+        let guard = tokio::select! {
+            biased;
+            () = context.jobs_refused() => return Err(LockError::stopping()),
+            locked = self.wait_for_both(server_wait, report) => locked??,
+        };
         self.delay.check(options.min_hold)?;
-        // Before the check, so that `finish_jobs` either finds this job or stops it.
-        guard.lease().0.begin_min_hold(options.min_hold);
-        let is_open = check_open().and_then(|()| context.check_not_closed());
-        is_open.inspect_err(|_| guard.lease().0.begin_min_hold(Duration::ZERO))?;
+        let lock = &guard.lease().0;
+        lock.store_long_hold(options.min_hold).await?;
+        // Before the check, so that `finish_jobs` either finds this job or stops it. If it is yet to be called, the job stays,
+        // because other machines may have seen the key.
+        lock.begin_min_hold(options.min_hold);
+        let is_open = match context.finishing_jobs.initialized() {
+            true => Err(LockError::stopping()),
+            false => context.check_not_closed(),
+        };
+        is_open.inspect_err(|_| lock.begin_min_hold(Duration::ZERO))?;
         Ok(guard)
     }
 
@@ -74,54 +81,73 @@ impl<'r> Job<'r> {
 
     async fn wait_for_both(&mut self, mut left: Duration, report: ReportOutage) -> Attempted {
         loop {
-            let error = match self.wait_for_holders().await? {
+            let error = match self.wait_for_holders(&mut left).await? {
                 Err(error) if is_outage(&error) && !left.is_zero() => error,
                 result => return Ok(result),
             };
             report(&error, left);
-            match self.wait_for_servers(&mut left).await? {
+            match self.wait_for_servers(&mut left, needs_operator(&error)).await? {
                 // Other machines have waited for the servers too, and may have split the votes. Try again.
                 Err(error) if error.is_contended() => {}
+                // The cause is new, and the next turn reports it.
+                Err(error) if is_outage(&error) && !left.is_zero() => {}
                 result => return Ok(result),
             }
         }
     }
 
-    /// Tries again until a majority of the servers votes, or until no time is `left`.
-    async fn wait_for_servers(&mut self, left: &mut Duration) -> Attempted {
+    /// Tries again until a majority of the servers votes, or until no time is `left`. It also ends if an outage turns into
+    /// one that needs an operator, unless that `is_reported`.
+    async fn wait_for_servers(&mut self, left: &mut Duration, is_reported: bool) -> Attempted {
         loop {
             let began = Instant::now();
             self.pause(OUTAGE_PAUSE.min(*left)).await?;
             let result = self.attempt(Duration::ZERO).await?;
             *left = left.saturating_sub(began.elapsed());
-            if left.is_zero() || !result.as_ref().is_err_and(is_outage) {
+            let goes_on =
+                |error: &LockError| is_outage(error) && (is_reported || !needs_operator(error));
+            if left.is_zero() || !result.as_ref().is_err_and(goes_on) {
                 return Ok(result);
             }
         }
     }
 
     /// Tries to lock the key until the servers have decided, and then waits for its holder.
-    async fn wait_for_holders(&mut self) -> Attempted {
+    async fn wait_for_holders(&mut self, left: &mut Duration) -> Attempted {
+        let decided = self.decide(left).await?;
+        let wait = self.request.options.wait.filter(|wait| !wait.is_zero() && !self.is_scheduled());
+        match (decided, wait) {
+            (Err(error), Some(wait)) if error.is_contended() => match self.attempt(wait).await? {
+                Err(error) if error.has_unread_holder() => self.decide(left).await,
+                result => Ok(result),
+            },
+            (decided, _) => Ok(decided),
+        }
+    }
+
+    /// Tries to lock the key until the servers have decided. If late answers still hide the holder at the end of the usual
+    /// time, further attempts take from the time that is `left` for the servers.
+    async fn decide(&mut self, left: &mut Duration) -> Attempted {
         let (began, mut was_denied) = (Instant::now(), false);
-        let error = loop {
+        loop {
             let error = match self.attempt(Duration::ZERO).await? {
                 Ok(guard) => return Ok(Ok(guard)),
                 Err(error) => error,
             };
+            let overtime = began.elapsed().checked_sub(RETRY_PERIOD);
             let is_final = match error.kind() {
+                _ if error.has_unread_holder() => overtime >= Some(*left),
+                _ if overtime.is_some() => true,
                 // If machines with the same label have each locked the key on one server, they look like one holder.
                 // They release these keys immediately, so only a second denial counts.
                 ErrorKind::Contended => error.has_holder() && replace(&mut was_denied, true),
-                _ => !is_outage(&error),
+                _ => !is_outage(&error) || needs_operator(&error),
             };
-            if is_final || began.elapsed() >= RETRY_PERIOD {
-                break error;
+            if is_final {
+                *left = left.saturating_sub(overtime.unwrap_or_default());
+                return Ok(Err(error));
             }
             self.pause(Duration::ZERO).await?;
-        };
-        match self.request.options.wait.filter(|wait| !wait.is_zero() && !self.is_scheduled()) {
-            Some(wait) if error.is_contended() => self.attempt(wait).await,
-            _ => Ok(Err(error)),
         }
     }
 
@@ -172,13 +198,35 @@ impl<'r> Job<'r> {
     }
 }
 
-/// Whether too few servers vote, and another attempt may find more.
+/// Whether too few servers vote, and a later attempt may find more.
 fn is_outage(error: &LockError) -> bool {
-    let servers = error.servers();
-    let hopeless =
-        servers.iter().filter(|server| server.cause().is_some_and(CauseKind::is_permanent));
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired)
-        && hopeless.count() <= servers.len() / 2
+        && !has_majority_with(error, is_hopeless)
+}
+
+/// Whether the URL or the settings of this process are wrong, or the server is no suitable Redis. An operator's automation
+/// may still repair any other cause, such as a user that is created a moment after the start of its server.
+fn is_hopeless(cause: CauseKind) -> bool {
+    matches!(
+        cause,
+        CauseKind::WrongUrl
+            | CauseKind::Database
+            | CauseKind::OtherSettings
+            | CauseKind::OldEpoch
+            | CauseKind::NotRedis
+            | CauseKind::Unsuitable
+    )
+}
+
+/// Whether the outage does not pass by itself.
+fn needs_operator(error: &LockError) -> bool {
+    has_majority_with(error, CauseKind::is_permanent)
+}
+
+fn has_majority_with(error: &LockError, has_cause: fn(CauseKind) -> bool) -> bool {
+    let servers = error.servers();
+    let causes = servers.iter().filter_map(ServerReport::cause);
+    causes.filter(|cause| has_cause(*cause)).count() > servers.len() / 2
 }
 
 /// Whether so many servers are in quarantine that no machine gets a majority.

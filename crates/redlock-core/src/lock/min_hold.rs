@@ -1,0 +1,65 @@
+//! The beginning of `min_hold`.
+//!
+//! A hold up to `max_ttl` is the TTL of the lease, so the acquisition has stored it. A *long hold* can't be, because no lease may
+//! outlast a quarantine. A second command gives the key that time to live, and the lease keeps its own. The key then keeps the
+//! hold, because no extension shortens a key in the default mode. A server that loses the key forgets the hold, but its
+//! quarantine still outlasts the lease.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::error::LockError;
+use crate::lock::held::HeldLock;
+use crate::protocol::validity::{LeaseState, LostReason};
+use crate::protocol::votes::Majority;
+
+/// The number of attempts to store a long hold, and the pause between them.
+const MOST_TRIES: usize = 8;
+const PAUSE: Duration = Duration::from_millis(250);
+
+impl HeldLock {
+    /// Stores a long hold on a majority. This precedes the work, because the process may be killed during it, and no
+    /// release is sure to arrive: `model --mutant M101`.
+    ///
+    /// Until the hold [begins](Self::begin_min_hold), a release frees the key at once.
+    pub(crate) async fn store_long_hold(&self, min_hold: Duration) -> Result<(), LockError> {
+        if !self.config.is_long_hold(min_hold) {
+            return Ok(());
+        }
+        let lost = self.wait_for(|state| match state {
+            LeaseState::Lost(reason) => Some(reason),
+            _ => None,
+        });
+        tokio::select! {
+            biased;
+            reason = lost => Err(LockError::lost_before_hold(reason)),
+            stored = self.expire_on_majority(min_hold) => stored,
+        }
+    }
+
+    async fn expire_on_majority(&self, time: Duration) -> Result<(), LockError> {
+        let mut tries = 1;
+        loop {
+            let round = self.claim.expire_in(time);
+            match round.ours().await {
+                Majority::Yes => return Ok(()),
+                Majority::No => return Err(LockError::lost_before_hold(LostReason::TakenOver)),
+                Majority::Undecided if tries == MOST_TRIES => {
+                    return Err(self.claim.group.unavailable(&round));
+                }
+                Majority::Undecided => tries += 1,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Begins `min_hold`: the key stays locked for at least this time from now on. A long hold must have been stored.
+    pub(crate) fn begin_min_hold(&self, min_hold: Duration) {
+        let (mut validity, now) = (self.validity.lock(), self.config.clock.now());
+        match self.config.is_long_hold(min_hold) {
+            true => validity.begin_long_hold(min_hold, now),
+            false => validity.begin_min_hold(min_hold, now),
+        }
+    }
+}
