@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
-use bb8_redis::redis::IntoConnectionInfo;
 use bb8_redis::redis::io::tcp::TcpSettings;
+use bb8_redis::redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
 use redlock_core::Server;
 use redlock_core::client_for_records::SharedConnection;
 use tokio::time::timeout;
@@ -74,10 +74,18 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
     Err(objection)
 }
 
-/// `None` if the crate `redis` refuses the URL.
-fn pool(url: &str) -> Option<SharedConnection> {
+/// The server as the crate `redis` reads it. `None` if that crate refuses the URL, or if locks refuse its host. A mistyped
+/// host such as `17000` would lead to a stranger.
+fn earlier_meaning(url: &str) -> Option<ConnectionInfo> {
     let server = url.into_connection_info().ok()?;
-    let server = server.set_tcp_settings(TcpSettings::default().set_nodelay(true));
+    if let ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } = server.addr() {
+        SharedConnection::to(&Server::new(host)).ok()?;
+    }
+    Some(server)
+}
+
+fn pool(url: &str) -> Option<SharedConnection> {
+    let server = earlier_meaning(url)?.set_tcp_settings(TcpSettings::default().set_nodelay(true));
     let manager = RedisConnectionManager::new(server).ok()?;
     Some(SharedConnection::through(Pool::builder().build_unchecked(manager)))
 }
@@ -94,4 +102,19 @@ async fn checked(server: &SharedConnection) -> io::Result<Place> {
 fn is_unsuitable(error: &io::Error) -> bool {
     let failure = error.get_ref().and_then(|inner| inner.downcast_ref::<Failure>());
     failure.is_some_and(|failure| failure.kind == Kind::Unsuitable)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_that_is_only_a_number_has_no_earlier_meaning() {
+        for url in ["redis://127.0.0.1:7000@17000", "redis://6379/1?x=1", "valkey://0x4268#x"] {
+            assert!(earlier_meaning(url).is_none(), "{url}");
+        }
+        for url in ["redis://10.0.0.1?x=1", "redis://[::1]:7000", "redis://1:2@a.b.", "unix:///s"] {
+            assert!(earlier_meaning(url).is_some(), "{url}");
+        }
+    }
 }
