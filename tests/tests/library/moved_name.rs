@@ -280,6 +280,35 @@ async fn has_fact(config: &redlock_core::Config, fact: &str) -> bool {
 }
 
 #[tokio::test]
+async fn a_max_ttl_that_leaves_dns_less_than_ten_seconds_is_warned_of_behind_a_name_with_a_replica()
+{
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let (pair, _resolver) = (Pair::without_replication().await, Resolver::of("short.test"));
+    let config = |host: &str, max_ttl| {
+        let config = redlock_core::Config::servers(pair.url(host));
+        config.max_ttl(Duration::from_secs(max_ttl)).server_deadline(Duration::from_secs(4))
+    };
+    let warns =
+        async |config: ConfigBuilder| has_fact(&config.build().unwrap(), "time for DNS").await;
+    assert!(!warns(config("short.test", 10)).await);
+    pair.replica.follow(pair.primary.port()).await;
+    for (max_ttl, is_short) in [(10, true), (18, true), (19, false), (30, false)] {
+        assert_eq!(warns(config("short.test", max_ttl)).await, is_short, "{max_ttl}");
+    }
+    assert!(!warns(config(&PRIMARY.to_string(), 10)).await);
+    assert!(!warns(config("short.test", 10).safety(Safety::Plain)).await);
+
+    let _processes = (
+        connected(config("short.test", 10).pool_size(3)).await,
+        connected(config("short.test", 30)).await,
+    );
+    assert_eq!(log.lines("Raise max_ttl to 19s").len(), 1, "{}", log.text());
+    pair.primary.config_set("min-replicas-to-write", "1").await;
+    assert!(!warns(config("short.test", 10)).await);
+}
+
+#[tokio::test]
 async fn localhost_is_warned_of_unless_the_primary_has_no_replica_or_needs_one_to_write() {
     let pair = Pair::without_replication().await;
     let url = format!("redis://LocalHost:{}", pair.primary.port());

@@ -8,6 +8,7 @@ mod not_redis;
 mod refused_commands;
 mod required_rights;
 mod server_roles;
+mod traffic;
 
 use std::time::Duration;
 

@@ -1,9 +1,17 @@
 //! Warnings about a server that votes. The log has each of them once, and `redlock doctor` shows them.
 
+use std::time::Duration;
+
 use super::hidden::variable;
 use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
-use crate::config::{CheckPolicy, Checks};
+use crate::config::{CheckPolicy, Checks, Config, Safety};
+
+/// The least time for the update of a DNS record, its TTL and all caches.
+const TIME_FOR_DNS: Duration = Duration::from_secs(10);
+
+/// What the longer quarantine of a promoted replica leaves after a process has acted on the new address.
+const SPARE_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the warning if nothing would lead a connection away from a primary that is cut off.
 pub(super) fn cut_off_primary(
@@ -16,6 +24,25 @@ pub(super) fn cut_off_primary(
          localhost, a Unix socket or a pool does not show the failover. Connect with the URL of a host name that follows \
          the primary, or of Sentinels.",
     )
+}
+
+/// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave the resolvers little time.
+pub(super) fn little_time_for_dns(config: &Config) -> Option<String> {
+    let time = config.max_ttl().saturating_sub(config.ttl()).saturating_add(SPARE_TIME);
+    let enough = config.ttl().saturating_add(TIME_FOR_DNS - SPARE_TIME);
+    (config.settings.safety == Safety::Guarded && time < TIME_FOR_DNS).then(|| {
+        format!(
+            "This primary has a replica and a host name. After a failover, a lock can get two holders if DNS takes more \
+             than {time:?} to give all processes the new address. Raise max_ttl to {enough:?} or more."
+        )
+    })
+}
+
+/// Whether only the resolver would lead a connection away from a primary that is cut off.
+pub(super) fn relies_on_dns(connection: &PrimaryConnection, info: &ServerInfo) -> bool {
+    connection.address_of_name().is_some()
+        && info.lists_a_replica()
+        && !info.needs_replicas_to_write()
 }
 
 /// Returns the warning if checks have passed only because the server does not report their fields.
