@@ -43,6 +43,7 @@ pub mod monitoring {}
 /// [`Write`](crate::Write), [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
 pub mod keys {}
 
+/// [monitoring]: crate::guide::monitoring#metrics
 /// [without caller]: crate::guide::without_caller
 #[doc = include_str!("interrupted_requests.md")]
 ///
