@@ -85,7 +85,7 @@ enum Command {
     /// such as those under `sudo`. On systems other than Linux, they reach only the command's process group, which
     /// `timeout` leaves unless it has `--foreground`.
     ///
-    /// If `redlock` itself is killed, the command keeps running, and the lock expires after --ttl. On Linux, write
+    /// If `redlock` itself is killed, the command keeps running, and the lock expires after --ttl or --min-hold. On Linux, write
     /// `-- setpriv --pdeathsig KILL COMMAND` to kill the command together with `redlock`.
     ///
     /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. Ctrl-Z suspends neither
@@ -93,7 +93,9 @@ enum Command {
     ///
     /// A program that a shell script started can outlive the shell. So if the command ends by a signal, or after INT,
     /// TERM, HUP or QUIT, its remaining processes get SIGTERM, and SIGKILL after --kill-after. `redlock` holds the lock
-    /// until they have ended. If the command ends by itself, its background processes keep running without the lock.
+    /// until they have ended, and names them in one line. If the command ends by itself, its background processes keep
+    /// running without the lock. So do those with a session of their own (`setsid`), if the command exits with 0 after any
+    /// signal but TERM.
     ///
     /// If standard input is a terminal, the command shares the process group of `redlock`, so that it can read from the
     /// terminal. INT and QUIT then reach the command only from the keyboard, and only on Linux does `redlock` stop and
