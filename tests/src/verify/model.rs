@@ -8,6 +8,7 @@
 //! a server. [`cases`] lists the searches, and the [mistakes](mutant) that they must
 //! detect. `docs/model.md` explains the results and their limits.
 //!
+//! [`holds`] is about a job whose `min_hold` is longer than any lease.
 //! [`cluster`] is about a Redis Cluster, whose slot changes its owner.
 //! [`names`] is about a primary that is cut off, while its host name moves to a promoted replica.
 //! [`evictions`] is about a server that evicts keys.
@@ -19,6 +20,7 @@ pub mod cluster;
 pub mod dates;
 pub mod evictions;
 pub mod fence;
+pub mod holds;
 pub mod lease;
 pub mod lifetimes;
 pub mod marks;

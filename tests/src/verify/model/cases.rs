@@ -10,6 +10,7 @@ use super::cluster::Cluster;
 use super::dates::Dates;
 use super::evictions::{Evictions, Version};
 use super::fence::{Fence, Memory};
+use super::holds::Holds;
 use super::lease::Lease;
 use super::lifetimes::Lifetimes;
 use super::marks::Marks;
@@ -544,12 +545,17 @@ fn clusters() -> Vec<Case> {
 fn settings() -> Vec<Case> {
     let settings = |mutant| case(Subject::Settings, Effort::Quick, mutant, Settings { mutant });
     let lifetimes = |mutant| case(Subject::Settings, Effort::Quick, mutant, Lifetimes { mutant });
+    let holds = |mutant| case(Subject::Settings, Effort::Quick, mutant, Holds { mutant });
     vec![
         settings(None),
         settings(Some(Mutant::OpenedBesideQuarantine)),
         settings(Some(Mutant::OpenedBesideOthers)),
         lifetimes(None),
         lifetimes(Some(Mutant::LongerThanQuarantine)),
+        holds(None),
+        holds(Some(Mutant::HoldAtRelease)),
+        holds(Some(Mutant::HoldIsLease)),
+        holds(Some(Mutant::RenewalShortensHold)),
     ]
 }
 

@@ -232,6 +232,15 @@ pub enum Mutant {
     /// The restart of a durable server that may evict begins no quarantine, although it erases the count of evictions.
     #[value(name = "M91")]
     RestartHidesEviction,
+    /// A job begins before a majority has stored its long hold.
+    #[value(name = "M101")]
+    HoldAtRelease,
+    /// A renewal gives the lease the length of a long hold.
+    #[value(name = "M102")]
+    HoldIsLease,
+    /// A renewal shortens a key that has a long hold.
+    #[value(name = "M103")]
+    RenewalShortensHold,
 }
 
 impl fmt::Display for Mutant {
