@@ -88,15 +88,17 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
 async fn run_names_a_cause_that_an_operator_can_repair_and_waits_for_the_repair() {
     let server = RedisServer::options().password(SECRET).start().await;
     server.run(&["ACL", "SETUSER", "limited", "on", ">pw", "~other", "+@all"]).await;
+    server.run(&["ACL", "SETUSER", "bare", "on", ">pw"]).await;
     server.run(&["RPUSH", "list", "item"]).await;
     let admin = format!(":{SECRET}@");
     for (login, key, cause, repair) in [
         ("late:pw@", "a", "WRONGPASS", "ACL SETUSER late on >pw ~* +@all"),
         ("limited:pw@", "b", "NOPERM", "ACL SETUSER limited ~*"),
+        ("bare:pw@", "d", "NOPERM", "ACL SETUSER bare ~* +@all"),
         (&admin, "list", "another type", "DEL list"),
         ("", "c", "NOAUTH", "ACL SETUSER default nopass"),
     ] {
-        let url = format!("redis://{login}127.0.0.1:{}", server.port());
+        let url = format!("redis://{login}127.0.0.1:{}/{}", server.port(), u8::from(key == "d"));
         let arguments = ["--safety", "plain", "run", "--server-wait", "1h", key, "--", "true"];
         let mut run = redlock(&url, "shop", &arguments).spawn().unwrap();
         let mut lines = BufReader::new(run.stderr.take().unwrap()).lines();

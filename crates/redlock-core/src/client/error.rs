@@ -149,6 +149,7 @@ impl Cause {
             None if error.ends_with(b"in cluster mode") => {
                 Self::new(CauseKind::WrongUrl, wrong_url(server))
             }
+            None if error_code(error) == "NOPERM" => Self::of_reply(error),
             None => Self::new(CauseKind::Database, String::from_utf8_lossy(error)),
         };
         cause.reworded(format!("database {} can't be selected ({cause})", server.database))
