@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, RwLock};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-pub(crate) use self::eviction::evicting;
+pub(crate) use self::eviction::{SMALL_RECORD, evicting};
 use super::counter_losses::{self, CounterLosses};
 use super::network::Network;
 use super::plan::Plan;

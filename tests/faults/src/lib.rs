@@ -177,6 +177,11 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         false => 0,
     };
 
+    if options.full_cache.is_some() && !options.reshard {
+        let idle = setup::operator(options, &scene.fleet.urls(), resharding::Groups::One);
+        finished.tally.add(report::RECORD_BYTES, scene.record_afterwards(idle).await);
+    }
+
     drop((witnesses, monitors));
     let history = History::read_all(&histories).expect("the histories of the clients");
     // After the other faults, whose callers use all processors.

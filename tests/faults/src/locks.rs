@@ -13,6 +13,7 @@ use redlock_tests::{Event, Fence, History, Stamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::Switch;
 use super::archive::HISTORY;
 use super::processes::{Job, READY};
 use super::report::Tally;
@@ -32,6 +33,10 @@ const HOT_SHARE: u64 = 4;
 
 /// The interval at which a holder checks its lease.
 const LOOK: Duration = Duration::from_millis(10);
+
+/// On a full cache, each client leaves a lock with a new key of this length to expire, at this interval.
+const LEFT_KEY_BYTES: usize = 200;
+const LEFT_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The outcome of renewed locks that were lost.
 pub(crate) const LOST_RENEWED: &str = "renewed and lost";
@@ -55,6 +60,12 @@ pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender
     let holders = (0..tasks).map(|number| tokio::spawn(holder(number).run(stop.subscribe())));
     let mut running: Vec<_> = holders.collect();
     running.push(tokio::spawn(holder(tasks).lead(stop.subscribe())));
+    let options = &job.options;
+    let has_entries =
+        options.full_cache.is_some() && [options.guard, options.eviction_check] == [Switch::On; 2];
+    if has_entries && options.may_leave_locks() {
+        running.push(tokio::spawn(holder(tasks + 1).leave_entries(stop.subscribe())));
+    }
     let mut tally = Tally::default();
     for task in running {
         tally.merge(&task.await.expect("a holder"));
@@ -162,6 +173,19 @@ impl Holder {
             }
         }
         Ok(())
+    }
+
+    /// Leaves entries that no release removes, and that fill a server unless they are swept.
+    async fn leave_entries(mut self, stop: watch::Receiver<bool>) -> Tally {
+        while !*stop.borrow() {
+            let key = format!("{:0LEFT_KEY_BYTES$}", self.random.u64(..));
+            if let Ok(guard) = self.redlock.try_lock(key).renew(false).label(ABANDONED).await {
+                let _unused = guard.into_token();
+                self.tally.count("left with a key of their own");
+            }
+            sleep(LEFT_INTERVAL).await;
+        }
+        self.tally
     }
 
     /// Stands for election until the load stops, and records the terms.

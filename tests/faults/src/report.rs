@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::charges::Charges;
 use super::growth::{self, Sample};
+use super::injector::SMALL_RECORD;
 use super::locks::LOST_RENEWED;
 use super::{Client, Kind, Options, Orphan, Overload};
 
@@ -102,6 +103,7 @@ impl Report {
         }
         let lost = if options.keeps_leases() { self.tally.of(LOST_RENEWED) } else { 0 };
         let held = self.exclusion.holds + charges.requested;
+        let record = Some(self.tally.of(RECORD_BYTES)).filter(|bytes| *bytes > SMALL_RECORD);
         let available = options.expect_available.map_or(0, usize::from);
         // How many are expected at least. `None` if there should be none.
         for (what, found, least) in [
@@ -109,6 +111,7 @@ impl Report {
             ("charges that were made twice", charges.made_twice, options.expect_doubles),
             ("charges that were never made", charges.never_made, None),
             ("keys that did not expire", self.immortal, None),
+            (RECORD_BYTES, record.unwrap_or_default(), None),
             ("lost leases that the servers could keep", lost, None),
             ("commands without an answer", self.tally.of(UNRELEASED), None),
             ("clients that failed", self.clients_failed, None),
@@ -183,6 +186,9 @@ pub(crate) fn available_percent(history: &History, run: Range<Stamp>, ttl: Durat
 
 /// Keys of locks that a full cache has evicted.
 pub(crate) const EVICTED: &str = "evicted locks";
+
+/// The size of the largest record of a server, after all locks on a full cache have ended.
+pub(crate) const RECORD_BYTES: &str = "bytes of the record afterwards";
 
 /// Commands that a server had not confirmed when the client ended.
 pub(crate) const UNRELEASED: &str = "unreleased";

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, cmd, pipe};
+use redlock_core::Redlock;
 use redlock_tests::{RedisServer, ServerOptions, Stamp};
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +29,12 @@ const BATCH: u64 = 32;
 /// The pause between two batches after the server has begun to evict locks.
 const PAUSE: Duration = Duration::from_millis(20);
 
+/// A record without a held lock has at most this many bytes. The sweep hurries only while it finds many ended entries.
+pub(crate) const SMALL_RECORD: usize = 512 << 10;
+
+/// The time limit for a record to become small. The sweep takes 64 steps, at least one in a second.
+const SWEEP: Duration = Duration::from_secs(90);
+
 /// Gives a server a memory limit and an eviction policy.
 pub(crate) fn evicting(server: ServerOptions, policy: Option<&str>) -> ServerOptions {
     server.maxmemory(LIMIT, policy.unwrap_or(POLICY))
@@ -44,6 +51,23 @@ impl Scene {
         };
         let evicted = join_all(self.fleet.iter().map(fill)).await;
         evicted.into_iter().map(|evicted| evicted.expect("the cache can be written")).sum()
+    }
+
+    /// Keeps an `idle` process connected until all records are small. Returns the bytes of the largest one.
+    pub(crate) async fn record_afterwards(&self, idle: Redlock) -> usize {
+        let deadline = Instant::now() + SWEEP;
+        loop {
+            let _connects = idle.health().await;
+            let sizes = self.fleet.iter().map(async |server| {
+                let size = server.try_run::<Option<usize>>("MEMORY USAGE {redlock}:node SAMPLES 0");
+                size.await.expect("the server answers").unwrap_or_default()
+            });
+            let largest = join_all(sizes).await.into_iter().max().unwrap_or_default();
+            if largest <= SMALL_RECORD || Instant::now() >= deadline {
+                return largest;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
     }
 
     /// Fills a server while it has locks, and empties the cache afterwards.
