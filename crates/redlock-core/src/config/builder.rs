@@ -127,7 +127,8 @@ impl ConfigBuilder {
     /// You can raise the value in a rolling deployment, because each server remembers the longest TTL that any process
     /// uses, and a quarantine lasts at least that long. A data loss can erase that information if there is only one
     /// server, or if a majority loses its data. To be safe in those cases, raise `max_ttl` in all processes first, and
-    /// use a longer TTL only after that.
+    /// use a longer TTL only after that. To lower the value, first lower every TTL in all processes, and wait until the
+    /// longer locks have ended.
     ///
     /// Default: 30 seconds.
     pub fn max_ttl(mut self, ttl: Duration) -> Self {
@@ -167,7 +168,7 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the pauses before a new connection to a server that is down. The pauses grow in the same way as the pauses
+    /// Sets the pauses before a new connection to a server that is down or refused. They grow in the same way as the pauses
     /// of [`retry_interval`](Self::retry_interval).
     ///
     /// Default: 100 ms to 750 ms, so that a server votes again within a second of its return.
