@@ -72,7 +72,8 @@ impl RecordId {
 /// 64 hexadecimal digits.
 impl fmt::Display for RecordId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.hash.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        let mut digits = [0; 64];
+        f.write_str(base16ct::lower::encode_str(&self.hash, &mut digits).map_err(|_| fmt::Error)?)
     }
 }
 

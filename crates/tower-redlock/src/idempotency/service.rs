@@ -169,7 +169,7 @@ async fn look_up(
     };
     let (identity, ..) = identify(store, identities, earlier).await?;
     turn.iter_mut().for_each(Turn::begin_last_lookup);
-    let found = in_time(store.find(&identity.id)).await?;
+    let found = in_time(store.peek(&identity.id)).await?;
     turn.into_iter().for_each(Turn::answered);
     Ok((identity, found))
 }

@@ -51,6 +51,26 @@ pub trait RecordStore: Send + Sync + 'static {
         id: &RecordId,
     ) -> impl Future<Output = Result<Option<Entry>, Box<dyn Error + Send + Sync>>> + Send;
 
+    /// Looks for an entry before the request has its lock. The default calls [`find`](Self::find).
+    ///
+    /// The layer replays a record that this call returns. It runs no handler without another lookup under the lock. So a
+    /// store may override this call with a cheaper one, which leaves out the checks that only a new request needs. A store
+    /// that wraps another store is faster if it forwards this call.
+    ///
+    /// # Errors
+    ///
+    /// An error of the store. The layer then answers with 503, and does not handle the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// The future may be dropped at any time.
+    fn peek(
+        &self,
+        id: &RecordId,
+    ) -> impl Future<Output = Result<Option<Entry>, Box<dyn Error + Send + Sync>>> + Send {
+        self.find(id)
+    }
+
     /// Stores that a request begins. The layer calls this under the lock, before the handler runs. If the store already
     /// has an attempt with this id that has not expired, `existing` says whether to keep or replace that attempt.
     ///
@@ -269,6 +289,10 @@ impl From<WriteResult> for Begun {
 impl<T: RecordStore> RecordStore for Arc<T> {
     async fn find(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
         T::find(self, id).await
+    }
+
+    async fn peek(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
+        T::peek(self, id).await
     }
 
     async fn begin(
