@@ -132,7 +132,7 @@ async fn default_clients_outlast_a_default_quarantine_and_return_at_different_ti
     cluster.server(0).restart_empty();
     let start = Instant::now();
     let pay = async |_| {
-        let answer = send(client.clone(), Request::post("/"), "").await.unwrap();
+        let answer = send::<_, Body, _>(client.clone(), Request::post("/"), "").await.unwrap();
         assert_eq!(answer.status, StatusCode::OK);
         start.elapsed().as_secs()
     };
