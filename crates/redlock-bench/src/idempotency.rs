@@ -19,6 +19,7 @@ use tower_redlock::idempotency::{IdempotencyLayer, REPLAYED, RedisRecords, SqlRe
 use tower_service::Service;
 
 use crate::contender::{Contender, Library, connect_patiently, without_nagle};
+use crate::goal::Bound::AtLeast;
 use crate::interleave::interleave;
 use crate::load::{Figures, load};
 use crate::relay::Relay;
@@ -35,6 +36,9 @@ const WEIGHED: usize = 100;
 
 /// The loads of each service: whether its requests are replays, and the number of tasks.
 const LOADS: [(bool, usize); 4] = [(false, 1), (true, 1), (false, TASKS), (true, TASKS)];
+
+const FIRST_RATIO: &str = "first/by hand";
+const REPLAY_RATIO: &str = "replays/by hand";
 
 pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     let (fleet, postgres) = (Fleet::start(1).await, Postgres::start());
@@ -102,6 +106,11 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     ));
     for (index, (store, name, _)) in services.into_iter().enumerate() {
         let median = |load, of: fn(&Figures) -> f64| rounds.median(index * LOADS.len() + load, of);
+        // Each layer stands before the service by hand on the same store.
+        let ratio = |load| {
+            let [own, by_hand] = [index, index | 1].map(|service| service * LOADS.len() + load);
+            rounds.ratio(own, by_hand, |figures| figures.cycles_per_second)
+        };
         section.add(
             store,
             name,
@@ -110,9 +119,17 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
                 ("replay ms", median(1, |figures| figures.p50_micros / 1e3)),
                 ("first/s", median(2, |figures| figures.cycles_per_second)),
                 ("replays/s", median(3, |figures| figures.cycles_per_second)),
+                (FIRST_RATIO, ratio(2)),
+                (REPLAY_RATIO, ratio(3)),
+                ("client µs", median(2, |figures| figures.client_cpu_micros)),
+                ("Redis µs", median(2, |figures| figures.server_cpu_micros)),
                 ("bytes/record", weights[index]),
             ],
         );
+        if (store, name) == ("Redis", "layer") {
+            section.expect(FIRST_RATIO, AtLeast(0.33));
+            section.expect(REPLAY_RATIO, AtLeast(0.6));
+        }
     }
     Ok(section)
 }

@@ -36,7 +36,7 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
         ("one server", single.urls(), single.iter().collect(), None),
         ("cluster", vec![cluster.url()], cluster.iter().collect(), Some(0.9)),
         ("volatile-lru", limited.urls(), limited.iter().collect(), Some(0.8)),
-        (HAS_EVICTED, evicted.urls(), evicted.iter().collect(), None),
+        (HAS_EVICTED, evicted.urls(), evicted.iter().collect(), Some(0.45)),
     ];
     let mut contenders = Vec::new();
     for (name, urls, servers, _) in &setups {

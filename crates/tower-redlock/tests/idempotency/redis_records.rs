@@ -1,5 +1,6 @@
 //! `RedisRecords` on real servers. `stores` and `crashes` run the suite of all stores on it.
 
+mod checks;
 mod clusters;
 mod prefixes;
 mod released;
@@ -89,10 +90,14 @@ async fn key_count(server: &RedisServer) -> usize {
     server.try_run("DBSIZE").await.unwrap()
 }
 
-async fn skip_a_minute() {
+async fn skip(time: Duration) {
     tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(61)).await;
+    tokio::time::advance(time).await;
     tokio::time::resume();
+}
+
+async fn skip_a_minute() {
+    skip(Duration::from_secs(61)).await;
 }
 
 #[tokio::test]
@@ -424,7 +429,7 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
 }
 
 #[tokio::test]
-async fn allkeys_eviction_is_refused_as_soon_as_it_is_turned_on() {
+async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
     // Without a memory limit, the policy has no effect.
     let server = RedisServer::options().maxmemory(0, "allkeys-lru").start().await;
     let (records, work) = (records(&server), Work::default());
@@ -433,6 +438,7 @@ async fn allkeys_eviction_is_refused_as_soon_as_it_is_turned_on() {
     server.config_set("maxmemory", "1gb").await;
     work.gate.open();
     assert!(running.await.unwrap());
+    skip(Duration::from_secs(1)).await;
     for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
         server.config_set("maxmemory-policy", policy).await;
         assert_eq!(

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use super::route::{Hint, Route};
-use super::{CallError, Reply};
+use super::{CallError, Command, LineId, Reply};
 use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
 use crate::client::resp::Frame;
@@ -49,10 +50,17 @@ const TICKS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_s
 /// The time of the first call since the task last ran.
 pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
 
-type ReplySender = oneshot::Sender<Result<Reply, CallError>>;
+/// `None` if the call was for another connection.
+pub(super) type Answer = Result<Option<(LineId, Reply)>, CallError>;
+
+type ReplySender = oneshot::Sender<Answer>;
+
+/// The number of connections so far. It belongs to no task, because a task may be replaced.
+static LINES: AtomicU64 = AtomicU64::new(0);
 
 pub(super) struct Call {
-    pub(super) command: Arc<[Vec<u8>]>,
+    pub(super) command: Command,
+    pub(super) only: Option<LineId>,
     pub(super) answer: ReplySender,
 }
 
@@ -72,6 +80,7 @@ pub(super) struct Driver {
 
 /// A connection, and the callers that wait for its replies.
 struct Line {
+    id: LineId,
     connection: PrimaryConnection,
     awaited: VecDeque<ReplySender>,
     /// The time of the last reply, or of the first call after it.
@@ -208,6 +217,7 @@ impl Driver {
                 let expires_at = self.route.max_age().map(|age| begun_at + age);
                 let awaited = VecDeque::new();
                 let line = Line {
+                    id: LineId(LINES.fetch_add(1, Ordering::Relaxed)),
                     connection,
                     awaited,
                     heard_at: now,
@@ -274,15 +284,16 @@ impl Line {
         !self.awaited.is_empty() && self.heard_at.elapsed() >= MAX_SILENCE
     }
 
-    fn send(&mut self, Call { command, answer }: Call) {
+    fn send(&mut self, Call { command, only, answer }: Call) {
+        if only.is_some_and(|only| only != self.id) {
+            let _caller_may_be_gone = answer.send(Ok(None));
+            return;
+        }
         if self.awaited.is_empty() {
             self.heard_at = Instant::now();
         }
         self.awaited.push_back(answer);
-        let mut arguments = self.connection.requests().command(command.len());
-        for argument in &*command {
-            arguments.arg(argument);
-        }
+        command.write(self.connection.requests());
     }
 
     /// Passes on the replies that have arrived, and shows each to `inspect`. Fails if the connection has ended.
@@ -305,7 +316,7 @@ impl Line {
                 let reply = Reply::of(frame);
                 inspect(&reply);
                 self.heard_at = Instant::now();
-                let _caller_may_be_gone = answer.send(reply);
+                let _caller_may_be_gone = answer.send(reply.map(|reply| Some((self.id, reply))));
             }
         }
         Ok(())

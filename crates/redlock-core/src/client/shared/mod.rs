@@ -3,6 +3,7 @@
 //! Callers put their commands into a bounded queue. One task, the [`driver`], sends them and replaces the connection, and
 //! [`route`] decides where the next connection leads.
 
+mod command;
 mod driver;
 mod route;
 
@@ -18,7 +19,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use self::driver::{CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
+pub use self::command::Command;
+use self::driver::{Answer, CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
 use self::route::Route;
 use crate::cause::CauseKind;
 use crate::client::error::split_error;
@@ -54,6 +56,10 @@ struct Task {
     owner: JoinSet<()>,
 }
 
+/// Tells the connections of a [`SharedConnection`] apart, because the next one may lead to another server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LineId(u64);
+
 /// A reply that is no error.
 #[derive(Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -62,7 +68,7 @@ pub enum Reply {
     Integer(i64),
     /// A string.
     Bytes(Vec<u8>),
-    /// An array.
+    /// An array, or the names and values of a map in turn.
     List(Vec<Self>),
     /// Nil, or a type that no caller needs.
     Other,
@@ -157,21 +163,43 @@ impl SharedConnection {
     ///
     /// If the future is dropped, the command may or may not run.
     pub async fn call(&self, command: Vec<Vec<u8>>) -> Result<Reply, CallError> {
-        let command = Arc::from(command);
+        let command = Command::new(command.iter().map(Vec::as_slice));
+        let answer = self.call_on(None, &command).await?;
+        answer.map(|(_, reply)| reply).ok_or_else(|| CallError::Lost("it has no reply".into()))
+    }
+
+    /// Runs a command at most once, and also returns the connection that has answered.
+    ///
+    /// With `only`, the command is for that connection. If another one has replaced it, nothing runs, and the result is
+    /// `None`.
+    ///
+    /// # Errors
+    ///
+    /// See [`CallError`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the command may or may not run.
+    pub async fn call_on(
+        &self,
+        only: Option<LineId>,
+        command: &Command,
+    ) -> Result<Option<(LineId, Reply)>, CallError> {
         // A node that redirects has not run the command. The next connection may be one that was being opened before
         // the slot moved, so a second redirect is followed too.
         for _ in 0..2 {
-            match self.send(Arc::clone(&command)).await {
+            match self.send(only, command).await {
                 Err(CallError::Server { code, .. }) if code == "MOVED" && !self.has_pool() => {}
                 reply => return reply,
             }
         }
-        self.send(command).await
+        self.send(only, command).await
     }
 
-    async fn send(&self, command: Arc<[Vec<u8>]>) -> Result<Reply, CallError> {
+    async fn send(&self, only: Option<LineId>, command: &Command) -> Answer {
         let (answer, answered) = oneshot::channel();
-        let queued = self.queue()?.send_timeout(Call { command, answer }, CONNECT_WAIT).await;
+        let call = Call { command: command.clone(), only, answer };
+        let queued = self.queue()?.send_timeout(call, CONNECT_WAIT).await;
         queued.map_err(|_| {
             CallError::NotSent(CauseKind::TimedOut, "too many commands are waiting".into())
         })?;
@@ -225,7 +253,7 @@ impl Reply {
         match frame {
             Frame::Integer(number) => Self::Integer(number),
             Frame::Simple(bytes) | Frame::Bulk(bytes) => Self::Bytes(bytes.into()),
-            Frame::Array(frames) if depth > 0 => {
+            Frame::Array(frames) | Frame::Map(frames) if depth > 0 => {
                 Self::List(frames.map(|frame| Self::nested(frame, depth - 1)).collect())
             }
             _ => Self::Other,

@@ -104,6 +104,11 @@ impl Failure {
         Self::new(Kind::WrongServer, message)
     }
 
+    pub(super) fn replaced() -> Self {
+        let message = "the connection to Redis was replaced during the check of its settings: repeat the request";
+        Self::new(Kind::WrongServer, message)
+    }
+
     pub(super) fn left_behind() -> Self {
         let message = "database 0 has a record of this request, which version 0.2.2 may have stored, because it ignored \
                        `?db=`: the request is refused until that record expires; if it is that of another service, put the \

@@ -1,8 +1,10 @@
 //! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records) describes them.
 
-use std::collections::HashMap;
+use std::fmt::Write;
+use std::mem::take;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -10,7 +12,7 @@ use redlock_core::FencingToken;
 
 use super::super::fingerprint::Fingerprint;
 use super::super::header_lines;
-use super::super::record::Record;
+use super::super::record::{Record, unix_seconds};
 use super::super::record_id::RecordId;
 use super::super::store::{Attempt, Entry};
 use crate::BoxError;
@@ -18,7 +20,29 @@ use crate::BoxError;
 const VERSION: &str = "1";
 
 /// The fields of one hash. It is empty if the entry is missing.
-pub(super) type Fields = HashMap<String, Vec<u8>>;
+pub(super) struct Fields(pub(super) Vec<(Vec<u8>, Vec<u8>)>);
+
+impl Fields {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn get(&self, name: &str) -> Option<&[u8]> {
+        self.0.iter().find(|field| field.0 == name.as_bytes()).map(|field| &*field.1)
+    }
+
+    fn take(&mut self, name: &str) -> Option<Vec<u8>> {
+        self.0.iter_mut().find(|field| field.0 == name.as_bytes()).map(|field| take(&mut field.1))
+    }
+
+    /// Returns no fields if the entry counts as missing, by the rule of `live_entry` in `records.lua`.
+    pub(super) fn if_live(self) -> Self {
+        let exists = ["version", "state", "expires_at"].iter().any(|name| self.get(name).is_some());
+        let expires_at = self.get("expires_at").and_then(parse::<u64>);
+        let has_expired = expires_at.is_some_and(|at| at <= unix_seconds(Duration::ZERO));
+        if exists && !has_expired { self } else { Self(Vec::new()) }
+    }
+}
 
 /// The beginning of all keys of a store.
 #[derive(Clone, Debug)]
@@ -32,14 +56,20 @@ impl Keys {
 
     /// Returns the key of the index of all entries.
     pub(super) fn expiry(&self) -> String {
-        format!("{}expiry", self.0)
+        [&self.0, "expiry"].concat()
+    }
+
+    /// Returns the key of the hash of an entry.
+    pub(super) fn entry(&self, id: &RecordId) -> String {
+        let mut key = String::with_capacity(self.0.len() + 64);
+        let _infallible = write!(key, "{}{id}", self.0);
+        key
     }
 
     /// Returns the keys that the script expects: the two indexes, and then the hashes of these entries.
     pub(super) fn of(&self, ids: &[RecordId]) -> Vec<String> {
-        let Self(start) = self;
-        let indexes = [self.expiry(), format!("{start}unfinished")];
-        indexes.into_iter().chain(ids.iter().map(|id| format!("{start}{id}"))).collect()
+        let indexes = [self.expiry(), [&self.0, "unfinished"].concat()];
+        indexes.into_iter().chain(ids.iter().map(|id| self.entry(id))).collect()
     }
 }
 
@@ -48,11 +78,11 @@ pub(super) fn token(token: Option<FencingToken>) -> Bytes {
 }
 
 pub(super) fn has_token(fields: &Fields, expected: Option<FencingToken>) -> bool {
-    fields.get("token").is_some_and(|stored| *stored == token(expected))
+    fields.get("token").is_some_and(|stored| *stored == *token(expected))
 }
 
 /// Returns the names and values of all fields in turn. Fields that do not apply are empty, so that a single `HSET`
-/// replaces the whole entry.
+/// replaces the whole entry. `records.lua` relies on their order.
 pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<Bytes> {
     let (state, fingerprint, started_at, record) = match entry {
         Entry::Unfinished(attempt) => {
@@ -104,8 +134,8 @@ pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, Box
 
 /// The error is the name of the field that can't be read.
 fn entry(mut fields: Fields) -> Result<Entry, &'static str> {
-    let body = fields.remove("body");
-    let bytes = |name: &'static str| fields.get(name).map(Vec::as_slice).ok_or(name);
+    let body = fields.take("body");
+    let bytes = |name: &'static str| fields.get(name).ok_or(name);
     let number = |name: &'static str| parse::<u64>(bytes(name)?).ok_or(name);
     let headers = |name: &'static str| header_lines::decode(bytes(name)?).map_err(|_| name);
     let fingerprint = bytes("fingerprint")?.try_into().map_err(|_| "fingerprint")?;

@@ -27,7 +27,7 @@ impl Info {
         format!("\n{}", lines.join("\r\n")).into()
     }
 
-    /// Refuses a server at the start, as `records.lua` does before each request. The script can't run yet, because it has
+    /// Refuses a server at the start, as `records.lua` does for new requests. The script can't run yet, because it has
     /// to declare a key, and the key prefix is still unknown.
     pub(super) fn check(&self) -> Result<(), Failure> {
         // A replica in a cluster is a good seed, because it redirects to its primary.

@@ -25,6 +25,7 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::error::is_refused;
 use self::error::{Failure, Kind};
+use self::format::Fields;
 use self::place::{Call, Origin, Place};
 use super::admission::Admission;
 use super::cleanup::Cleanup;
@@ -241,6 +242,7 @@ impl RedisRecords {
             operation,
             keys: self.place().keys.of(ids),
             arguments: arguments.into_iter().collect(),
+            admits: false,
         }
     }
 
@@ -252,23 +254,42 @@ impl RedisRecords {
         token: Option<FencingToken>,
     ) -> Call {
         let arguments = [argument(id), existing.into()].into_iter();
-        self.call("write", &[*id], arguments.chain(format::encode(entry, token)))
+        let write = self.call("write", &[*id], arguments.chain(format::encode(entry, token)));
+        Call { admits: matches!(entry, Entry::Unfinished(_)), ..write }
     }
-}
 
-impl RecordStore for RedisRecords {
-    async fn find(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
-        // Before the read, which fails on a full server. The cleanup may be what makes room there.
+    /// Starts the tasks that requests cause. They come before the read, which fails on a full server, because the cleanup
+    /// may be what makes room there.
+    fn start_due_tasks(&self) {
         if let Some(cleanup) = &self.cleanup {
             // The task gets a clone without the cleanup, so that it does not keep itself alive.
             cleanup.lock().start_if_due(|| self.clone().keep_expired().delete_slowly());
         }
         self.overdue.count_if_due(self);
-        let fields = reply::fields(self.place().read(&self.call("find", &[*id], [])).await?)?;
+    }
+
+    async fn entry(&self, id: &RecordId, fields: Fields) -> Result<Option<Entry>, BoxError> {
         if fields.is_empty() {
             self.place().check_database_0(id).await?;
         }
         format::decode(id, fields)
+    }
+}
+
+impl RecordStore for RedisRecords {
+    async fn find(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
+        self.start_due_tasks();
+        let find = Call { admits: true, ..self.call("find", &[*id], []) };
+        self.entry(id, reply::fields(self.place().read(&find).await?)?).await
+    }
+
+    async fn peek(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
+        self.start_due_tasks();
+        match self.place().read_unchecked(id).await {
+            Some(hash) => self.entry(id, reply::fields(hash)?.if_live()).await,
+            // Boxed, because the future is large.
+            None => Box::pin(self.find(id)).await,
+        }
     }
 
     async fn begin(

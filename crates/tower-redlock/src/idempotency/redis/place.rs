@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use redlock_core::client_for_records::{CallError, Reply, SharedConnection};
+use redlock_core::client_for_records::{CallError, Command, LineId, Reply, SharedConnection};
 use sha1::{Digest, Sha1};
 use tokio::time::Instant;
 
@@ -21,17 +21,28 @@ const SCRIPT: &str = include_str!("records.lua");
 static SCRIPT_SHA: LazyLock<String> =
     LazyLock::new(|| Sha1::digest(SCRIPT).iter().map(|byte| format!("{byte:02x}")).collect());
 
-/// For how long the script gets the same settings, on a server whose scripts can't run `INFO`.
-const INFO_AGE: Duration = Duration::from_secs(2);
+/// For how long a check of the settings counts. `INFO` costs the server more than the rest of a call.
+const CHECK_AGE: Duration = Duration::from_secs(1);
 
 /// The key prefix of locks in a cluster, unless another one is set.
 const CLUSTER_PREFIX: &str = "{locks}:";
+
+type Answer = Result<Option<(LineId, Reply)>, CallError>;
 
 /// One operation of `records.lua`.
 pub(super) struct Call {
     pub(super) operation: &'static str,
     pub(super) keys: Vec<String>,
     pub(super) arguments: Vec<Bytes>,
+    /// Whether the call may let a handler run. The script checks the settings of the server before it does.
+    pub(super) admits: bool,
+}
+
+/// A check of the settings that the server has passed.
+#[derive(Clone, Copy, Debug)]
+struct Passed {
+    line: LineId,
+    asked_at: Instant,
 }
 
 /// Where a key prefix comes from.
@@ -51,8 +62,8 @@ pub(super) struct Place {
     connection: SharedConnection,
     /// Set if the URL has the parameter `db`, with which version 0.2.2 used database 0.
     pub(super) database_0: Option<Arc<SharedConnection>>,
-    /// The settings for a script that can't read them, and when they were read.
-    info: Mutex<Option<(Instant, Bytes)>>,
+    /// The latest check, unless a call has failed since.
+    passed: Mutex<Option<Passed>>,
     is_inspected: AtomicBool,
     /// Shared by all places of a store, because they have the same server.
     warned_about_server: Arc<Once>,
@@ -67,7 +78,7 @@ impl Place {
             connection: server.for_key(&keys.expiry()),
             keys,
             database_0: None,
-            info: Mutex::default(),
+            passed: Mutex::default(),
             is_inspected: AtomicBool::new(false),
             warned_about_server: Arc::new(Once::new()),
         }
@@ -84,18 +95,7 @@ impl Place {
     pub(super) async fn run(&self, call: &Call) -> Result<Reply, Failure> {
         // Boxed, because the future is large, and the futures of requests contain it.
         Box::pin(async {
-            let info = self.info.lock().clone().filter(|(at, _)| at.elapsed() < INFO_AGE);
-            let reply =
-                match self.evaluate(call, &info.map(|(_, info)| info).unwrap_or_default()).await {
-                    Err(CallError::Server { code, .. }) if code == "NOINFO" => {
-                        let (asked_at, info) =
-                            (Instant::now(), self.read_info().await?.for_script());
-                        *self.info.lock() = Some((asked_at, info.clone()));
-                        self.evaluate(call, &info).await
-                    }
-                    reply => reply,
-                };
-            let reply = reply.map_err(|error| self.failure(error))?;
+            let reply = self.check_and_evaluate(call).await.inspect_err(|_| self.distrust())?;
             if !self.is_inspected.swap(true, Ordering::Relaxed) && self.inspect().await.is_err() {
                 self.is_inspected.store(false, Ordering::Relaxed);
             }
@@ -114,11 +114,25 @@ impl Place {
         }
     }
 
+    /// Reads the hash of an entry without the script, and so without any check. Returns `None` if the script has to do
+    /// that, because it has not accepted the server yet or because a call has failed. A refused request then takes no lock.
+    pub(super) async fn read_unchecked(&self, id: &RecordId) -> Option<Reply> {
+        self.passed.lock().as_ref()?;
+        let key = self.keys.entry(id);
+        let command = Command::new([b"HGETALL", key.as_bytes()].into_iter());
+        let answer = self.connection.call_on(None, &command).await;
+        answer.inspect_err(|_| self.distrust()).ok()?.map(|(_, reply)| reply)
+    }
+
+    fn distrust(&self) {
+        *self.passed.lock() = None;
+    }
+
     /// Fails if version 0.2.2 may have left an entry behind that is missing here. It is not replayed, because database 0 may
     /// belong to another service.
     pub(super) async fn check_database_0(&self, id: &RecordId) -> Result<(), Failure> {
         let Some(database_0) = &self.database_0 else { return Ok(()) };
-        let key = self.keys.of(&[*id]).pop().unwrap_or_default();
+        let key = self.keys.entry(id);
         // Boxed, because the future is large.
         let asking = Box::pin(database_0.call(["HGET", &key, "expires_at"].map(Vec::from).into()));
         let Reply::Bytes(expires_at) = asking.await.map_err(|error| self.failure(error))? else {
@@ -130,20 +144,60 @@ impl Place {
         }
     }
 
-    async fn evaluate(&self, call: &Call, info: &[u8]) -> Result<Reply, CallError> {
+    /// Lets the script check the settings, unless they have just passed on the connection that runs the call.
+    async fn check_and_evaluate(&self, call: &Call) -> Result<Reply, Failure> {
+        let (asked_at, passed) = (Instant::now(), *self.passed.lock());
+        if let Some(Passed { line, .. }) =
+            passed.filter(|passed| call.admits && asked_at - passed.asked_at < CHECK_AGE)
+        {
+            let answer = self.evaluate(call, b"safe", Some(line)).await;
+            if let Some((_, reply)) = answer.map_err(|error| self.failure(error))? {
+                return Ok(reply);
+            }
+        }
+        let answer = match self.evaluate(call, b"", None).await {
+            Err(CallError::Server { code, .. }) if code == "NOINFO" => {
+                return self.evaluate_with_info(call).await;
+            }
+            answer => answer,
+        };
+        self.note_check(call, asked_at, answer)
+    }
+
+    /// For a server whose scripts can't run `INFO`.
+    async fn evaluate_with_info(&self, call: &Call) -> Result<Reply, Failure> {
+        let asked_at = Instant::now();
+        let (line, info) = self.read_info_and_line().await?;
+        let answer = self.evaluate(call, &info.for_script(), line).await;
+        self.note_check(call, asked_at, answer)
+    }
+
+    /// Returns the reply, and remembers if it shows that the settings have passed.
+    fn note_check(&self, call: &Call, asked_at: Instant, answer: Answer) -> Result<Reply, Failure> {
+        let answer = answer.map_err(|error| self.failure(error))?;
+        let (line, reply) = answer.ok_or_else(Failure::replaced)?;
+        // The script skips the check if it finds a response. These replies say "missing" and "stored".
+        let is_new = matches!(&reply, Reply::List(fields) if fields.is_empty());
+        if call.admits && (is_new || reply == Reply::Integer(1)) {
+            *self.passed.lock() = Some(Passed { line, asked_at });
+        }
+        Ok(reply)
+    }
+
+    async fn evaluate(&self, call: &Call, settings: &[u8], only: Option<LineId>) -> Answer {
         let (count, now) = (call.keys.len().to_string(), unix_seconds(Duration::ZERO).to_string());
         let command = |name: &str, script: &str| {
             let words =
                 [name, script, &count].into_iter().chain(call.keys.iter().map(String::as_str));
-            let words =
-                words.map(str::as_bytes).chain([call.operation.as_bytes(), info, now.as_bytes()]);
-            words.chain(call.arguments.iter().map(Bytes::as_ref)).map(Vec::from).collect()
+            let words = words.map(str::as_bytes);
+            let words = words.chain([call.operation.as_bytes(), settings, now.as_bytes()]);
+            Command::new(words.chain(call.arguments.iter().map(Bytes::as_ref)))
         };
-        match self.connection.call(command("EVALSHA", &SCRIPT_SHA)).await {
+        match self.connection.call_on(only, &command("EVALSHA", &SCRIPT_SHA)).await {
             Err(CallError::Server { code, .. }) if code == "NOSCRIPT" => {
-                self.connection.call(command("EVAL", SCRIPT)).await
+                self.connection.call_on(only, &command("EVAL", SCRIPT)).await
             }
-            reply => reply,
+            answer => answer,
         }
     }
 
@@ -153,17 +207,25 @@ impl Place {
 
     /// Reads the settings of the server, and warns once if it may lose records.
     pub(super) async fn read_info(&self) -> Result<Info, Failure> {
-        let info = match self.connection.call(vec!["INFO".into()]).await {
-            Ok(Reply::Bytes(text)) => Info(String::from_utf8_lossy(&text).into()),
-            Ok(_) => Info::default(),
+        Ok(self.read_info_and_line().await?.1)
+    }
+
+    /// Also returns the connection on which the server has told them.
+    async fn read_info_and_line(&self) -> Result<(Option<LineId>, Info), Failure> {
+        let command = Command::new([&b"INFO"[..]].into_iter());
+        let (line, info) = match self.connection.call_on(None, &command).await {
+            Ok(Some((line, Reply::Bytes(text)))) => {
+                (Some(line), Info(String::from_utf8_lossy(&text).into()))
+            }
+            Ok(_) => (None, Info::default()),
             // Servers and proxies refuse a command with many codes, so every error counts that is not temporary.
             Err(CallError::Server { code, .. }) if !matches!(&*code, "BUSY" | "LOADING") => {
-                Info::default()
+                (None, Info::default())
             }
             Err(error) => return Err(self.failure(error)),
         };
         self.warned_about_server.call_once(|| info.warn());
-        Ok(info)
+        Ok((line, info))
     }
 
     /// Warns about the server, and about a prefix under which the records are shared or under which earlier ones are not.

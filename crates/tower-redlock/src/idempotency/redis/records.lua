@@ -1,8 +1,10 @@
 -- The operations of `RedisRecords`. The guide `redis_records` describes the stored format.
 --
 -- KEYS: the index `expiry`, the index `unfinished`, and then the hashes of the entries.
--- ARGV: the operation; '', or after the error NOINFO the fields of INFO that the caller has read; the Unix
--- time of the caller; and the arguments of the operation.
+-- ARGV: the operation; the settings; the Unix time of the caller; and the arguments of the operation.
+--
+-- The settings are '' if the script has to read them, 'safe' if they have just passed the check on this connection, or
+-- after the error NOINFO the fields of INFO that the caller has read.
 --
 -- Redis does not undo the writes of a script that fails. So each operation changes an entry with a single command, adds
 -- it to an index before that command, and removes it from an index afterwards. Readers check the entries that an index
@@ -12,20 +14,16 @@
 -- has all of these keys. So an entry that has moved never looks like a missing one.
 --
 -- The script has no `#!lua` line. With that line, Redis 7 would refuse the whole script on a full server.
+local call, ARGV = redis.call, ARGV
 local expiry, unfinished, entry = KEYS[1], KEYS[2], KEYS[3]
-local operation, callers_info, now = ARGV[1], ARGV[2], tonumber(ARGV[3])
-
--- Returns a table if scripts can't run INFO.
-local function info(section)
-  return callers_info == '' and redis.pcall('INFO', section) or callers_info
-end
-
-local function field(text, name)
-  return string.match(text, '\n' .. name .. ':([^\r]*)')
-end
+local operation, settings, now = ARGV[1], ARGV[2], tonumber(ARGV[3])
 
 -- Returns an error if this server may not have the latest records, or may evict records.
 local function unsafe_settings()
+  if settings == 'safe' then return nil end
+  -- Returns a table if scripts can't run INFO.
+  local function info(section) return settings == '' and redis.pcall('INFO', section) or settings end
+  local function field(text, name) return string.match(text, '\n' .. name .. ':([^\r]*)') end
   local replication = info('replication')
   if type(replication) ~= 'string' then return redis.error_reply('NOINFO in scripts') end
   if field(replication, 'role') == 'slave' then return redis.error_reply('READONLY replica') end
@@ -42,9 +40,9 @@ end
 -- changes anything, because no id is empty.
 local function rehearse_the_end()
   -- The first write fails if the server is full or read-only.
-  redis.call('ZADD', expiry, 'XX', 0, '')
-  redis.call('ZREM', expiry, '')
-  if #redis.call('HGETALL', entry) == 0 then redis.call('DEL', entry) end
+  call('ZADD', expiry, 'XX', '0', '')
+  call('ZREM', expiry, '')
+  if #call('HGETALL', entry) == 0 then call('DEL', entry) end
 end
 
 -- Compares decimal strings, because a number of Lua is exact only up to 2^53.
@@ -56,22 +54,16 @@ end
 -- Returns the state and the token of the entry, or nothing if the entry is missing or has expired.
 local function live_entry()
   local version, state, token, expires_at =
-    unpack(redis.call('HMGET', entry, 'version', 'state', 'token', 'expires_at'))
+    unpack(call('HMGET', entry, 'version', 'state', 'token', 'expires_at'))
   if not (version or state or expires_at) or (tonumber(expires_at) or math.huge) <= now then return nil end
   if version ~= '1' or not state then return 'unknown' end
   return state, token
 end
 
--- The clock of the server has to agree. Otherwise an instance whose clock is far ahead would delete live records. Some
--- servers do not tell their time.
-local function expired_until()
-  return math.min(now, tonumber(redis.pcall('TIME')[1]) or now)
-end
-
 -- Lets the later writes of this script exceed `maxmemory`. Redis checks the limit only at the first write of a script,
 -- and always allows a removal. This one changes nothing, because no id is empty.
 local function ignore_memory_limit()
-  redis.call('ZREM', expiry, '')
+  call('ZREM', expiry, '')
 end
 
 if operation == 'find' then
@@ -81,55 +73,68 @@ if operation == 'find' then
     local refusal = unsafe_settings()
     if refusal then return refusal end
   end
-  if state then return redis.call('HGETALL', entry) end
+  -- A server that has become a replica since the check of its settings refuses this write.
+  if state == 'attempt' and settings == 'safe' then ignore_memory_limit() end
+  if state then return call('HGETALL', entry) end
   -- The handler may run next.
   rehearse_the_end()
+  -- HSET always changes something, so it can't be rehearsed, and `Unfinished::Rerun` stores no attempt. Redis 7 can be asked.
+  local is_known, is_allowed = pcall(function() return redis.acl_check_cmd('HSET', entry, 'state', '') end)
+  if is_known and not is_allowed then return redis.error_reply('NOPERM the user may not run HSET') end
   return {}
 end
 
 -- `existing` says what happens to a live attempt: 'keep', 'replace', or 'find', which returns any live entry instead.
 if operation == 'write' then
   local id, existing = ARGV[4], ARGV[5]
-  local new = {}
-  for at = 6, #ARGV, 2 do new[ARGV[at]] = ARGV[at + 1] end
-  local begins = new.state == 'attempt'
+  -- The names and values of the fields follow, in the order of `format::encode`.
+  local begins, new_token, expires_at, started_at = ARGV[9] == 'attempt', ARGV[11], ARGV[13], ARGV[17]
   local state, token = live_entry()
   -- A response is stored and replayed whatever the settings are, because its work is done.
   local refusal = begins and (not state or state == 'attempt') and unsafe_settings()
   if refusal then return refusal end
-  if state and existing == 'find' then return redis.call('HGETALL', entry) end
-  if state and (state ~= 'attempt' or existing == 'keep' or is_larger(token, new.token)) then return 0 end
+  if existing == 'find' then
+    if state then return call('HGETALL', entry) end
+    rehearse_the_end()
+  end
+  if state and (state ~= 'attempt' or existing == 'keep' or is_larger(token, new_token)) then return 0 end
   -- A full server refuses only new requests. Those that have begun can still finish, or be recovered.
   if state or not begins then ignore_memory_limit() end
-  redis.call('ZADD', expiry, new.expires_at, id)
-  if begins then redis.call('ZADD', unfinished, new.started_at, id) end
-  redis.call('HSET', entry, unpack(ARGV, 6))
-  if not begins then redis.call('ZREM', unfinished, id) end
+  call('ZADD', expiry, expires_at, id)
+  if begins then call('ZADD', unfinished, started_at, id) end
+  call('HSET', entry, unpack(ARGV, 6))
+  if not begins then call('ZREM', unfinished, id) end
   return 1
 end
 
 if operation == 'abort' then
   local id = ARGV[4]
-  local version, state, token = unpack(redis.call('HMGET', entry, 'version', 'state', 'token'))
+  local version, state, token = unpack(call('HMGET', entry, 'version', 'state', 'token'))
   if version ~= '1' or state ~= 'attempt' or token ~= ARGV[5] then return 0 end
-  redis.call('DEL', entry)
-  redis.call('ZREM', unfinished, id)
-  redis.call('ZREM', expiry, id)
+  call('DEL', entry)
+  call('ZREM', unfinished, id)
+  call('ZREM', expiry, id)
   return 1
 end
 
 if operation == 'unfinished_ids' then
-  return unsafe_settings() or redis.call('ZRANGE', unfinished, ARGV[4], ARGV[5])
+  return unsafe_settings() or call('ZRANGE', unfinished, ARGV[4], ARGV[5])
 end
 
 if operation == 'read' then
   local entries = {}
-  for at = 3, #KEYS do entries[at - 2] = redis.call('HGETALL', KEYS[at]) end
+  for at = 3, #KEYS do entries[at - 2] = call('HGETALL', KEYS[at]) end
   return entries
 end
 
+-- The clock of the server has to agree. Otherwise an instance whose clock is far ahead would delete live records. Some
+-- servers do not tell their time.
+local function expired_until()
+  return math.min(now, tonumber(redis.pcall('TIME')[1]) or now)
+end
+
 if operation == 'expired_ids' then
-  return redis.call('ZRANGEBYSCORE', expiry, '-inf', expired_until(), 'LIMIT', 0, ARGV[4])
+  return call('ZRANGEBYSCORE', expiry, '-inf', expired_until(), 'LIMIT', 0, ARGV[4])
 end
 
 if operation == 'delete_expired' then
@@ -137,14 +142,14 @@ if operation == 'delete_expired' then
   ignore_memory_limit()
   for at = 3, #KEYS do
     local id = ARGV[at + 1]
-    local expires_at = redis.call('HGET', KEYS[at], 'expires_at')
+    local expires_at = call('HGET', KEYS[at], 'expires_at')
     if expires_at and tonumber(expires_at) > deadline then
       -- A request has replaced the entry since the index was read, or the index was wrong.
-      redis.call('ZADD', expiry, expires_at, id)
+      call('ZADD', expiry, expires_at, id)
     else
-      deleted = deleted + redis.call('DEL', KEYS[at])
-      redis.call('ZREM', unfinished, id)
-      redis.call('ZREM', expiry, id)
+      deleted = deleted + call('DEL', KEYS[at])
+      call('ZREM', unfinished, id)
+      call('ZREM', expiry, id)
     end
   end
   return deleted

@@ -30,10 +30,10 @@ pub(super) fn strings(reply: Reply) -> Result<Vec<Vec<u8>>, Failure> {
 
 /// Reads the names and values of a hash, which come in turn.
 pub(super) fn fields(reply: Reply) -> Result<Fields, Failure> {
-    let (mut strings, mut fields) = (strings(reply)?.into_iter(), Fields::new());
+    let mut strings = strings(reply)?.into_iter();
+    let mut fields = Vec::with_capacity(strings.len() / 2);
     while let Some(name) = strings.next() {
-        let value = strings.next().ok_or_else(Failure::unexpected_reply)?;
-        fields.insert(String::from_utf8_lossy(&name).into(), value);
+        fields.push((name, strings.next().ok_or_else(Failure::unexpected_reply)?));
     }
-    Ok(fields)
+    Ok(Fields(fields))
 }

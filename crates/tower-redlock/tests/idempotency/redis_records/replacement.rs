@@ -10,7 +10,7 @@ use redlock_tests::{Log, Proxy, RedisServer, eventually, free_port, own_process,
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 use tracing::Level;
 
-use super::{attempt, begin, id, layer, pay, pool, records};
+use super::{attempt, begin, id, layer, pay, pool, records, skip};
 use crate::{TIMEOUT, Work};
 
 /// The age from which a connection of a pool is not used any more.
@@ -18,12 +18,6 @@ const MAX_AGE: Duration = Duration::from_secs(3);
 
 /// The same for a connection to the address in a URL.
 const MAX_AGE_BY_URL: Duration = Duration::from_secs(15);
-
-async fn skip(time: Duration) {
-    tokio::time::pause();
-    tokio::time::advance(time).await;
-    tokio::time::resume();
-}
 
 #[tokio::test]
 async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_primary() {

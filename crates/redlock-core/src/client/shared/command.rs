@@ -1,0 +1,35 @@
+//! A command that waits for its connection.
+
+use std::sync::Arc;
+
+use crate::client::resp::Requests;
+
+/// The name and the arguments of a command. Clones share them.
+#[derive(Clone)]
+#[expect(missing_debug_implementations, reason = "it may have the body of a response")]
+pub struct Command(Arc<Words>);
+
+/// One buffer for all words, because a write of a record has about thirty.
+struct Words {
+    bytes: Vec<u8>,
+    lengths: Vec<usize>,
+}
+
+impl Command {
+    /// Copies the name and the arguments.
+    pub fn new<'w>(words: impl Iterator<Item = &'w [u8]> + Clone) -> Self {
+        let lengths: Vec<usize> = words.clone().map(<[u8]>::len).collect();
+        let mut bytes = Vec::with_capacity(lengths.iter().sum());
+        words.for_each(|word| bytes.extend_from_slice(word));
+        Self(Arc::new(Words { bytes, lengths }))
+    }
+
+    pub(super) fn write(&self, requests: &mut Requests) {
+        let (mut arguments, mut rest) = (requests.command(self.0.lengths.len()), &*self.0.bytes);
+        for length in &self.0.lengths {
+            let word;
+            (word, rest) = rest.split_at(*length);
+            arguments.arg(word);
+        }
+    }
+}
