@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
@@ -107,12 +108,17 @@ impl Driver {
 
     /// Runs until no call can arrive and none is waiting, or until the owner of the task aborts it.
     pub(super) async fn run(mut self, waiting_since: WaitingSince) {
+        // One timer for all turns, because a new one takes a mutex of the runtime twice.
+        let mut tick = pin!(sleep(TICKS.1));
         while !self.queue.is_closed() || self.has_calls() {
-            let tick = sleep(if self.held.is_some() { TICKS.0 } else { TICKS.1 });
+            let due = Instant::now() + if self.held.is_some() { TICKS.0 } else { TICKS.1 };
+            if tick.is_elapsed() || due < tick.deadline() {
+                tick.as_mut().reset(due);
+            }
             tokio::select! {
                 biased;
                 () = poll_fn(|cx| self.poll_news(cx)) => {}
-                () = tick => {}
+                () = &mut tick => {}
             }
             *waiting_since.lock() = None;
             if self.current.as_ref().is_some_and(Line::is_silent) {
