@@ -130,6 +130,20 @@ async fn only_a_record_that_may_have_entries_is_swept() {
 }
 
 #[tokio::test]
+async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
+    let server = RedisServer::start().await;
+    let redlock = process(&server.url(), LONG);
+    provision(&redlock).await;
+    let entry = "9999999999999 finished:1 job\n";
+    server.run(&["HSET", RECORD, "entries:0000", entry, "swept", "0 0 0"]).await;
+    eventually(HANG, "a record without the entry", async || {
+        let _reads_the_state = redlock.health().await;
+        !server.try_run::<bool>(&format!("HEXISTS {RECORD} entries:0000")).await.unwrap()
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_keeps_its_locks() {
     let server = persistent().start().await;
     let process = |ttl| Redlock::new(settings(&[server.url()], ttl).durable(true).build().unwrap());
