@@ -85,17 +85,24 @@ impl Provider {
         let found = async {
             let response = request.send().await?;
             if matches!(response.status().as_u16(), 404 | 405 | 501) {
-                return Ok(false);
+                return Ok(None);
             }
-            let body = response.error_for_status()?.bytes().await?;
-            let charge: Value = serde_json::from_slice(&body).unwrap_or_default();
-            Ok::<_, reqwest::Error>(charge["status"] == "charged")
+            response.error_for_status()?.json::<Value>().await.map(Some)
         };
-        found.await.map_err(|error| {
-            let error = error.without_url();
-            tracing::warn!(%error, payment.payment_id, "the provider did not look a charge up");
-            outcome_unknown()
-        })
+        match found.await.map_err(reqwest::Error::without_url) {
+            Ok(None) => Ok(false),
+            Ok(Some(charge)) if charge["status"] == "declined" => Ok(false),
+            Ok(Some(charge)) if charge["status"] == "charged" => Ok(true),
+            answer => {
+                let error = answer.err().map(tracing::field::display);
+                tracing::warn!(
+                    error,
+                    payment.payment_id,
+                    "the lookup of a charge has no clear answer"
+                );
+                Err(outcome_unknown())
+            }
+        }
     }
 }
 

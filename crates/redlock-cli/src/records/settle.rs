@@ -157,6 +157,12 @@ async fn check_prefix(config: &Config, servers: &Servers) -> Result<(), Failure>
     let prefix = Prefix::look_up(config).await;
     prefix.print_notice();
     let (code, reason) = match prefix.is_used {
+        // One stray command without a prefix makes that known too.
+        Some(true) if !prefix.others.is_empty() && !servers.has_key_prefix_option() => (
+            USAGE,
+            "the lock servers also have other key prefixes. Pass that of your service as --key-prefix, or \
+             --key-prefix '' if it has none",
+        ),
         Some(true) => return Ok(()),
         Some(false) => (
             USAGE,

@@ -252,6 +252,19 @@ async fn a_running_request_is_settled_neither_under_its_prefix_nor_under_an_unkn
 }
 
 #[tokio::test]
+async fn a_forgotten_prefix_is_refused_also_after_a_stray_process_without_one() {
+    let shop = Shop::start(Safety::Guarded).await;
+    provision(&Redlock::new(guarded_config(shop.fleet.urls()).build().unwrap())).await;
+    let id = shop.handle(&shop.app(shop.layer()), "lost", 504).await;
+    let settle = ["records", "settle", "--done", "--store-prefix", PREFIX, &id];
+    let refused = ended(with_servers(&shop.fleet, &settle)).await;
+    assert!(refused.code == Some(64) && refused.stderr.contains("--key-prefix"), "{refused:?}");
+    let named =
+        ended(with_servers(&shop.fleet, &[&settle[..], &["--key-prefix", ""]].concat())).await;
+    assert_eq!(named.code, Some(0), "{named:?}");
+}
+
+#[tokio::test]
 async fn in_the_plain_mode_the_operator_has_to_name_the_prefix() {
     let shop = Shop::start(Safety::Plain).await;
     let app = shop.app(shop.layer());

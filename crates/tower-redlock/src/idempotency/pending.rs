@@ -14,7 +14,7 @@ use super::record::{Record, unix_seconds};
 use super::record_id::RecordId;
 use super::settings::{KEEP_UNFINISHED, Settings, Unfinished};
 use super::store::Attempt;
-use crate::rejection::{Mark, Work};
+use crate::rejection::{Mark, RejectionKind, Work};
 
 /// The record of the request that is being handled.
 ///
@@ -116,8 +116,10 @@ impl PendingRecord {
     /// any error type, also for a lock that is refused after the charge. The [`Unfinished`](super::Unfinished) policy
     /// applies to the retries.
     ///
-    /// Validate the request before this call, where errors are stored as usual. A refusal by an argument such as
-    /// [`Locked`](crate::Locked), or by a layer, comes before it too, and lets a retry run as a new request.
+    /// Before this call, check only the request itself, such as its syntax. An error there is stored as usual, even for
+    /// the retry of an interrupted request, so checks that read a balance belong after the lookup of the earlier work. A
+    /// refusal by an argument such as [`Locked`](crate::Locked), or by a layer, comes before the call too, and means that
+    /// this attempt did nothing.
     ///
     /// ```
     /// use http::StatusCode;
@@ -186,8 +188,11 @@ impl PendingRecord {
     /// ```
     #[must_use = "the handler has to return this response"]
     pub fn discard<B>(&self, mut response: Response<B>) -> Response<B> {
-        self.work.iter().for_each(Work::discard);
-        Mark::NothingDone.set(&mut response);
+        if response.extensions().get() == Some(&RejectionKind::Lost) {
+            // The handler knows better than the rejection, which assumes that work was done.
+            Mark::take(&mut response);
+        }
+        Mark::Discarded.set(&mut response);
         response
     }
 
@@ -272,6 +277,8 @@ pub struct WorkGuard(Option<Work>);
 impl WorkGuard {
     /// Tells the layer that the outcome of the work is known, and returns the response unchanged. The layer stores the
     /// response as usual, even if it is an error, such as that for a declined card.
+    ///
+    /// Call this last, on the value that the handler returns. An error after this call counts as the final response.
     #[must_use = "the handler has to return this response"]
     pub fn finish<R>(self, response: R) -> R {
         self.0.iter().for_each(Work::finish);

@@ -234,10 +234,10 @@ impl Recording {
                     self.note_stored(expires_at, &mut parts.headers)
                 }
                 Some(Mark::Unfinished) => {}
-                Some(Mark::NothingDone) | None => {
+                Some(Mark::NothingDone | Mark::Discarded) | None => {
                     // For a layer around this one.
-                    if let Some(mark) = mark {
-                        parts.extensions.insert(mark);
+                    if mark.is_some() {
+                        parts.extensions.insert(Mark::NothingDone);
                     }
                     abort(store, &record, scope).await;
                     self.may_have_worked = false;

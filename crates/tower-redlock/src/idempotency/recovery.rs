@@ -57,7 +57,7 @@ pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fenc
 ///     if is_in_our_payments(id).await? && let Some(request) = recovery.lock(&id).await? {
 ///         match find_charge(id).await? {
 ///             Some(charge) => request.complete_with((StatusCode::CREATED, Json(charge))).await?,
-///             None => request.abort().await?, // the next retry is handled
+///             None => request.abort().await?, // not under `PassToHandler`; see below
 ///         };
 ///     }
 ///     Ok(())
@@ -73,20 +73,27 @@ pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fenc
 /// - Recover only requests that you find in your own data, such as a table of payments that has the id of each record.
 ///   The store may also contain requests of other layers and services.
 /// - Wait before you abort a request. A killed process may have sent a call to another service that is still on its
-///   way, so wait until such a call can no longer arrive. Note that after retries with
-///   [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler), the last attempt is more recent than
-///   [`started_at`](Attempt::started_at).
+///   way, so wait until such a call can no longer arrive. Under
+///   [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler), never abort: a retry is handled anyway, and the last
+///   attempt may be seconds old, because [`started_at`](Attempt::started_at) is the time of the first.
 ///
 /// Without a task, an operator does the same with the command `redlock records`.
 pub struct Recovery<T> {
     lock: Arc<lock::Settings>,
     settings: Arc<Settings>,
     store: Arc<T>,
+    /// Set by `run`, because a listed request may be aborted and begin again before it is locked.
+    min_age: Duration,
 }
 
 impl<T> Recovery<T> {
     pub(super) fn new(lock: Arc<lock::Settings>, settings: Arc<Settings>, store: Arc<T>) -> Self {
-        Self { lock, settings, store }
+        Self { lock, settings, store, min_age: Duration::ZERO }
+    }
+
+    fn is_old_enough(&self, attempt: &Attempt) -> bool {
+        let age = unix_seconds(Duration::ZERO).saturating_sub(attempt.started_at);
+        Duration::from_secs(age) >= self.min_age
     }
 }
 
@@ -101,19 +108,19 @@ impl<T: RecordStore> Recovery<T> {
     /// # Cancel safety
     ///
     /// The future may be dropped at any time. That drops the running call of `recover`.
-    pub async fn run<F, R>(self, min_age: Duration, mut recover: F)
+    pub async fn run<F, R>(mut self, min_age: Duration, mut recover: F)
     where
         F: FnMut(Self, RecordId) -> R,
         R: Future<Output = Result<(), BoxError>>,
     {
+        self.min_age = min_age;
         loop {
             let listed = self.unfinished(MOST_IN_A_PASS).await.inspect_err(|error| {
                 tracing::warn!(error = %root_cause(error), "the recovery could not list the unfinished requests, and tries again in a minute");
             });
-            let now = unix_seconds(Duration::ZERO);
             let (mut failures, mut first) = (0, None);
             for (id, attempt) in listed.unwrap_or_default() {
-                if Duration::from_secs(now.saturating_sub(attempt.started_at)) >= min_age
+                if self.is_old_enough(&attempt)
                     && let Err(error) = within(MINUTE, recover(self.clone(), id)).await
                 {
                     failures += 1;
@@ -174,7 +181,11 @@ impl<T: RecordStore> Recovery<T> {
         };
         let Some(guard) = guard else { return Ok(None) };
         let attempt = match in_time(self.store.find(id)).await? {
-            Some(Entry::Unfinished(attempt)) if !Alias::is(&attempt) => attempt,
+            Some(Entry::Unfinished(attempt))
+                if !Alias::is(&attempt) && self.is_old_enough(&attempt) =>
+            {
+                attempt
+            }
             _ => {
                 guard.release().await;
                 return Ok(None);
@@ -209,13 +220,14 @@ impl Attempt {
     /// [second entry](crate::guide::without_caller#what-is-stored) of one. Such an entry needs no recovery.
     #[must_use]
     pub fn alias_of(&self) -> Option<RecordId> {
-        Alias::is(self).then(|| RecordId::from_bytes(*self.fingerprint.as_bytes()))
+        Alias::leads_to(self)
     }
 }
 
 impl<T> Clone for Recovery<T> {
     fn clone(&self) -> Self {
-        Self::new(Arc::clone(&self.lock), Arc::clone(&self.settings), Arc::clone(&self.store))
+        let (lock, settings) = (Arc::clone(&self.lock), Arc::clone(&self.settings));
+        Self { lock, settings, store: Arc::clone(&self.store), min_age: self.min_age }
     }
 }
 

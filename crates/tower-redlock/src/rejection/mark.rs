@@ -12,7 +12,7 @@ use super::grpc;
 const HEADER: HeaderName = HeaderName::from_static("redlock-mark");
 
 /// Random, so that no mark of another process counts. A handler may pass on the response of another service.
-static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX));
+static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX - 1));
 
 /// The reason why a response is not stored. It belongs to the response and not to the request, so that another response is
 /// stored, for example after a failed commit.
@@ -21,8 +21,10 @@ static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX));
 /// service in this process, and its own work would count as not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// The handler did no work. This lets a retry run, so it never replaces another mark.
+    /// A refusal suggests that the handler did no work. This lets a retry run, so it never replaces another mark.
     NothingDone,
+    /// The handler has said that it did no work. This replaces only `NothingDone`.
+    Discarded,
     /// The handler can't find out whether its work was done.
     Unfinished,
     /// The handler has saved the response itself.
@@ -31,7 +33,8 @@ pub(crate) enum Mark {
 }
 
 /// The marks that a header can have, by their distance from [`FIRST`].
-const IN_HEADER: [(u64, Mark); 2] = [(0, Mark::NothingDone), (1, Mark::Unfinished)];
+const IN_HEADER: [(u64, Mark); 3] =
+    [(0, Mark::NothingDone), (1, Mark::Unfinished), (2, Mark::Discarded)];
 
 impl Mark {
     pub(crate) fn set<B>(self, response: &mut Response<B>) {
@@ -59,6 +62,12 @@ impl Mark {
     }
 
     fn either(first: Option<Self>, second: Option<Self>) -> Option<Self> {
-        first.filter(|first| *first != Self::NothingDone).or(second).or(first)
+        let weight = |mark: &Self| match mark {
+            Self::NothingDone => 0,
+            Self::Discarded => 1,
+            _ => 2,
+        };
+        // The last of equal ones is the maximum.
+        second.into_iter().chain(first).max_by_key(weight)
     }
 }

@@ -33,8 +33,6 @@ struct Known {
     has_begun: bool,
     /// The number of times that the handler has begun its work and not finished it.
     unfinished: usize,
-    /// Since its work began, the handler has said itself that it did nothing.
-    has_discarded: bool,
     /// The last lock that the handler asked for was its first one, and was refused.
     is_refused: bool,
     /// A rejection of this request was marked with [`Rejection::after_work`].
@@ -54,7 +52,7 @@ impl Work {
 
     pub(crate) fn begin(&self) {
         let mut known = self.known.lock();
-        (known.has_begun, known.has_discarded) = (true, false);
+        known.has_begun = true;
         known.unfinished += 1;
     }
 
@@ -63,18 +61,12 @@ impl Work {
         known.unfinished = known.unfinished.saturating_sub(1);
     }
 
-    pub(crate) fn discard(&self) {
-        self.known.lock().has_discarded = true;
-    }
-
     /// Corrects the mark of the response by what the handler has said about its work.
     pub(crate) fn decide(&self, mark: Option<Mark>) -> Option<Mark> {
         let known = self.known.lock();
         match mark {
-            Some(Mark::NothingDone) if known.has_discarded => mark,
-            None | Some(Mark::NothingDone) if known.has_begun => {
-                (known.unfinished > 0).then_some(Mark::Unfinished)
-            }
+            Some(Mark::NothingDone) if known.has_begun => Some(Mark::Unfinished),
+            None if known.unfinished > 0 => Some(Mark::Unfinished),
             _ => mark,
         }
     }

@@ -10,7 +10,9 @@ use axum::{Json, Router};
 use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::idempotency::{
+    Attempt, Existing, IdempotencyLayer, PendingRecord, RecordId, RecordStore,
+};
 
 use crate::support::text;
 use crate::{Store, keyed, once, send};
@@ -66,6 +68,26 @@ async fn a_recent_request_is_left_to_a_later_pass() {
     let _app = interrupted(&layer, &["a"]).await;
     let task = layer.recovery().run(15 * MINUTE, |_, id| async move { panic!("{id} is recent") });
     assert!(tokio::time::timeout(3 * MINUTE, task).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_has_begun_again_since_the_list_is_not_locked() {
+    let store = Store::default();
+    let layer = once(&store);
+    let _app = interrupted(&layer, &["a"]).await;
+    let (id, recent) = store.unfinished(1).await.unwrap()[0];
+    let other: RecordId = "ab".repeat(32).parse().unwrap();
+    let old = Attempt::new(recent.fingerprint, 1, recent.expires_at);
+    store.begin(&other, old, Existing::Keep, None).await.unwrap();
+    let (locked, mut were_locked) = tokio::sync::mpsc::channel(1);
+    let _task = tokio::spawn(layer.recovery().run(15 * MINUTE, move |recovery, listed| {
+        let locked = locked.clone();
+        async move {
+            let (old, recent) = (recovery.lock(&listed).await?, recovery.lock(&id).await?);
+            Ok(locked.send((old.is_some(), recent.is_some())).await?)
+        }
+    }));
+    assert_eq!(were_locked.recv().await, Some((true, false)));
 }
 
 #[tokio::test]

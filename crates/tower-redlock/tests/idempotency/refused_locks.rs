@@ -319,6 +319,19 @@ async fn a_lock_that_the_handler_loses_leaves_the_request_unfinished() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_handler_may_discard_the_rejection_for_a_lost_lock() {
+    let (_, apps) =
+        stacks(async |Extension(redlock): Extension<Redlock>, record: PendingRecord| {
+            let permit = redlock.lock("provider").permits(9).max_hold(Duration::from_secs(1));
+            let lost = permit.run(|_| pending::<()>()).await.unwrap_err();
+            record.discard(Rejection::from(lost).into_response())
+        });
+    for app in &apps {
+        assert_eq!([pay(app).await, pay(app).await], [(500, false); 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_own_response_after_a_lost_lock_is_stored() {
     let handler = async |Extension(redlock): Extension<Redlock>| {
         let permit = redlock.lock("provider").permits(9).max_hold(Duration::from_secs(1));
@@ -360,6 +373,17 @@ async fn each_error_after_the_work_has_begun_leaves_the_request_unfinished() {
         };
         assert_unfinished(fails, status).await;
     }
+    let after_finish = async |record: PendingRecord, scope: LockScope| {
+        let receipt = record.begin_work().finish("paid");
+        scope.lock("account").await.map(|_| receipt)
+    };
+    assert_unfinished(after_finish, 423).await;
+    let unused_discard = async |record: PendingRecord, scope: LockScope| {
+        let work = record.begin_work();
+        let _if_busy = record.discard(StatusCode::SERVICE_UNAVAILABLE.into_response());
+        scope.lock("account").await.map(|_| work.finish("paid"))
+    };
+    assert_unfinished(unused_discard, 423).await;
     let second_step = async |record: PendingRecord| {
         let _charge = record.begin_work();
         record.begin_work().finish(StatusCode::BAD_GATEWAY)
@@ -373,10 +397,6 @@ async fn finished_work_is_stored_whatever_its_response_is() {
         record.begin_work().finish(Err::<(), _>(StatusCode::PAYMENT_REQUIRED))
     };
     assert_stored(declined, 402).await;
-    let refused_afterwards = async |record: PendingRecord, scope: LockScope| {
-        record.begin_work().finish(scope.lock("account").await.map(drop))
-    };
-    assert_stored(refused_afterwards, 423).await;
 }
 
 #[tokio::test(start_paused = true)]
