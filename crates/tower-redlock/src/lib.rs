@@ -146,7 +146,8 @@
 //! The lock servers may have lost data, and with it locks that are still held. To avoid granting such a lock a second
 //! time, the servers grant no locks until all earlier locks have expired. This wait is the *quarantine*. It applies to
 //! new servers, and after events such as a restart, a flush or a failover of a majority. The quarantine ends by itself,
-//! and `Retry-After` is the remaining time. The request was not handled.
+//! and `Retry-After` is the remaining time plus a random part, so that clients do not all return at once.
+//! The request was not handled.
 //!
 //! ## lock-key-occupied
 //! Another program keeps data of another type, such as a list, under the key on the lock servers. The request was not
@@ -219,7 +220,8 @@
 //! The request body is too large, took too long, or ended with an error. The request was not handled.
 //!
 //! ## records-unavailable
-//! The store of responses is unavailable, so the layer can't look up whether the request was handled before. This
+//! The store of responses is unavailable or [overloaded](guide::overload),
+//! so the layer can't look up whether the request was handled before. This
 //! attempt was not handled.
 //!
 //! ## response-not-stored

@@ -127,10 +127,10 @@ pub(crate) use self::work::Work;
 pub struct Rejection {
     kind: RejectionKind,
     status: StatusCode,
-    detail: String,
+    detail: Box<str>,
     retry_after: Option<Duration>,
     lease_remaining: Option<Duration>,
-    /// A thin pointer, because handlers return this type in a `Result`.
+    /// A thin pointer, because Clippy warns each handler that returns an error of 128 bytes.
     record_id: Option<Arc<String>>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     responder: Responder,

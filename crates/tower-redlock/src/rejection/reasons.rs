@@ -19,7 +19,7 @@ impl Rejection {
         Self {
             kind,
             status,
-            detail: detail.into(),
+            detail: detail.into().into(),
             retry_after: None,
             lease_remaining: None,
             record_id: None,
@@ -89,7 +89,7 @@ impl Rejection {
             "the request finished after its lock was lost, so another request may have run at the same time: {}",
             why_lost(reason)
         );
-        Self { detail, ..Self::lost(reason) }
+        Self { detail: detail.into(), ..Self::lost(reason) }
     }
 
     /// Marks the rejection of a request whose handler did not begin.
@@ -250,10 +250,10 @@ impl Rejection {
 
     /// The rejection of a request whose own record, with this id, is interrupted.
     pub(crate) fn outcome_unknown_of(id: impl fmt::Display) -> Self {
-        let mut rejection = Self::outcome_unknown();
+        let rejection = Self::outcome_unknown();
         // Also in the message, which is all that a gRPC client gets.
-        rejection.detail.push_str(&format!(". Its record has the id {id}"));
-        Self { record_id: Some(Arc::new(id.to_string())), ..rejection }
+        let detail = format!("{rejection}. Its record has the id {id}").into();
+        Self { detail, record_id: Some(Arc::new(id.to_string())), ..rejection }
     }
 
     pub(super) fn caused_by(self, error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {

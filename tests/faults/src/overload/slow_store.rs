@@ -45,7 +45,7 @@ pub(super) struct SlowStore {
 
 enum Database {
     Postgres { _server: Postgres },
-    Redis { _server: RedisServer },
+    Redis { _server: Box<RedisServer> },
     Sqlite(TempDir),
 }
 
@@ -70,7 +70,7 @@ impl SlowStore {
                 let address = ("127.0.0.1", server.port());
                 let connect = move || TcpStream::connect(address);
                 relay.spawn(worker.clone().relay(listener, connect, EVALSHA));
-                Database::Redis { _server: server }
+                Database::Redis { _server: Box::new(server) }
             }
             Records::Sqlite => Database::Sqlite(TempDir::new().expect("a temporary directory")),
         };
