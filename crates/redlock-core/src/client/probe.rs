@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::connection::Connection;
@@ -26,7 +26,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 /// ignored.
 ///
 /// A name may lead to several servers in turn, with one address in each answer. Only another lookup shows that. It is made
-/// only after a server has accepted a connection, so an outage causes none.
+/// only after a server has answered, so an outage causes none.
 pub(crate) async fn runs_behind(server: &CheckedServer, login: Option<&Login>) -> Vec<Arc<str>> {
     let Ok(route) = route(server).await else { return Vec::new() };
     let runs_at = |addresses| runs_at(server, login, addresses);
@@ -38,16 +38,14 @@ pub(crate) async fn runs_behind(server: &CheckedServer, login: Option<&Login>) -
                 .await;
         }
     };
-    let of_next_answer = async {
-        let (name, only) = route.name.zip(only)?;
-        let (_, next) = refresh(&name, Duration::ZERO).await?;
+    let mut runs = runs_at(vec![only; TRIES]).await;
+    if let (Some(name), Some(only)) = (route.name.filter(|_| !runs.is_empty()), only)
+        && let Some((_, next)) = refresh(&name, Duration::ZERO).await
+    {
         let others = next.into_iter().filter(|other| *other != only.ip().to_canonical());
         let others = others.take(MAX_ADDRESSES).map(|other| Some((other, only.port()).into()));
-        Some(runs_at(others.collect()).await)
-    };
-    // At the same time, because the caller drops all probes that are much slower than its handshake.
-    let (mut runs, more) = join(runs_at(vec![only; TRIES]), of_next_answer).await;
-    runs.extend(more.unwrap_or_default());
+        runs.extend(runs_at(others.collect()).await);
+    }
     runs
 }
 
