@@ -97,7 +97,7 @@ async fn a_response_that_is_large_or_late_is_returned_with_the_rest_unread() {
         (("content-type", "text/event-stream"), 0),
         (("content-type", "application/x-ndjson"), 0),
         (("content-type", "application/json"), 250),
-        (("content-length", "7"), 30_000),
+        (("content-length", "7"), 60_000),
     ] {
         let client = RetryLayer::new().layer(first(move || with(header, stalled())));
         let began = Instant::now();
