@@ -11,9 +11,9 @@ use redlock_core::FencingToken;
 use super::identity::credentials::NOTE;
 use super::identity::fingerprint::Fingerprint;
 use super::identity::record_id::RecordId;
-use super::settings::{KEEP_UNFINISHED, Settings, Unfinished};
-use super::store::Attempt;
+use super::settings::{Settings, Unfinished};
 use super::store::record::{Record, unix_seconds};
+use super::store::{Attempt, KEEP_UNFINISHED};
 use crate::rejection::{Mark, RejectionKind, Work};
 
 /// The record of the request that is being handled.
@@ -256,7 +256,7 @@ impl PendingRecord {
         let now = unix_seconds(Duration::ZERO);
         let started_at = self.earlier.map_or(now, |earlier| earlier.started_at);
         let keep_for = self.settings.keep_for.max(KEEP_UNFINISHED);
-        Attempt::new(self.fingerprint, started_at, unix_seconds(keep_for))
+        Attempt::new(self.fingerprint, started_at, unix_seconds(keep_for)).with_latest_at(Some(now))
     }
 }
 

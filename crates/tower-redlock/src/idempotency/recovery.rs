@@ -190,6 +190,8 @@ impl<T: RecordStore> Recovery<T> {
             }
         };
         let token = guard.lease().fencing_token();
+        // No attempt begins under this lock, so a request whose latest attempt has no time can age from now on.
+        let attempt = attempt.with_latest_at(Some(attempt.idle_since()));
         let begin = self.store.begin(id, attempt, Existing::Replace, token);
         if in_time(begin).await? == WriteResult::Superseded {
             let found = in_time(self.store.find(id)).await?;

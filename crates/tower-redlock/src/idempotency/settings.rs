@@ -53,11 +53,6 @@ static CREDENTIALS: [HeaderName; 16] = [
     HeaderName::from_static("x-api-key"),
 ];
 
-/// The minimum time for which an attempt without a response is stored. It is longer than the usual
-/// `keep_for`, because a client may retry after a weekend, and an operator needs time to find out the
-/// outcome.
-pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-
 /// The policy for a repeated request whose earlier attempt was interrupted, so that its outcome is unknown.
 ///
 /// An attempt is interrupted when its process ends, when its handler panics, when a lost lock stops it, when it fails

@@ -27,6 +27,11 @@ use super::identity::fingerprint::Fingerprint;
 use super::identity::record_id::RecordId;
 use crate::BoxError;
 
+/// The minimum time for which an attempt without a response is stored. It is longer than the usual
+/// `keep_for`, because a client may retry after a weekend, and an operator needs time to find out the
+/// outcome.
+pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
 /// The storage in which an [`IdempotencyLayer`](super::IdempotencyLayer) keeps its records.
 ///
 /// This crate has three stores: `SqlRecords` with the feature `sqlite` or `postgres`, `RedisRecords` with the feature
@@ -89,6 +94,11 @@ pub trait RecordStore: Send + Sync + 'static {
     /// has an attempt with this id that has not expired, `existing` says whether to keep or replace that attempt.
     ///
     /// Store [`Attempt::started_at`] unchanged. Its largest value is 253,402,300,799, the end of the year 9999.
+    ///
+    /// Store [`Attempt::latest_at`] too, and replace it with each write, also by `None`. Without it, the store is still
+    /// safe, but [`Recovery::run`](super::Recovery::run) has to estimate that time from the expiry. Under
+    /// [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) with a `keep_for` above 30 days, it then aborts
+    /// a request that much later, and with `Duration::MAX` never.
     ///
     /// # Errors
     ///
@@ -234,15 +244,50 @@ pub struct Attempt {
     /// The time at which the request began, in seconds since the Unix epoch. If the request was repeated,
     /// this is the time of the first attempt whose outcome is unknown.
     pub started_at: u64,
+    /// The time at which the latest attempt began, in seconds since the Unix epoch. It is `None` if the process or the
+    /// store that wrote the attempt does not keep this time. [`Recovery::lock`](super::Recovery::lock) then stores the
+    /// latest time at which the attempt can have begun.
+    pub latest_at: Option<u64>,
     /// The expiry in seconds since the Unix epoch.
     pub expires_at: u64,
 }
 
 impl Attempt {
-    /// Creates an attempt.
+    /// Creates an attempt without [`latest_at`](Self::latest_at).
     #[must_use]
     pub fn new(fingerprint: Fingerprint, started_at: u64, expires_at: u64) -> Self {
-        Self { fingerprint, started_at, expires_at }
+        Self { fingerprint, started_at, latest_at: None, expires_at }
+    }
+
+    /// Sets [`latest_at`](Self::latest_at).
+    #[must_use]
+    pub fn with_latest_at(self, latest_at: Option<u64>) -> Self {
+        Self { latest_at, ..self }
+    }
+
+    /// Returns the time since the latest attempt began, in whole seconds. Without [`latest_at`](Self::latest_at), it
+    /// returns the shortest time that is possible, which may be zero.
+    ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use tower_redlock::idempotency::{Attempt, Fingerprint};
+    /// # let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+    /// # let fingerprint = Fingerprint::from_bytes([0; 32]);
+    /// let attempt = Attempt::new(fingerprint, now - 3600, u64::MAX);
+    /// assert!(attempt.with_latest_at(Some(now - 600)).idle_for() >= Duration::from_secs(600));
+    /// assert_eq!(attempt.idle_for(), Duration::ZERO); // a retry may have begun a moment ago
+    /// # Ok::<(), std::time::SystemTimeError>(())
+    /// ```
+    #[must_use]
+    pub fn idle_for(&self) -> Duration {
+        Duration::from_secs(unix_seconds(Duration::ZERO).saturating_sub(self.idle_since()))
+    }
+
+    /// Returns a time after which no attempt has begun, as of now.
+    pub(super) fn idle_since(&self) -> u64 {
+        // Each attempt of each version moves the expiry at least this far ahead.
+        let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
+        self.latest_at.unwrap_or(by_expiry.min(unix_seconds(Duration::ZERO))).max(self.started_at)
     }
 }
 
@@ -250,6 +295,7 @@ impl fmt::Debug for Attempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Attempt")
             .field("started_at", &self.started_at)
+            .field("latest_at", &self.latest_at)
             .field("expires_at", &self.expires_at)
             .finish_non_exhaustive()
     }

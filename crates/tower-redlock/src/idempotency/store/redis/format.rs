@@ -94,6 +94,11 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         }
     };
     let of_record = |field: fn(&Record) -> Bytes| record.map(field).unwrap_or_default();
+    // A field of its own would keep an outdated time when an earlier version begins another attempt.
+    let body = match entry {
+        Entry::Unfinished(attempt) => attempt.latest_at.map(|time| time.to_string().into()),
+        Entry::Finished(record) => record.body.clone(),
+    };
     let fields: [(&'static str, Bytes); 10] = [
         ("version", VERSION.into()),
         ("state", state.into()),
@@ -104,7 +109,7 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         ("status", of_record(|record| record.status.as_u16().to_string().into())),
         ("headers", of_record(|record| header_lines::encode(&record.headers).into())),
         ("trailers", of_record(|record| header_lines::encode(&record.trailers).into())),
-        ("body", of_record(|record| record.body.clone().unwrap_or_default())),
+        ("body", body.unwrap_or_default()),
     ];
     fields.into_iter().flat_map(|(name, value)| [name.into(), value]).collect()
 }
@@ -143,7 +148,7 @@ fn entry(mut fields: Fields) -> Result<Entry, &'static str> {
     let body = match bytes("state")? {
         b"attempt" => {
             let attempt = Attempt::new(fingerprint, number("started_at")?, expires_at);
-            return Ok(Entry::Unfinished(attempt));
+            return Ok(Entry::Unfinished(attempt.with_latest_at(body.as_deref().and_then(parse))));
         }
         b"response" => Some(body.ok_or("body")?.into()),
         b"no-body" => None,

@@ -140,7 +140,8 @@ pub(crate) fn write(
             .bytes(Vec::new())
             .bytes(Vec::new())
             .bytes(Vec::new())
-            .number(0)
+            // Earlier versions ignore `kept` in an attempt, and reset it with each of theirs, so it is never outdated.
+            .number(attempt.latest_at.map_or(0, saturated))
             .number(token)
             .number(saturated(attempt.started_at)),
     };
@@ -202,18 +203,21 @@ where
         fingerprint.try_into().map_err(|_| "a stored fingerprint does not have 32 bytes")?;
     let fingerprint = Fingerprint::from_bytes(fingerprint);
     let expires_at = u64::try_from(row.try_get::<i64, _>("expires_at")?)?;
+    let kept = row.try_get::<i64, _>("kept")?;
     if let Some(since) = row.try_get::<Option<i64>, _>("unfinished_since")? {
-        return Ok(Entry::Unfinished(Attempt::new(fingerprint, u64::try_from(since)?, expires_at)));
+        let attempt = Attempt::new(fingerprint, u64::try_from(since)?, expires_at);
+        // 0 and 1 are the values for a response, and no times.
+        let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
+        return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at)));
     }
     let status = u16::try_from(row.try_get::<i64, _>("status")?)?;
     let body = row.try_get::<Vec<u8>, _>("body")?;
-    let kept = row.try_get::<i64, _>("kept")? == 1;
     let trailers = header_lines::decode(&row.try_get::<Vec<u8>, _>("trailers")?)?;
     let record = Record::new(
         fingerprint,
         StatusCode::from_u16(status)?,
         header_lines::decode(&row.try_get::<Vec<u8>, _>("headers")?)?,
-        kept.then(|| body.into()),
+        (kept == 1).then(|| body.into()),
         expires_at,
     );
     Ok(Entry::Finished(record.with_trailers(trailers)))
