@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use crate::TIMEOUT;
 use crate::support::Client;
 
-const PAYMENTS: usize = 200;
+const PAYMENTS: usize = 210;
 
 /// Set in the processes of the service.
 const ADDRESS: &str = "README_ADDRESS";
@@ -38,27 +38,38 @@ mod program {
         use std::fs::{File, exists, read_to_string};
         use std::future::pending;
         use std::io::Write;
+        use std::time::SystemTime;
 
         use axum::http::StatusCode;
-        use tower_redlock::idempotency::RecordId;
 
-        fn append(file: &str, id: RecordId) {
+        use super::Decision;
+
+        fn append(file: &str, reference: &str) {
+            assert_eq!(reference.len(), 32);
             let mut file = File::options().create(true).append(true).open(file).unwrap();
-            file.write_all(format!("{id}\n").as_bytes()).unwrap();
+            file.write_all(format!("{reference}\n").as_bytes()).unwrap();
         }
 
-        /// While the file `hangs` exists, it never answers, and the calls with an odd amount do not arrive.
-        pub(super) async fn charge(id: RecordId, cents: u64) -> Result<(), StatusCode> {
-            let hangs = exists("hangs").unwrap();
-            if !hangs || cents.is_multiple_of(2) {
-                append("charges", id);
+        /// While the file `hangs` exists, it never answers, and the calls for 501 cents do not arrive.
+        pub(super) async fn charge(reference: &str, cents: u64) -> Result<Decision, StatusCode> {
+            let (hangs, is_paid) = (exists("hangs").unwrap(), cents < 1000);
+            if !hangs || cents != 501 {
+                append(if is_paid { "charges" } else { "declines" }, reference);
             }
-            append("calls", id);
-            if hangs { pending().await } else { Ok(()) }
+            append("calls", reference);
+            match hangs {
+                true => pending().await,
+                false => Ok(if is_paid { Decision::Paid } else { Decision::Declined }),
+            }
         }
 
-        pub(super) async fn has_charge(id: RecordId) -> Result<bool, StatusCode> {
-            Ok(read_to_string("charges").is_ok_and(|charges| charges.contains(&id.to_string())))
+        pub(super) async fn find(
+            reference: &str,
+            _: SystemTime,
+        ) -> Result<Option<Decision>, StatusCode> {
+            let is_in = |file| read_to_string(file).is_ok_and(|lines| lines.contains(reference));
+            let declined = is_in("declines").then_some(Decision::Declined);
+            Ok(is_in("charges").then_some(Decision::Paid).or(declined))
         }
     }
 }
@@ -91,7 +102,7 @@ async fn pay(address: SocketAddr, number: usize) -> u16 {
     eventually(6 * TIMEOUT, "a final answer", async || {
         let request = Request::post("/payments").header("authorization", "Bearer demo");
         let request = request.header("idempotency-key", number);
-        let cents = ["500", "501"][number % 2];
+        let cents = ["500", "501", "5000"][number % 3];
         let status = Client::connect(address).await.send(request, cents).await.status().as_u16();
         Some(status).filter(|status| ![423, 503].contains(status))
     })
@@ -129,13 +140,15 @@ fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once(
             statuses = clients => panic!("the provider has not answered: {statuses:?}"),
             () = eventually(3 * TIMEOUT, "all payments are in flight", are_in_flight) => drop(killed),
         }
-        assert_eq!(lines("charges").len(), PAYMENTS / 2);
+        assert_eq!(lines("charges").len(), PAYMENTS / 3);
 
         fs::remove_file(folder.path().join("hangs")).unwrap();
         let next = start().await;
         let retries = stream::iter(0..PAYMENTS).map(|number| pay(next.1, number));
-        assert_eq!(retries.buffered(10).collect::<Vec<_>>().await, [201; PAYMENTS]);
-        let charges = lines("charges");
-        assert_eq!((charges.len(), BTreeSet::from_iter(&charges).len()), (PAYMENTS, PAYMENTS));
+        let statuses = retries.buffered(10).collect::<Vec<_>>().await;
+        assert_eq!(statuses, [201, 201, 402].repeat(PAYMENTS / 3));
+        let (charges, paid) = (lines("charges"), PAYMENTS / 3 * 2);
+        assert_eq!((charges.len(), BTreeSet::from_iter(&charges).len()), (paid, paid));
+        assert_eq!(lines("declines").len(), PAYMENTS / 3);
     });
 }

@@ -11,15 +11,30 @@ use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Un
 /// Runs once for each user and Idempotency-Key, and again only if it was interrupted.
 async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {
     let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+    // The same in all attempts. Some providers refuse more than 36 characters.
+    let reference = &record.id().to_string()[..32];
 
     // From here on, an error is not stored, and the retry runs this handler again.
     let work = record.begin_work();
-    // An interrupted attempt may have charged the card.
-    let is_charged = record.unfinished_since().is_some() && provider::has_charge(record.id()).await?;
-    if !is_charged {
-        provider::charge(record.id(), cents).await?;
-    }
-    Ok(work.finish((StatusCode::CREATED, format!("charged {cents} cents\n"))))
+    // The provider may have decided on an interrupted attempt already.
+    let earlier = match record.unfinished_since() {
+        Some(since) => provider::find(reference, since).await?,
+        None => None,
+    };
+    let decision = match earlier {
+        Some(decision) => decision,
+        None => provider::charge(reference, cents).await?,
+    };
+    Ok(work.finish(match decision {
+        Decision::Paid => (StatusCode::CREATED, format!("charged {cents} cents\n")),
+        Decision::Declined => (StatusCode::PAYMENT_REQUIRED, "declined\n".into()),
+    }))
+}
+
+/// A final answer of the provider. A timeout or a pending charge is an error instead.
+enum Decision {
+    Paid,
+    Declined,
 }
 
 #[derive(Clone)]
