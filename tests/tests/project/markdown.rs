@@ -5,10 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The pages outside of the repository to which the docs may link. Tests have no network, so open a page before you add it.
-const KNOWN_PAGES: [&str; 5] = [
+const KNOWN_PAGES: [&str; 4] = [
     "https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/",
     "https://martin.kleppmann.com/2016/02/08/how-to-do-distributed-locking.html",
-    "https://keepachangelog.com/en/1.1.0/",
     "https://semver.org/",
     "https://nexte.st",
 ];
@@ -154,11 +153,19 @@ fn the_tests_that_the_cases_name_exist() {
 
 /// A new user should not have to know what an old version did.
 #[test]
-fn only_the_pages_on_upgrades_name_old_versions() {
-    let old = ["0.2.0", "0.2.1", "0.2.2", "0.2.3"];
+fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
+    let old = ["0.2.0", "0.2.1", "0.2.2", "0.2.3", "0.2.4"];
+    let exceptions = [
+        "UPGRADING.md",
+        "CHANGELOG.md",
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "docs/cases.md",
+        "docs/model.md",
+    ];
     let mut faults = Vec::new();
     for (file, text) in files("md") {
-        if file.ends_with("UPGRADING.md") || file.ends_with("CHANGELOG.md") {
+        if exceptions.iter().any(|page| file.ends_with(page)) {
             continue;
         }
         // The comparison names this version of another library.
