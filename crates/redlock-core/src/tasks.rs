@@ -1,4 +1,23 @@
 //! The runtime for the tasks of a lock service: its connections, renewals and timers.
+//!
+//! A service on one server usually has one extra thread, the standby. The tasks run on the runtime that first needs them, or on
+//! the thread `redlock` with `own_thread`. *Closing* is `close`, `shutdown`, or the drop of the last `Redlock` and guard.
+//!
+//! | thread or task | job | started by | ended by |
+//! |---|---|---|---|
+//! | thread `redlock-standby` | renews leases while the runtime is blocked | the first request for a lock (`lock/standby.rs`) | the drop of the last `Redlock` and guard |
+//! | thread `redlock` | runs the tasks of the core | `Redlock::new` with `own_thread` (`tasks.rs`) | the drop of its last task and handle |
+//! | thread `redlock-cluster` | confirms the owner of the slot | the first connection to a cluster (`client/primary/cluster/check.rs`) | 3 s without such a connection |
+//! | thread `redlock-lookup` | resolves one host name | a connection, or the check of its name (`client/lookup.rs`) | the answer of the resolver, even if its caller has given up |
+//! | thread `redlock-release` | sends the last releases of a lane | the end of the lane's runtime (`node/lane/shutdown.rs`) | the last reply, or 250 ms |
+//! | thread `redlock-report` | calls the subscriber or the recorder | the first event or metric of one of the threads above (`tasks/reporter.rs`) | the end of that thread |
+//! | driver of a lane | owns one connection | the first command, or the opener (`node/lane/mod.rs`) | closing, after the last release; while kept keys are renewed, the drop of their guards |
+//! | opener | reads the states of servers, which also sweeps ended entries, and ends quarantines | `Redlock::new` or the first request, in the default mode (`lock/context.rs`) | closing |
+//! | renewer | renews leases, and announces their loss | the first lock (`lock/renewal_schedule.rs`) | closing; if its runtime ends, another runtime with locks continues it |
+//! | watcher | receives the notifications of one server | the first request that waits for a key there (`node/redis/watcher.rs`) | closing; its connection also ends after a minute without waiters |
+//! | last releases | delays the end of the application's runtime | the first request with `own_thread` (`node/lane/shutdown.rs`) | closing or the end of that runtime, plus at most 250 ms |
+//! | read of a file | reads a password or a certificate on tokio's blocking pool | a new connection (`config/server/file.rs`) | the end of the read |
+//! | driver of a `SharedConnection` | owns the connection of `RedisRecords` | the first call (`client/shared/mod.rs`) | the drop of the store |
 
 pub(crate) mod reporter;
 

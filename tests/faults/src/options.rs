@@ -14,6 +14,24 @@ use super::Kind;
 ///
 /// No two clients may hold a key at the same time, a fencing token has to be greater than the earlier ones of its key,
 /// and no key may be left behind.
+///
+/// After a change to quarantines, renewal or anything on the servers, run `--seconds 60`, also with `--servers 1`. With
+/// `--guard off`, the plain mode, the run has to find overlaps. Other parts have runs of their own:
+///
+/// Evictions: `--only evict --servers 1 --every 2s` and `--full-cache volatile-lru --servers 1`, also with `--servers 3`. With
+/// `--eviction-check off` they have to find overlaps. `--full-cache` also leaves entries to expire, and fails unless each server
+/// record is at most 512 KB afterwards.
+///
+/// Redis Cluster: `--cluster --seconds 120`, also with `--only new-address`. With `--guard off` it has to find overlaps.
+///
+/// Host names: `--name --seconds 120`. With `--guard off` it has to find overlaps.
+///
+/// Queues, tasks and memory: `--growth --seconds 300`.
+///
+/// `tower-redlock`: `--client http`. With `--lock off` it has to find double charges.
+///
+/// The stores of records, their queue and `RetryLayer`: `--client http --only overload --seconds 1 --records postgres`, also with
+/// `sqlite` and `redis`, on a quiet machine.
 #[derive(Clone, Debug, Parser, Serialize, Deserialize)]
 #[command(name = "faults")]
 pub struct Options {

@@ -14,6 +14,7 @@ async fn fork(urls: &[String], runtime: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// The child connects again, and holds none of its parent's locks.
 #[tokio::test]
 async fn a_child_process_locks_with_its_parents_redlock_and_the_parent_keeps_its_lock() {
     let fleet = Fleet::start(3).await;

@@ -87,6 +87,7 @@ impl Service {
     }
 }
 
+/// A new connection goes to the last known address. It counts only if the same server process answers there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_outlives_broken_connections_while_the_resolver_gives_no_answer() {
     let outlives = async |host: &str, safety, reply| {

@@ -168,6 +168,7 @@ async fn a_primary_that_is_cut_off_allows_no_second_lock_after_its_name_has_move
     assert!(second.fencing_token() > first.fencing_token());
 }
 
+/// The resolver of another process follows later than that of the holder.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_follows_the_name_loses_its_lock_before_the_previous_primary_grants_it() {
     let pair = Pair::start().await;
@@ -181,6 +182,7 @@ async fn a_holder_that_follows_the_name_loses_its_lock_before_the_previous_prima
     assert!(first.lease().is_lost(), "two holders");
 }
 
+/// The resolver of the process is late, so the process first connects to the old primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name() {
     let follows = async |host: &str, config: fn([String; 1]) -> ConfigBuilder| {
@@ -205,6 +207,7 @@ async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name(
     );
 }
 
+/// The new primary restarts before the holder has reached it. The holder loses its lock before the old primary grants it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_loses_its_lock_on_a_new_primary_that_has_forgotten_its_promotion() {
     let pair = Pair::start().await;
@@ -279,6 +282,7 @@ async fn has_fact(config: &redlock_core::Config, fact: &str) -> bool {
     facts.await.iter().any(|(name, _)| *name == fact)
 }
 
+/// If DNS takes longer than the time that is left, two processes can hold one lock.
 #[tokio::test]
 async fn a_max_ttl_that_leaves_dns_less_than_ten_seconds_is_warned_of_behind_a_name_with_a_replica()
 {

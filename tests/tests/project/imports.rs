@@ -1,12 +1,84 @@
-//! The modules of the libraries import each other as the tables of ARCHITECTURE.md say.
+//! The modules of the libraries import each other as their tables say. ARCHITECTURE.md has the table of each library, and this
+//! file those of the largest modules. A table lists its modules from top to bottom.
 
 use std::fs;
 use std::path::Path;
 
 use super::markdown::{files, root};
 
-/// Returns the modules of a table from top to bottom, each with the text of its column "may import".
-fn table<'t>(architecture: &'t str, heading: &str) -> Vec<(&'t str, &'t str)> {
+/// The name of a module, and the modules below it that it may import.
+type Module<'t> = (&'t str, &'t str);
+
+const ALL_BELOW: &str = "all below";
+
+/// The modules of `redlock-core/src/node`.
+const NODE: &[Module] =
+    &[("redis", "lane, round"), ("memory", "lane, round"), ("lane", "round"), ("round", "")];
+
+/// The modules of `redlock-core/src/client`.
+const CLIENT: &[Module] = &[
+    ("shared", ALL_BELOW),
+    ("to_primary", ALL_BELOW),
+    ("primary", ALL_BELOW),
+    ("probe", ALL_BELOW),
+    ("connection", ALL_BELOW),
+    ("opening", "stream, lookup"),
+    ("login_renewal", "resp"),
+    ("stream", "pool_stream"),
+    ("pool_stream", "pool_database, resp"),
+    ("pool_database", ""),
+    ("lookup", ""),
+    ("server_info", "error, resp"),
+    ("error", "resp"),
+    ("resp", ""),
+];
+
+/// The modules of `tower-redlock/src/lock`.
+const LOCK: &[Module] = &[
+    ("layer", ALL_BELOW),
+    ("service", ALL_BELOW),
+    ("handle", ALL_BELOW),
+    ("body", ALL_BELOW),
+    ("warnings", ALL_BELOW),
+    ("scope", ALL_BELOW),
+    ("held", ALL_BELOW),
+    ("acquire", ALL_BELOW),
+    ("long_hold", "settings, last_warning"),
+    ("settings", "state, retry_after, unavailable, access"),
+    ("state", ALL_BELOW),
+    ("shutdown", ""),
+    ("retry_after", ""),
+    ("unavailable", ""),
+    ("process_locks", ""),
+    ("detached", ""),
+    ("into_redlock", ""),
+    ("access", ""),
+    ("last_warning", ""),
+    ("timer", ""),
+];
+
+/// The modules of `tower-redlock/src/idempotency`.
+const IDEMPOTENCY: &[Module] = &[
+    ("webhooks", ALL_BELOW),
+    ("layer", ALL_BELOW),
+    ("service", ALL_BELOW),
+    ("recorder", ALL_BELOW),
+    ("recovery", ALL_BELOW),
+    ("transaction", "pending, store"),
+    ("writes", "pending, settings, store, identity"),
+    ("entries", ALL_BELOW),
+    ("pending", "settings, store, identity"),
+    ("verdict", ALL_BELOW),
+    ("settings", ALL_BELOW),
+    ("warnings", "identity"),
+    ("outcome", ""),
+    ("body", ""),
+    ("store", "identity"),
+    ("identity", ""),
+];
+
+/// Returns the modules of a table in ARCHITECTURE.md.
+fn table<'t>(architecture: &'t str, heading: &str) -> Vec<Module<'t>> {
     let (_, section) = architecture.split_once(&format!("### {heading}\n\n")).unwrap();
     let rows = section.lines().take_while(|line| line.starts_with('|')).skip(2);
     rows.map(|row| (row.split('`').nth(1).unwrap(), row.rsplit('|').nth(1).unwrap().trim()))
@@ -39,15 +111,15 @@ fn imports<'s>(source: &'s str, parent: &str) -> Vec<&'s str> {
 fn modules_import_only_what_the_architecture_allows() {
     let architecture = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let (sources, mut faults) = (files("rs"), Vec::new());
-    for (heading, library, room) in [
-        ("redlock-core", "redlock-core", ""),
-        ("redlock-core: node", "redlock-core", "node"),
-        ("redlock-core: client", "redlock-core", "client"),
-        ("tower-redlock", "tower-redlock", ""),
-        ("tower-redlock: lock", "tower-redlock", "lock"),
-        ("tower-redlock: idempotency", "tower-redlock", "idempotency"),
+    for (library, room, modules) in [
+        ("redlock-core", "", table(&architecture, "redlock-core").as_slice()),
+        ("redlock-core", "node", NODE),
+        ("redlock-core", "client", CLIENT),
+        ("tower-redlock", "", table(&architecture, "tower-redlock").as_slice()),
+        ("tower-redlock", "lock", LOCK),
+        ("tower-redlock", "idempotency", IDEMPOTENCY),
     ] {
-        let modules = table(&architecture, heading);
+        let heading = format!("the table of {library}/src/{room}");
         let floor = |name: &str| modules.iter().position(|(module, _)| *module == name);
         let (folder, mut checked) = (root().join("crates").join(library).join("src").join(room), 0);
         for (path, source) in &sources {
@@ -66,7 +138,8 @@ fn modules_import_only_what_the_architecture_allows() {
                 names.extend(imports(source, &"super::".repeat(depth)));
             }
             for name in names {
-                let is_listed = allowed == "all below" || allowed.contains(&format!("`{name}`"));
+                let is_listed = allowed == ALL_BELOW
+                    || allowed.split(", ").any(|one| one.trim_matches('`') == name);
                 // A name that `mod.rs` passes on counts as the module that defines it.
                 let owner =
                     || modules.iter().position(|(module, _)| defines(&folder, module, name));

@@ -142,8 +142,7 @@ fn the_tests_that_the_cases_name_exist() {
     let sources = files("rs");
     let functions = sources.iter().flat_map(|(_, text)| text.split("fn ").skip(1));
     let names: HashSet<_> = functions.filter_map(|rest| rest.split(['(', '<']).next()).collect();
-    let page = fs::read_to_string(root().join("docs/cases.md")).unwrap();
-    let (cases, _) = page.split_once("\n## Words of the code").unwrap();
+    let cases = fs::read_to_string(root().join("docs/cases.md")).unwrap();
     let tables = cases.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit(" | ").next());
     let tests: Vec<_> = tables.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert!(!tests.is_empty(), "docs/cases.md names no test");

@@ -74,6 +74,7 @@ async fn locks_of_both_modes_are_on_the_owner_of_the_slot_of_their_prefix() {
     }
 }
 
+/// While no majority of the primaries answers, no lock is granted or renewed.
 #[tokio::test]
 async fn a_seed_may_be_down_or_a_replica_and_the_primaries_may_change() {
     let cluster = RedisCluster::options().replicas(1).start().await;
@@ -178,6 +179,7 @@ async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_na
     locks_and_releases(&redlock).await;
 }
 
+/// A node of a cluster is refused under a `redis://` URL.
 #[tokio::test]
 async fn the_error_for_the_wrong_kind_of_url_has_the_right_one() {
     let cluster = RedisCluster::options().shards(1).replicas(1).password("s3cret").start().await;

@@ -79,6 +79,7 @@ impl Load {
     }
 }
 
+/// The servers know each new password before the process does.
 #[tokio::test]
 async fn no_lock_fails_while_the_password_is_rotated_three_times() {
     const OLD: &str = "s3cret-0";

@@ -167,6 +167,7 @@ async fn locks_need_no_command_that_elasticache_or_memorystore_blocks() {
     }
 }
 
+/// The server loses its data after `max_ttl` was lowered. Unless every TTL was lowered first, two holders are possible.
 #[tokio::test]
 async fn a_smaller_max_ttl_is_safe_only_after_every_ttl_is_as_small() {
     const SMALL: Duration = Duration::from_secs(3);

@@ -86,6 +86,7 @@ fn refusing(server: &RedisServer, error: &'static str, calls: &Arc<AtomicUsize>)
     })
 }
 
+/// The release is repeated until the key expires.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_is_sent_again_after_any_error() {
     for error in [

@@ -16,6 +16,7 @@ fn resident() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1024
 }
 
+/// Requests beyond `max_waiters` fail at once.
 #[tokio::test]
 async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers() {
     own_process!();

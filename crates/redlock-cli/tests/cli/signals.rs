@@ -119,6 +119,7 @@ fn with_worker(fleet: &Fleet, run: &[&str], starter: &str, worker: &str) -> Runn
     Running::start(command)
 }
 
+/// The lock is held until these programs have ended.
 #[tokio::test]
 async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
     let fleet = Fleet::start(1).await;

@@ -40,6 +40,7 @@ async fn one_instance_runs_a_job_that_is_due_during_a_quarantine() {
     }
 }
 
+/// The servers restart with their data between two machines that start the job.
 #[tokio::test(start_paused = true)]
 async fn a_job_is_not_repeated_after_a_restart_that_kept_its_key() {
     let (cluster, [one, other]) = service(1).await;
@@ -168,6 +169,8 @@ async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
     assert_eq!(cluster.server(0).holder("report"), None);
 }
 
+/// The key of a finished job is evicted, and no other machine runs the job. During the first quarantine they skip it with an
+/// error.
 #[tokio::test(start_paused = true)]
 async fn a_job_is_skipped_at_the_first_eviction_and_not_repeated_after_later_ones() {
     for servers in [1, 3] {

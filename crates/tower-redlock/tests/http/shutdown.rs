@@ -302,6 +302,7 @@ async fn the_grace_of_a_server_stops_a_scheduled_job_that_hangs() {
     assert!(job.await.unwrap().unwrap_err().was_held());
 }
 
+/// A job that is due on a stopping instance is left to the other instances.
 #[tokio::test]
 async fn scheduled_jobs_are_refused_only_while_all_servers_are_stopping() {
     let (redlock, gate) = (Redlock::in_memory(), Gate::default());

@@ -82,6 +82,7 @@ async fn a_response_is_replayed_only_to_its_cookies_or_other_credentials() {
     }
 }
 
+/// A key in Base64 is not random, because two users may both send the Base64 of a hash of their body.
 #[tokio::test]
 async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
     let random = [
@@ -243,6 +244,7 @@ async fn an_interrupted_request_is_continued_and_recovered_only_for_its_cookies(
     assert_eq!(work.times(), 1);
 }
 
+/// The token is a JWT with a user claim such as `sub`. With a `caller`, the retry would get the response.
 #[tokio::test]
 async fn a_retry_with_a_refreshed_token_is_not_handled_and_another_user_is() {
     type Token = fn(&str, u32) -> String;

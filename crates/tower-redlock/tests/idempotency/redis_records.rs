@@ -382,6 +382,7 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
     assert!(!stats.contains("evicted_keys:0"), "{stats}");
 }
 
+/// That holds in the default mode, and with `REDLOCK_CHECKS_EVICTION=warn` under `Unfinished::Refuse`.
 #[tokio::test]
 async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_the_lock() {
     for (safety, check, duplicate) in [
@@ -428,6 +429,7 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
     }
 }
 
+/// New requests get a 503, and stored responses are still replayed.
 #[tokio::test]
 async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
     // Without a memory limit, the policy has no effect.
@@ -499,6 +501,7 @@ async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_cr
     assert!(is_replayed(&send(&app, request("Bearer"), "").await));
 }
 
+/// New requests get a 503 until the address leads to the primary.
 #[tokio::test]
 async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_primary() {
     let (old, new) = (RedisServer::start().await, RedisServer::start().await);
@@ -573,6 +576,7 @@ async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
     assert!(error.contains("lacks a permission"), "{error}");
 }
 
+/// The request gets a 503 before its handler runs.
 #[tokio::test]
 async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
     let server = RedisServer::start().await;
@@ -626,6 +630,7 @@ async fn errors_and_debug_output_contain_no_password() {
     assert!(!format!("{records:?}").contains("hunter"));
 }
 
+/// The server has `appendfsync always`.
 #[tokio::test]
 async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
     let options = RedisServer::options().config("appendonly", "yes");

@@ -13,6 +13,7 @@ use tower_redlock::{LockScope, RedlockLayer};
 use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, once, send};
 
+/// With `webhooks`, an event is not handled again for 30 days after its success.
 #[tokio::test]
 async fn an_event_is_handled_once_although_its_deliveries_differ() {
     for id in [EventId::field("id"), EventId::header(HeaderName::from_static("webhook-id"))] {

@@ -64,6 +64,7 @@ async fn questions(node: &RedisServer) -> u128 {
     calls.split_once(',').unwrap().0.parse().unwrap()
 }
 
+/// They find each node by its id.
 #[tokio::test]
 async fn old_and_new_processes_lock_after_each_primary_has_come_back_at_another_address() {
     let cluster = RedisCluster::options().relays().full_coverage().start().await;
@@ -95,6 +96,7 @@ async fn nodes_with_published_ports_are_reached_at_the_seeds_also_after_a_restar
     locks(&redlock).await;
 }
 
+/// If the address of the owner leads to another node, that node grants no lock.
 #[tokio::test]
 async fn a_forwarded_port_is_used_only_while_it_leads_to_the_owner() {
     let one_shard = || RedisCluster::options().shards(1).start();

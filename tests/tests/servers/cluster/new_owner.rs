@@ -99,6 +99,7 @@ async fn a_former_owner_that_is_promoted_before_it_has_copied_anything_gives_no_
 
 /// The new owner has never granted a lock, and has run for longer than a quarantine. A standalone server with this
 /// history may grant locks at once.
+/// The new owner waits for a whole quarantine.
 #[tokio::test]
 async fn a_slot_that_goes_to_another_primary_without_its_keys_gives_no_second_holder() {
     let (cluster, owner, other) = without_replicas().await;

@@ -140,6 +140,7 @@ async fn the_order_of_servers_and_local_settings_are_no_part_of_the_configuratio
     other.lock("order").await.unwrap().release().await;
 }
 
+/// No lock is granted for one `max_ttl`, and all servers of the new list refuse earlier processes.
 #[tokio::test]
 async fn a_later_epoch_quarantines_the_servers_and_locks_out_the_earlier_epoch() {
     let fleet = Fleet::start(3).await;

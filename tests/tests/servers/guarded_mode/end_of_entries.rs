@@ -143,6 +143,7 @@ async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
     .await;
 }
 
+/// The server has entries, and restarts with `noeviction`. Renewed locks outlast the quarantine, and entries end with it.
 #[tokio::test]
 async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_keeps_its_locks() {
     let server = persistent().start().await;
@@ -162,6 +163,7 @@ async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_kee
     assert!(!guard.is_lost(), "{:?}", guard.state());
 }
 
+/// A replica that has the entry of the finished job takes over. That protects a `min_hold` of up to `max_ttl`.
 #[tokio::test]
 async fn a_job_whose_key_was_evicted_is_not_repeated_after_a_failover() {
     let options = RedisServer::options().config("repl-diskless-sync-delay", "0");

@@ -101,6 +101,7 @@ async fn tokens_grow_although_the_counters_were_evicted_with_the_lock() {
     outlasts_its_eviction("allkeys-lru").await;
 }
 
+/// The server goes into quarantine, as at any first eviction.
 #[tokio::test]
 async fn eviction_that_is_turned_on_while_processes_are_connected_gives_no_second_holder() {
     for limit in [LIMIT, 0] {
@@ -121,6 +122,7 @@ async fn eviction_that_is_turned_on_while_processes_are_connected_gives_no_secon
     }
 }
 
+/// The cache grants locks after one quarantine. The log warns from 80% of its limit.
 #[tokio::test]
 async fn a_cache_that_stays_full_pauses_once_keeps_held_locks_and_is_logged_before_and_once() {
     own_process!();
@@ -176,6 +178,7 @@ async fn a_process_that_accepts_evictions_gets_an_evicted_lock_without_a_quarant
     }
 }
 
+/// Only the process that does not accept evictions is in quarantine.
 #[tokio::test]
 async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictions() {
     let server = evicting("volatile-lru").await;
@@ -191,6 +194,7 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
     }
 }
 
+/// Keys without a TTL keep the server above its limit, so it grants no locks. With a single server, renewed locks go on.
 #[tokio::test]
 async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction() {
     let server = evicting("volatile-lru").await;
@@ -207,6 +211,7 @@ async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction
     assert!(!guard.is_lost(), "{:?}", guard.state());
 }
 
+/// Evictions go unnoticed in the plain mode, and on a server without `evicted_keys`.
 #[tokio::test]
 async fn a_server_whose_evictions_would_go_unnoticed_is_refused_with_the_setting_that_accepts_it() {
     let server = evicting("allkeys-lru").await;

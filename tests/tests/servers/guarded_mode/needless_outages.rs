@@ -11,6 +11,7 @@ async fn incarnation(server: &RedisServer) -> Option<String> {
     id.filter(|id| !id.is_empty())
 }
 
+/// The server is flushed while no lock is requested. Its quarantine begins within a tenth of `max_ttl`, or within a second.
 #[tokio::test]
 async fn an_idle_process_begins_and_ends_the_quarantine_after_a_loss_that_closes_no_connection() {
     let survives = async |loss: &[&str]| {
@@ -44,6 +45,7 @@ async fn in_use() -> (Fleet, Redlock) {
     (fleet, redlock)
 }
 
+/// A backup after `CONFIG RESETSTAT` costs a quarantine. `redlock doctor` warns of that in advance.
 #[tokio::test]
 async fn a_reset_of_the_statistics_is_named_before_a_backup_and_as_the_reason_of_its_quarantine() {
     own_process!();

@@ -68,6 +68,7 @@ async fn locks_work(variables: &Variables) {
     rival.lock("a").wait(HANG).await.unwrap().release().await;
 }
 
+/// A server that hides its replication id does not vote. The error has the settings of the plain mode.
 #[tokio::test]
 async fn the_first_error_has_all_settings_for_a_server_without_info_in_scripts_and_databases() {
     let server = without_info_in_scripts().await;
@@ -122,6 +123,7 @@ async fn the_first_error_has_all_settings_for_a_server_without_a_replication_sec
     locks_work(&variables).await;
 }
 
+/// The server votes all the same. Both the log and `redlock doctor` warn.
 #[tokio::test]
 async fn a_check_whose_field_is_missing_is_warned_of_once_until_it_is_ignored() {
     own_process!();

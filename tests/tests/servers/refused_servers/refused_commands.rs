@@ -127,6 +127,7 @@ async fn a_key_of_another_program_on_one_server_costs_one_vote_and_is_kept() {
     .await;
 }
 
+/// The key is not deleted either.
 #[tokio::test]
 async fn a_key_of_another_program_on_all_servers_cannot_be_locked() {
     let fleet = Fleet::start(3).await;

@@ -2,6 +2,17 @@
 //!
 //! `scripts/entries.lua` has the stored format, `scripts/with_entries.lua` the operations, and
 //! `scripts/sweep.lua` removes the entries that have ended.
+//!
+//! The quarantine after an eviction does not close the record of the server, and keeps the counters. It leaves the notice that
+//! turns entries on. Every other quarantine removes the notice. The entries then stay until they end, and reads and releases still
+//! use them during that quarantine. A durable server keeps its notice through a restart, and loses it at the end of the following
+//! quarantine if it has evicted nothing and can't evict.
+//!
+//! Consecutive acquisitions of a batch share one call of the script, and so do its releases.
+//!
+//! While the record may have entries, each read of the state is also a step of the *sweep*, which removes the ended entries of one
+//! page. The field `swept` has its position, so all processes share one sweep. `recovery/poll.rs` reads more often while the steps
+//! free much memory.
 
 use std::time::Duration;
 

@@ -39,6 +39,7 @@ async fn a_busy_store_runs_no_info_for_a_new_request_and_no_script_for_a_replay(
     .await;
 }
 
+/// No handler runs if the connection leads to a replica, or to a server that may evict records.
 #[tokio::test]
 async fn a_new_connection_is_checked_before_a_handler_runs() {
     let safe = RedisServer::start().await;
@@ -63,6 +64,7 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
     assert_eq!(evicts.keys().await, Vec::<String>::new());
 }
 
+/// A server that has become full or a read-only replica is noticed at once. A replica that accepts writes takes up to a second.
 #[tokio::test]
 async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
     let (server, other) = tokio::join!(RedisServer::start(), RedisServer::start());

@@ -115,6 +115,7 @@ async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cl
     eventually(HANG, "the new owner by a redirect", async || has_left(&redirected).await).await;
 }
 
+/// Requests get a 503 while the slot of the records is half migrated.
 #[tokio::test]
 async fn a_half_migrated_slot_does_not_look_like_a_missing_record() {
     let cluster = RedisCluster::start().await;

@@ -19,6 +19,7 @@ const MAX_AGE: Duration = Duration::from_secs(3);
 /// The same for a connection to the address in a URL.
 const MAX_AGE_BY_URL: Duration = Duration::from_secs(15);
 
+/// The host name moves while the old primary still accepts writes. After three seconds, no request uses the old primary.
 #[tokio::test]
 async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_primary() {
     for has_pool in [true, false] {
@@ -79,6 +80,7 @@ async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_th
         .await;
 }
 
+/// That happens while the resolver is down, for example. The log warns of it.
 #[tokio::test]
 async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     own_process!();

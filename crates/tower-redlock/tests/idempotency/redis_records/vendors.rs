@@ -55,6 +55,7 @@ async fn allkeys_eviction_is_refused_if_only_scripts_can_not_run_info() {
     }
 }
 
+/// New requests get a 503, and stored responses are still replayed.
 #[tokio::test]
 async fn an_unknown_eviction_policy_is_refused_with_or_without_a_memory_limit() {
     for limit in [0, 1 << 30] {
