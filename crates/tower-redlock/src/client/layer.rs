@@ -32,7 +32,8 @@ use crate::{BoxError, BoxFuture};
 /// If you make the call while you hold a lock, insert the lock's [`Lease`](redlock_core::Lease) into the extensions of
 /// the request. The layer then sends the [`Fencing-Token`](crate::fencing::HEADER) of that lock, and stops with an
 /// error when the lock is lost or released. Renew the lock, because the attempts may take longer than its TTL. To send
-/// only the header, insert a [`FencingToken`](redlock_core::FencingToken) instead.
+/// only the header, insert a [`FencingToken`](redlock_core::FencingToken) instead. The layer does not send the token in
+/// the lease of a permit or a reader, because the tokens of simultaneous holders have no common order.
 ///
 /// ```
 /// use axum::{Router, body::Body, routing::post};
@@ -98,8 +99,8 @@ impl RetryLayer {
     }
 
     /// Limits the total time of all attempts and pauses. An attempt that has no response by then is stopped. The limit
-    /// does not apply to requests that the layer can't repeat, such as streamed uploads. Default: 60 seconds, which
-    /// outlasts the default quarantine of a lock server.
+    /// does not apply to requests that the layer can't repeat, such as streamed uploads, because these may take long.
+    /// Default: 60 seconds, which outlasts the default quarantine of a lock server.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self

@@ -27,7 +27,6 @@
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a repository
 // browser. The first definition of a link applies.
 
-/// [quarantine]: redlock_core::guide::default_mode
 #[doc = include_str!("client.md")]
 ///
 /// ## In the API
@@ -57,7 +56,7 @@ pub mod monitoring {}
 /// [idempotency]: crate::idempotency
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session
-/// [readers]: redlock_core::guide::sharing#readers-and-writers
+/// [kinds]: redlock_core::guide::sharing
 #[doc = include_str!("keys.md")]
 ///
 /// ## In the API
@@ -109,7 +108,6 @@ pub mod overload {}
 pub mod payment_apis {}
 
 /// [sharing]: crate::guide::keys#sharing-a-key
-/// [tenants]: crate::guide::keys#permits-for-all-tenants-together
 /// [logs]: crate::guide::monitoring#logs
 #[doc = include_str!("placement.md")]
 ///
@@ -119,6 +117,7 @@ pub mod payment_apis {}
 /// [`Disconnect`](crate::Disconnect), [`Hold`](crate::Hold), [`OnUnavailable`](crate::OnUnavailable).
 pub mod placement {}
 
+/// [programs]: crate::guide::recipes#openapi
 #[doc = include_str!("recipes.md")]
 ///
 /// ## In the API
@@ -130,6 +129,7 @@ pub mod recipes {}
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode
+/// [upgrading]: crate::guide::redis_records#other-urls
 #[doc = include_str!("redis_records.md")]
 pub mod redis_records {}
 

@@ -1,4 +1,4 @@
-//! The OpenAPI recipes of the guide, with the real crates. The guide has a copy of each module.
+//! The OpenAPI recipes of the guide, with the real crates. The guide sends its readers to the two modules.
 
 mod with_aide;
 mod with_utoipa;
@@ -63,12 +63,4 @@ fn the_document_of_utoipa_describes_a_locked_route() {
 #[test]
 fn the_document_of_aide_describes_a_locked_route() {
     block_on(document_describes_the_responses(with_aide::app));
-}
-
-#[test]
-fn the_guide_shows_the_code_that_is_tested() {
-    let guide = include_str!("../../../../crates/tower-redlock/src/guide/recipes.md");
-    let blocks = guide.split("```rust,ignore\n").skip(1);
-    let shown: Vec<_> = blocks.filter_map(|rest| rest.split("```").next()).collect();
-    assert_eq!(shown, [include_str!("with_utoipa.rs"), include_str!("with_aide.rs")]);
 }

@@ -1,3 +1,13 @@
+//! A locked route in the OpenAPI document of utoipa 6. `app` returns the router and the document.
+//!
+//! ```sh
+//! cargo add utoipa@6 --features axum_extras
+//! cargo add serde --features derive
+//! ```
+//!
+//! `Locked<…>` works as a handler's argument without a wrapper. `LockErrors` describes the 423 and the 503 that the lock
+//! layer sends, and `params(Account)` documents the locked parameter.
+
 use axum::{Router, extract::Path, routing::post};
 use redlock_core::{Key, Redlock};
 use serde::{Deserialize, Serialize};
