@@ -20,7 +20,7 @@ pub enum ErrorKind {
     /// Too few servers are available for a majority: they are down, slow, refused or in quarantine.
     Unavailable,
     /// A majority granted the key after the lease had expired, or less of the lease is left than the caller
-    /// needs. Also if one of several locks was lost while the request waited for the others.
+    /// needs. This is also the error if one of several locks was lost while the request waited for the others.
     Expired,
     /// The lock is no longer held: it expired, was taken over or released, reached `max_hold`, or its
     /// [`Redlock`](crate::Redlock) was closed.

@@ -64,7 +64,8 @@ impl Lease {
 
     /// Returns the time for which the lock is still valid. Zero once it is lost or released.
     ///
-    /// It counts from before the last confirmed command was sent, less the allowed clock drift.
+    /// The lease ends one TTL after this process sent the last acquisition or extension that a majority has confirmed, minus
+    /// the allowed clock drift.
     /// [`SystemClock`](crate::SystemClock) describes what happens while the machine is suspended.
     #[must_use]
     pub fn remaining(&self) -> Duration {

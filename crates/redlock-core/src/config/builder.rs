@@ -73,7 +73,8 @@ pub struct ConfigBuilder {
 /// # Common settings
 impl ConfigBuilder {
     /// Sets the prefix of every key on the servers, at most 256 bytes. It may neither contain
-    /// [`Key::RESERVED`](crate::Key::RESERVED) nor end with the first characters of that string. Control characters,
+    /// [`Key::RESERVED`](crate::Key::RESERVED) nor end with the first characters of that string, such as `{red`.
+    /// Control characters,
     /// spaces at its beginning and end, and placeholders such as `{{ prefix }}` are refused as mistakes.
     ///
     /// Stop all old processes before you change the prefix. Otherwise an old and a new process can hold the same lock,
@@ -123,13 +124,24 @@ impl ConfigBuilder {
     /// `max_ttl` plus the clock drift, until every such lock has expired. [`Safety::Plain`] has no quarantine, and does
     /// not limit the TTL.
     ///
-    /// You can raise the value in a rolling deployment, because each server remembers the longest TTL that any process
-    /// uses, and a quarantine lasts at least that long. A data loss can erase that information if there is only one
-    /// server, or if a majority loses its data. To be safe in those cases, raise `max_ttl` in all processes first, and
-    /// use a longer TTL only after that. To lower the value, first lower every TTL in all processes, and wait until the
-    /// longer locks have ended.
-    ///
     /// Default: 30 seconds.
+    ///
+    /// # Different values
+    ///
+    /// Give all processes with the same key prefix the same value, and follow
+    /// [these steps](crate::guide::servers#changing-the-servers) to change it. Each server remembers the longest TTL that any
+    /// process uses, and a quarantine lasts at least that long. But a loss of data erases that memory if there is only one
+    /// server, or if a majority loses its data. If the values differ, this happens then:
+    ///
+    /// - Long locks still exclude each other, because each lock waits for at least its own TTL after the loss. Suppose that the
+    ///   server restarts at 03:00:00. A service with the default gets locks again at 03:00:30, while a job that starts at 03:01:00
+    ///   with a TTL of 10 minutes gets the error of a quarantine until 03:10:00. A job that connects before 03:00:30 can lengthen
+    ///   the quarantine for the service too, up to its own TTL.
+    /// - **A short lock can be granted on the key of a long lock,** if the holder of the long lock has exited or is cut off. A
+    ///   holder that is still connected extends the quarantine to its own TTL.
+    ///
+    /// The log warns with `processes have different values of max_ttl` when the TTL of a lock exceeds the `max_ttl` of any process
+    /// that has used the server within the last hour. `redlock doctor` shows both times.
     pub fn max_ttl(mut self, ttl: Duration) -> Self {
         self.max_ttl = Some(ttl);
         self

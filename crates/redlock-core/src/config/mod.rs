@@ -439,8 +439,8 @@ pub enum WakeUp {
     /// This is better if dozens of processes always wait for the same key. Each release would otherwise
     /// notify all of them, and all would try to lock it.
     ///
-    /// Beside clients with other libraries, use intervals as short as theirs. A request that polls finds the key
-    /// free only by chance while they lock it again and again.
+    /// If clients with other libraries lock the same keys, poll as often as they do. While they lock a key again and again, a
+    /// request that polls finds it free only by chance.
     Poll,
 }
 

@@ -16,7 +16,7 @@ use crate::report::{ServerAnswer, ServerReport};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Role {
-    /// This process leads, by the same [`Election`] or a clone of it.
+    /// This process leads, in a call of `run` on the watched [`Election`] or on a clone of it.
     Leading,
     /// Another candidate leads, or none.
     Following {
@@ -58,8 +58,8 @@ impl Leadership {
 
     /// Returns the role, without a command to the servers.
     ///
-    /// [`Role::Leading`] is exact: it begins and ends with the validity of a term. The other roles are those
-    /// that [`changed`](Self::changed) returned last, and [`Role::Unknown`] before.
+    /// [`Role::Leading`] is exact: it begins and ends with the validity of a term. If this process does not lead, the
+    /// result is the role that [`changed`](Self::changed) returned last, or [`Role::Unknown`] until it has returned one.
     #[must_use]
     pub fn role(&self) -> Role {
         match (&self.role, self.valid_term()) {

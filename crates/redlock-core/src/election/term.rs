@@ -78,8 +78,8 @@ impl Term {
     /// Ends the term. The work is dropped at its next `await`, and the lock is released. This process is a
     /// candidate again after a pause in which every other candidate can become the leader.
     ///
-    /// If the work returns instead, its output is dropped. The pause is the longest one of the
-    /// [retry policy](crate::ConfigBuilder::retry_interval) and one server deadline, 3.05 seconds by default.
+    /// The pause is the longest one of the [retry policy](crate::ConfigBuilder::retry_interval) plus one server deadline,
+    /// 3.05 seconds by default. If the work returns before its next `await`, its output is dropped, and the election goes on.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

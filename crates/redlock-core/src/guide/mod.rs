@@ -129,6 +129,10 @@ pub mod one_server {}
 /// [permissions]: crate::guide::servers#permissions
 /// [quarantine]: crate::guide::default_mode
 #[doc = include_str!("failovers.md")]
+///
+/// ## In the API
+///
+/// [Host names](crate::Server#host-names), [`Server::sentinel`](crate::Server::sentinel), [clusters](crate::Server#redis-cluster).
 pub mod failovers {}
 
 /// [jobs]: crate::guide::scheduled_jobs#guarantees

@@ -63,7 +63,8 @@ pub enum FenceBasis {
     /// [`max_ttl`](crate::ConfigBuilder::max_ttl).
     ///
     /// New servers that [`Redlock::provision`](crate::Redlock::provision) set up never report this, because
-    /// they have no earlier tokens. Their counters begin at the time too, and so above the counters of the replaced servers.
+    /// they have no earlier tokens. Their counters also begin at the time on their clocks, which is above the counters of
+    /// any servers that they replace.
     Clock,
 }
 

@@ -81,8 +81,8 @@ impl Redlock {
     /// Returns the keys that requests of this process want to lock, those with the most requests first: up to
     /// 1,000 of them. Another task of this process may hold the key, or another process.
     ///
-    /// Requests that [share](crate::guide::sharing) a key are listed under a part of it. Those that wait for one of five
-    /// permits are listed under `provider:acme#of 5`, for example.
+    /// Requests that [share](crate::guide::sharing) a key are listed under that key with a suffix. For example, those that
+    /// wait for one of five permits of `provider:acme` are listed under `provider:acme#of 5`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

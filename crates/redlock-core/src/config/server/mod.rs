@@ -64,8 +64,7 @@ const DEFAULT_PORT: u16 = 6379;
 /// | `rediss+cluster://…` | TLS to all nodes of the cluster |
 ///
 /// `valkey://`, `valkeys://`, `valkey+unix://` and so on mean the same. The default port is 6379, or 26379 for a
-/// Sentinel, and the default database is 0. A host name with a final dot is looked up without the search domains of the
-/// machine, and is otherwise the same name as without the dot.
+/// Sentinel, and the default database is 0.
 ///
 /// A password needs a colon in front of it, even without a user: `redis://:password@host`. A user without a
 /// password is an ACL user with `nopass`. In the user and the password, write `@ : / ? # % &` as
@@ -89,6 +88,25 @@ const DEFAULT_PORT: u16 = 6379;
 /// [`ConfigBuilder::build`](crate::ConfigBuilder::build) returns an error for a server that can't be used.
 /// `Debug` hides the password. It hides the user too, because a password may be in its place.
 ///
+/// # Host names
+///
+/// All connections of a process share one lookup of a name per second, also while the server is down. Only a new connection to a server that
+/// answers adds one, to detect a name that leads to several servers in turn.
+///
+/// End a full name with a dot, as in `redis://redis.example.com.`, so that the resolver skips its search domains. In Kubernetes, that saves
+/// several queries for each lookup, and a wildcard record in a search domain can't capture the connection. Certificates and the comparison
+/// of settings between processes ignore the dot.
+///
+/// A process keeps its connection as long as the name leads to the same server. Suppose that it is connected to `10.0.0.1`. It stays if the
+/// resolver's answer contains `10.0.0.1`. If the answer is only `10.0.0.2`, the process asks the server at that address for its `run_id`,
+/// the random id of a Redis process, and stays if the id is the same. Anything else may mean a failover, so two kinds of answers make a
+/// process leave a healthy server and connect again:
+///
+/// - **An answer that sometimes lacks an address family,** IPv4 or IPv6, if the process can't reach the server by the other one. Fix the
+///   resolver, or use a name that has only the family that works.
+/// - **One address that rotates among several,** if the server shows no `run_id` or a different one at each address, as services that need
+///   the plain mode may do. Use a name that returns all its addresses, or always the same one.
+///
 /// # Redis Cluster
 ///
 /// A Redis Cluster or Valkey Cluster counts as one server. All keys are in the slot of the hash tag in the
@@ -105,11 +123,22 @@ const DEFAULT_PORT: u16 = 6379;
 /// ```
 ///
 /// The seeds in the URL are any nodes of the cluster, primaries or replicas. One of them has to answer when the process
-/// first connects. Processes can have different seeds. The login and the certificates apply to all nodes, and the user
-/// needs the permission `+cluster|nodes`.
+/// first connects. If the name of a seed has several addresses, up to 16 of them are asked. Processes can have different
+/// seeds. The login and the certificates apply to all nodes, and the user needs the permission `+cluster|nodes`.
 ///
-/// A thread asks all primaries for the owner of the slot once a second. Locks need a majority of the primaries to name
-/// the same owner, so use three shards or more. After a failover, no new lock is granted for one
+/// To reach a node, a process tries these addresses in turn:
+///
+/// 1. The addresses that the nodes show in `CLUSTER NODES`.
+/// 2. The node's port on the host of a seed, which finds nodes in containers that publish their ports. Suppose that the nodes show
+///    `172.18.0.2:7001` and `172.18.0.3:7002`, which your process can't reach, and that the seed is `localhost:7001`. The first node has answered
+///    at its own port, but only on `localhost`, so the process tries `localhost:7002` for the second one. It does not try that if the first
+///    node answers at `172.18.0.2:7001`, or if the seed has another port, such as `localhost:9001`. Port 7002 of that host might then
+///    belong to another program, which must not get your password.
+/// 3. A seed that leads to the node. If ports are forwarded or published under other numbers, list all nodes as seeds.
+///
+/// In each process, one thread asks all primaries for the owner of the slot once a second, on one connection to each
+/// primary. Locks need a majority of the primaries to name the same owner, so use three shards or more.
+/// After a failover, no new lock is granted for one
 /// [`max_ttl`](crate::ConfigBuilder::max_ttl) plus 3 seconds. The same pause follows if the slot of the locks migrates
 /// to another node, or if any other slot migrates to its owner.
 ///
@@ -282,7 +311,7 @@ impl Server {
     /// Stop all old processes before you change the database. Otherwise an old and a new process can hold the same
     /// lock, and the servers can't detect that.
     ///
-    /// Default: 0. A server that is created from a pool alone uses the database of the pool.
+    /// Default: 0. If you pass a pool instead of a `Server` with an address, the locks use the database of the pool.
     #[must_use]
     pub fn database(mut self, database: u32) -> Self {
         self.database = database;

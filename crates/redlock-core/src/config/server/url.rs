@@ -68,7 +68,7 @@ impl From<&str> for Server {
     fn from(url: &str) -> Self {
         let url = text::bare(url);
         if url.is_empty() {
-            let fix = "this entry is empty: write redis://host:6379/0, or leave it out";
+            let fix = "this URL is empty: write redis://host:6379/0, or leave it out";
             return Self::unusable(Fault::new("(empty)", fix));
         }
         Self::parse(url).unwrap_or_else(|fix| {

@@ -44,7 +44,7 @@ impl View {
                 return None;
             };
             let has_flag = |flag: &str| flags.split(',').any(|one| one == flag);
-            // Entries in brackets describe migrations, during which the source is still the owner.
+            // Words in brackets describe migrations, during which the source is still the owner.
             let slots = slots.iter().filter(|slots| !slots.starts_with('['));
             let slots: Vec<(u16, u16)> = slots.map(|slots| range(slots)).collect::<Option<_>>()?;
             let member = Member {
