@@ -186,8 +186,6 @@ async fn locks_of_version_0_2_3_and_of_this_version_exclude_each_other() {
     exclude_each_other(&released("f3b14870")).await;
 }
 
-/// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one `max_ttl` after it has left.
-<<<<<<< HEAD
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn version_0_2_4_and_this_version_take_over_the_servers_of_each_other() {
@@ -200,8 +198,7 @@ async fn locks_of_version_0_2_4_and_of_this_version_exclude_each_other() {
     exclude_each_other(&released("cc9ef387")).await;
 }
 
-=======
->>>>>>> 7b3765fe (Give each fact of the pages for contributors one home)
+/// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one `max_ttl` after it has left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other_through_evictions() {
