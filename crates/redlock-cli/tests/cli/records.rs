@@ -158,7 +158,7 @@ async fn a_crash_with_200_requests_in_flight_is_settled_in_sqlite() {
     settles_a_crash(&format!("sqlite://{}/records.db", directory.path().display())).await;
 }
 
-/// Under `Unfinished::Refuse`, `redlock records` settles them, and only the undone ones are handled again.
+/// Under `Unfinished::Refuse`, `redlock records` settles the requests, and only the undone ones are handled again.
 #[tokio::test]
 async fn a_crash_with_200_requests_in_flight_is_settled_in_postgresql() {
     settles_a_crash(&Postgres::start().url("postgres")).await;

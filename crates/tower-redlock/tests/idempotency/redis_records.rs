@@ -382,7 +382,7 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
     assert!(!stats.contains("evicted_keys:0"), "{stats}");
 }
 
-/// That holds in the default mode, and with `REDLOCK_CHECKS_EVICTION=warn` under `Unfinished::Refuse`.
+/// The duplicate is not handled in the default mode, nor with `REDLOCK_CHECKS_EVICTION=warn` under `Unfinished::Refuse`.
 #[tokio::test]
 async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_the_lock() {
     for (safety, check, duplicate) in [

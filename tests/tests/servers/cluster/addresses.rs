@@ -64,7 +64,7 @@ async fn questions(node: &RedisServer) -> u128 {
     calls.split_once(',').unwrap().0.parse().unwrap()
 }
 
-/// They find each node by its id.
+/// The processes find each node by its id.
 #[tokio::test]
 async fn old_and_new_processes_lock_after_each_primary_has_come_back_at_another_address() {
     let cluster = RedisCluster::options().relays().full_coverage().start().await;

@@ -199,7 +199,7 @@ async fn unused() -> Fleet {
     fleet
 }
 
-/// With a replica, Redis 6.2 or `max_clock_skew`, they vote only one `max_ttl` after their first use.
+/// With a replica, Redis 6.2 or `max_clock_skew`, new servers vote only one `max_ttl` after their first use.
 #[tokio::test]
 async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
     let fleet = unused().await;

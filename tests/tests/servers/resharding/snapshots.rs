@@ -31,7 +31,7 @@ fn next(fleet: &Fleet) -> Redlock {
     Redlock::new(settings(&fleet.urls()[1..], 1).build().unwrap())
 }
 
-/// They vote after a quarantine, unless another server shows that keys still move.
+/// The servers vote after a quarantine, unless another server shows that keys still move.
 #[tokio::test]
 async fn servers_that_restart_from_snapshots_of_a_finished_resharding_vote_again() {
     let votes_again = async |restarted: usize| {

@@ -80,7 +80,7 @@ async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_th
         .await;
 }
 
-/// That happens while the resolver is down, for example. The log warns of it.
+/// No connection can be opened while the resolver is down, for example. The log then warns.
 #[tokio::test]
 async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     own_process!();
