@@ -1,0 +1,92 @@
+//! The handler from the README of `tower-redlock` under the crash test. Only its provider is replaced.
+
+#![allow(dead_code, reason = "the README's `main` needs Redis, so it is not called")]
+
+// A test of `tower-redlock` keeps this file equal to the README.
+include!("../../../../crates/tower-redlock/tests/idempotency/readme_service/program.rs");
+
+use tower_redlock::idempotency::MemoryRecords;
+
+use crate::crash_test::{self, Service};
+
+#[test]
+fn the_handler_of_the_readme_charges_once_through_crashes_and_retries() {
+    crash_test::retries(|| Readme);
+}
+
+/// The README warns of this, and sends its readers to this example.
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn the_handler_of_the_readme_charges_a_new_key_as_a_new_payment() {
+    crash_test::second_clicks(|| Readme);
+}
+
+/// The README builds its router in `main`, so this file has to repeat that part.
+#[test]
+fn the_router_of_this_test_is_that_of_the_readme() {
+    fn router(source: &str) -> Vec<&str> {
+        let lines = source.lines().map(str::trim).skip_while(|line| !line.starts_with("let once"));
+        lines.take_while(|line| !line.is_empty()).collect()
+    }
+    let readme = router(include_str!("../../../../crates/tower-redlock/README.md"));
+    assert!(!readme.is_empty());
+    assert_eq!(router(include_str!("readme.rs")), readme);
+}
+
+fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Error>> {
+    let once = IdempotencyLayer::new(redlock.clone(), records)
+        .caller(user)
+        .on_unfinished(Unfinished::PassToHandler) // the retry finishes an interrupted payment
+        .keep_for(Duration::MAX) // never forget a payment
+        .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs
+    let app = Router::new()
+        .route("/payments", post(pay).route_layer(once))
+        .route_layer(from_fn(authenticate)); // the last layer runs first
+
+    Ok(app)
+}
+
+fn address() -> &'static str {
+    "127.0.0.1:0"
+}
+
+struct Readme;
+
+impl Service for Readme {
+    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
+        app(&redlock, records).unwrap()
+    }
+
+    fn request(&self, _card: &str) -> Request<String> {
+        Request::post("/payments").header(AUTHORIZATION, "Bearer demo").body("500".into()).unwrap()
+    }
+}
+
+mod provider {
+    use std::time::SystemTime;
+
+    use axum::http::StatusCode;
+
+    use super::Decision;
+    use crate::crash_test;
+
+    pub(super) async fn charge(reference: &str, _cents: u64) -> Result<Decision, StatusCode> {
+        let answer = crash_test::charge(reference, reference, crash_test::card()).await;
+        answer.map(convert).map_err(|_| StatusCode::BAD_GATEWAY)
+    }
+
+    pub(super) async fn find(
+        reference: &str,
+        _since: SystemTime,
+    ) -> Result<Option<Decision>, StatusCode> {
+        let answer = crash_test::find(reference).await;
+        answer.map(|found| found.map(convert)).map_err(|_| StatusCode::BAD_GATEWAY)
+    }
+
+    fn convert(decision: crash_test::Decision) -> Decision {
+        match decision {
+            crash_test::Decision::Paid => Decision::Paid,
+            crash_test::Decision::Declined => Decision::Declined,
+        }
+    }
+}

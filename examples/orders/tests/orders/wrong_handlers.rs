@@ -1,0 +1,289 @@
+//! The crash test can fail: it catches each of these mistakes, and names the harm.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use axum::handler::Handler;
+use axum::http::{Request, StatusCode, request::Parts};
+use axum::response::{IntoResponse, Response};
+use axum::{BoxError, Router, routing::post};
+use orders::{Order, Orders, Payment, User};
+use redlock_core::Redlock;
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
+
+use crate::crash_test::{self, Decision, NoAnswer, Service, call, retries, second_clicks};
+use crate::crashes::{FakeProvider, Shop};
+
+/// A route behind a layer that is set up correctly.
+struct Route(axum::routing::MethodRouter);
+
+fn route<T: 'static>(handler: impl Handler<T, ()>) -> impl Fn() -> Route {
+    move || Route(post(handler.clone()))
+}
+
+impl Service for Route {
+    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
+        let once = IdempotencyLayer::new(redlock, records)
+            .caller(|_: &Parts| "alice")
+            .on_unfinished(Unfinished::PassToHandler);
+        Router::new().route("/", self.0.clone().route_layer(once))
+    }
+
+    fn request(&self, card: &str) -> Request<String> {
+        Request::post("/").body(card.to_owned()).unwrap()
+    }
+}
+
+impl IntoResponse for NoAnswer {
+    fn into_response(self) -> Response {
+        StatusCode::BAD_GATEWAY.into_response()
+    }
+}
+
+async fn charge(record: &PendingRecord) -> Result<Decision, NoAnswer> {
+    let id = record.id().to_string();
+    crash_test::charge(&id, &id, crash_test::card()).await
+}
+
+async fn find(record: &PendingRecord) -> Result<Option<Decision>, NoAnswer> {
+    match record.unfinished_since() {
+        Some(_) => crash_test::find(&record.id().to_string()).await,
+        None => Ok(None),
+    }
+}
+
+async fn find_or_charge(record: &PendingRecord) -> Result<Decision, NoAnswer> {
+    match find(record).await? {
+        Some(decision) => Ok(decision),
+        None => charge(record).await,
+    }
+}
+
+fn status(decision: Decision) -> StatusCode {
+    match decision {
+        Decision::Paid => StatusCode::CREATED,
+        Decision::Declined => StatusCode::PAYMENT_REQUIRED,
+    }
+}
+
+/// The handlers below each differ from this one by one mistake.
+async fn right(record: PendingRecord) -> Result<StatusCode, NoAnswer> {
+    let work = record.begin_work();
+    Ok(work.finish(status(find_or_charge(&record).await?)))
+}
+
+#[test]
+fn the_handler_without_a_mistake_survives_retries() {
+    retries(route(right));
+}
+
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn a_handler_that_knows_no_order_charges_a_second_click() {
+    second_clicks(route(right));
+}
+
+#[test]
+#[should_panic(expected = "told that the payment is done, but was not charged")]
+fn a_lookup_that_returns_a_bool_takes_a_declined_card_for_paid() {
+    mod provider {
+        use tower_redlock::idempotency::RecordId;
+
+        use super::*;
+
+        pub async fn charge(id: RecordId, _cents: u64) -> Result<(), StatusCode> {
+            let id = id.to_string();
+            match crash_test::charge(&id, &id, crash_test::card()).await {
+                Ok(Decision::Paid) => Ok(()),
+                Ok(Decision::Declined) => Err(StatusCode::PAYMENT_REQUIRED),
+                Err(NoAnswer) => Err(StatusCode::BAD_GATEWAY),
+            }
+        }
+
+        pub async fn has_charge(id: RecordId) -> Result<bool, StatusCode> {
+            let found = crash_test::find(&id.to_string()).await;
+            Ok(found.map_err(|_| StatusCode::BAD_GATEWAY)?.is_some())
+        }
+    }
+
+    async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {
+        let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+        let work = record.begin_work();
+        let is_charged =
+            record.unfinished_since().is_some() && provider::has_charge(record.id()).await?;
+        if !is_charged {
+            provider::charge(record.id(), cents).await?;
+        }
+        Ok(work.finish((StatusCode::CREATED, format!("charged {cents} cents\n"))))
+    }
+
+    retries(route(|record| pay(record, "500".into())));
+}
+
+#[test]
+#[should_panic(expected = "The provider has forgotten the key")]
+fn a_handler_without_a_lookup_charges_a_late_retry() {
+    retries(route(async |record: PendingRecord| {
+        let work = record.begin_work();
+        Ok::<_, NoAnswer>(work.finish(status(charge(&record).await?)))
+    }));
+}
+
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn a_new_key_for_the_provider_charges_a_quick_retry() {
+    retries(route(async |record: PendingRecord, card: String| {
+        let work = record.begin_work();
+        let key = format!("{:?}", tokio::time::Instant::now());
+        let decision = match find(&record).await? {
+            Some(decision) => decision,
+            None => crash_test::charge(&key, &record.id().to_string(), &card).await?,
+        };
+        Ok::<_, NoAnswer>(work.finish(status(decision)))
+    }));
+}
+
+/// This takes two faults.
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn a_failed_search_that_counts_as_not_found_charges_twice() {
+    retries(route(async |record: PendingRecord| {
+        let work = record.begin_work();
+        let decision = match find(&record).await {
+            Ok(Some(decision)) => decision,
+            _ => charge(&record).await?,
+        };
+        Ok::<_, NoAnswer>(work.finish(status(decision)))
+    }));
+}
+
+#[test]
+#[should_panic(expected = "no final answer")]
+fn begin_work_after_the_charge_replays_a_timeout_for_ever() {
+    retries(route(async |record: PendingRecord| {
+        let decision = find_or_charge(&record).await?;
+        Ok::<_, NoAnswer>(record.begin_work().finish(status(decision)))
+    }));
+}
+
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn discard_after_a_timeout_charges_twice() {
+    retries(route(async |record: PendingRecord| {
+        let work = record.begin_work();
+        match find_or_charge(&record).await {
+            Ok(decision) => work.finish(status(decision).into_response()),
+            Err(error) => record.discard(error.into_response()),
+        }
+    }));
+}
+
+#[test]
+#[should_panic(expected = "was charged, but was told that the payment has failed")]
+fn a_timeout_that_counts_as_a_decline_hides_a_charge() {
+    retries(route(async |record: PendingRecord| {
+        let work = record.begin_work();
+        work.finish(status(find_or_charge(&record).await.unwrap_or(Decision::Declined)))
+    }));
+}
+
+#[test]
+#[should_panic(expected = "The final answer for good-card is 402")]
+fn a_handler_that_declines_each_card_does_not_pass() {
+    retries(route(async || call("check", || StatusCode::PAYMENT_REQUIRED).await));
+}
+
+#[test]
+#[should_panic(expected = "The service has panicked")]
+fn an_unwrap_of_a_failed_call_is_not_taken_for_a_simulated_crash() {
+    retries(route(async |record: PendingRecord| right(record).await.unwrap()));
+}
+
+#[test]
+#[should_panic(expected = "Nothing was interrupted")]
+fn a_handler_that_calls_no_fake_does_not_pass() {
+    retries(route(async || StatusCode::CREATED));
+}
+
+#[test]
+#[should_panic(expected = "A crash was swallowed")]
+fn a_call_in_a_spawned_task_does_not_pass() {
+    retries(route(async |record: PendingRecord| {
+        tokio::spawn(call("mail", || ()));
+        right(record).await
+    }));
+}
+
+#[test]
+#[should_panic(expected = "makes other calls than in an earlier run")]
+fn a_handler_that_differs_between_runs_does_not_pass() {
+    static IS_FIRST: AtomicBool = AtomicBool::new(true);
+    retries(route(async |record: PendingRecord| {
+        if IS_FIRST.swap(false, Relaxed) {
+            call("connect", || ()).await?;
+        }
+        right(record).await
+    }));
+}
+
+/// The example's own handler, on a database with a mistake in `close_payment`.
+#[derive(Clone)]
+struct WrongShop(Shop, Mistake);
+
+#[derive(Clone, Copy)]
+enum Mistake {
+    RemovesAnyPayment,
+    NeverMarksAsPaid,
+}
+
+impl Orders for WrongShop {
+    async fn open_payment(
+        &self,
+        id: i64,
+        buyer: &User,
+        payment: &Payment,
+    ) -> Result<Option<Order>, BoxError> {
+        self.0.open_payment(id, buyer, payment).await
+    }
+
+    async fn close_payment(
+        &self,
+        id: i64,
+        payment: &Payment,
+        decision: orders::Decision,
+    ) -> Result<(), BoxError> {
+        let Shop(row) = self.0.clone();
+        match (self.1, decision) {
+            (Mistake::RemovesAnyPayment, orders::Decision::Declined) => {
+                Ok(call("close_payment", move || *row.lock().unwrap() = None).await?)
+            }
+            (Mistake::NeverMarksAsPaid, orders::Decision::Paid) => Ok(()),
+            _ => self.0.close_payment(id, payment, decision).await,
+        }
+    }
+}
+
+impl Service for WrongShop {
+    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
+        orders::app(redlock, records, self.clone(), FakeProvider).unwrap()
+    }
+
+    fn request(&self, card: &str) -> Request<String> {
+        self.0.request(card)
+    }
+
+    fn booked_payments(&self) -> Option<usize> {
+        self.0.booked_payments()
+    }
+}
+
+#[test]
+#[should_panic(expected = "The number of charges is 1, but the service has booked 0")]
+fn a_decline_that_removes_any_payment_loses_that_of_the_second_click() {
+    second_clicks(|| WrongShop(Shop::default(), Mistake::RemovesAnyPayment));
+}
+
+#[test]
+#[should_panic(expected = "The number of charges is 1, but the service has booked 0")]
+fn a_charge_that_is_not_booked_does_not_pass() {
+    retries(|| WrongShop(Shop::default(), Mistake::NeverMarksAsPaid));
+}
