@@ -7,7 +7,7 @@
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, and what to do about a 409.
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify once.
 //! - [Retrying calls to a service](crate::guide::client): how a client repeats a request safely.
-//! - [Testing handlers](crate::guide::testing): a 423, a replay and an outage without Redis.
+//! - [Testing handlers](crate::guide::testing): a 423, a replay, a crash and an outage without Redis.
 //! - [gRPC](crate::guide::grpc): the statuses that a tonic client gets.
 //! - [Recipes](crate::guide::recipes): OpenAPI with utoipa or aide, and one request per session.
 //!
@@ -134,6 +134,7 @@ pub mod recipes {}
 pub mod redis_records {}
 
 /// [core]: redlock_core::guide::testing
+/// [crash test]: crate::guide::testing#a-crash-during-a-payment
 #[doc = include_str!("testing.md")]
 ///
 /// ## In the API
