@@ -172,13 +172,17 @@ pub async fn charge(key: &str, reference: &str, card: &str) -> Result<Decision, 
 pub async fn find(reference: &str) -> Result<Option<Decision>, NoAnswer> {
     let reference = reference.to_owned();
     call("find", move || {
-        let mut found = charges();
-        found.retain(|charge| charge.reference == reference);
-        let shown = found.iter().rfind(|charge| charge.at.elapsed() >= SEARCH_LAG);
-        match shown {
-            Some(charge) => note(format!("    The search finds: {:?}.", charge.decision)),
-            None if found.is_empty() => note("    The search finds nothing."),
-            None => note("    The search finds nothing, because it lags by an hour."),
+        let (own, others): (Vec<_>, Vec<_>) =
+            charges().into_iter().partition(|charge| charge.reference == reference);
+        let shown = own.iter().rfind(|charge| charge.at.elapsed() >= SEARCH_LAG);
+        match (shown, others.last()) {
+            (Some(charge), _) => note(format!("    The search finds: {:?}.", charge.decision)),
+            _ if !own.is_empty() => note("    The search finds nothing, because it lags by an hour."),
+            (None, Some(other)) => note(format!(
+                "    The search finds nothing for {reference}. The last charge has the reference {}.",
+                other.reference
+            )),
+            (None, None) => note("    The search finds nothing."),
         }
         shown.map(|charge| charge.decision)
     })
