@@ -68,7 +68,6 @@ const IDEMPOTENCY: &[Module] = &[
     ("writes", "pending, settings, store, identity"),
     ("entries", ALL_BELOW),
     ("pending", "settings, store, identity"),
-    ("verdict", ALL_BELOW),
     ("settings", ALL_BELOW),
     ("warnings", "identity"),
     ("outcome", ""),
