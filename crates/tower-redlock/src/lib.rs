@@ -168,6 +168,7 @@ mod axum;
 mod cause;
 pub mod client;
 pub mod fencing;
+mod grpc;
 // Its examples need the feature `axum`.
 #[cfg(any(not(doctest), feature = "axum"))]
 pub mod guide;
@@ -182,6 +183,7 @@ mod rejection;
 mod serve;
 mod spelling;
 mod store_call;
+mod work;
 
 /// Compiles the examples of the README as tests.
 #[cfg(all(doctest, feature = "bb8-redis", feature = "serve", feature = "sql"))]

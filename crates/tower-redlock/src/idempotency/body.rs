@@ -13,7 +13,8 @@ use pin_project_lite::pin_project;
 
 use crate::BoxError;
 use crate::lock;
-use crate::rejection::{Mark, RejectionBody};
+use crate::rejection::RejectionBody;
+use crate::work::Mark;
 
 pin_project! {
     /// The body of a response of an [`IdempotencyService`](super::IdempotencyService).

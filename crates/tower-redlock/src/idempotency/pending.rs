@@ -14,7 +14,8 @@ use super::identity::record_id::RecordId;
 use super::settings::{Settings, Unfinished};
 use super::store::record::{Record, unix_seconds};
 use super::store::{Attempt, KEEP_UNFINISHED};
-use crate::rejection::{Mark, RejectionKind, Work};
+use crate::rejection::RejectionKind;
+use crate::work::{Mark, Work};
 
 /// The record of the request that is being handled.
 ///

@@ -22,8 +22,9 @@ use super::store::record::publish_expiry;
 use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use super::writes::{abort, begin_in_time, end};
 use crate::lock::LockScope;
-use crate::rejection::{Mark, Rejection, Work};
+use crate::rejection::Rejection;
 use crate::store_call::in_time;
+use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
 /// Handles one request and stores its response. The identities are a field, so that no request can
@@ -211,7 +212,7 @@ impl Recording {
 
         let (route, has_route) = route(request.extensions());
         // The attempt stays after an error or a panic, because part of the work may be done.
-        let mut response = work.watch(inner.call(request)).await?;
+        let mut response = work.watch(inner.call(request), Rejection::is_in).await?;
         let mut mark = work.decide(Mark::take(&mut response));
         let (mut parts, body) = response.into_parts();
         let mut body = BufferedBody::unread(body);

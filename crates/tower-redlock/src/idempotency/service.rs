@@ -20,8 +20,9 @@ use super::store::admission::Turn;
 use super::store::{Entry, RecordStore};
 use crate::lock::{self, Requester};
 use crate::read_body;
-use crate::rejection::{Mark, Rejection, RejectionKind, Work};
+use crate::rejection::{Rejection, RejectionKind};
 use crate::store_call::in_time;
+use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
 /// A service that handles a request with an `Idempotency-Key` once. [`IdempotencyLayer`](super::IdempotencyLayer)
@@ -117,7 +118,7 @@ where
             };
             let mut keys = identities.lock_keys();
             keys.extend(earlier.iter().flat_map(|earlier| earlier.0.lock_keys()));
-            let work = Work::new(&settings.responder);
+            let work = Work::new(settings.responder.refuses_with_503());
             parts.extensions.insert(work.clone());
             // `Recorder` sets the final id.
             parts.extensions.insert(identity.id);

@@ -14,7 +14,7 @@ use super::store::sql::statement::RunStatement;
 use super::store::sql::{row, write_result};
 use super::store::{Entry, Existing, WriteResult};
 use crate::BoxError;
-use crate::rejection::Mark;
+use crate::work::Mark;
 
 impl PendingRecord {
     /// Saves the response in a transaction of the handler, so that the work and its record are committed

@@ -64,7 +64,7 @@ where
         Ok(handler) => {
             async move {
                 match work {
-                    Some(work) => work.watch(handler).await,
+                    Some(work) => work.watch(handler, Rejection::is_in).await,
                     None => handler.await,
                 }
             }

@@ -28,7 +28,8 @@ use super::held::{Held, Requester};
 use super::settings::Settings;
 use super::unavailable::OnUnavailable;
 use crate::key::{self, KeyRejection};
-use crate::rejection::{Rejection, RejectionKind, Responder, Work};
+use crate::rejection::{Rejection, RejectionKind, Responder};
+use crate::work::Work;
 
 /// Acquires locks that are held until the request ends.
 ///
@@ -227,7 +228,7 @@ impl LockScope {
     fn refuse(&self, rejection: Rejection, is_first: bool) -> Rejection {
         let Some(work) = self.work() else { return rejection };
         if is_first {
-            work.refused(&rejection);
+            work.refused(rejection.is_before_work());
         }
         rejection.reporting_to(work)
     }

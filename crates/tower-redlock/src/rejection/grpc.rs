@@ -1,24 +1,18 @@
 //! The gRPC status, the default response to a rejected gRPC request.
 
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::Rejection;
+use crate::grpc::STATUS;
 
-const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// The time until a retry in milliseconds, as a signed 32-bit number (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
 const NOT_IN_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
-
-/// Returns the content type of a request that was sent by gRPC or gRPC-Web, in any encoding.
-pub(super) fn content_type(headers: &HeaderMap) -> Option<HeaderValue> {
-    let content_type = headers.get(CONTENT_TYPE)?;
-    content_type.as_bytes().starts_with(b"application/grpc").then(|| content_type.clone())
-}
 
 /// Builds a response of headers only, with the content type of the request. Its HTTP status is always 200.
 pub(super) fn response(rejection: &Rejection, content_type: &HeaderValue) -> Response<String> {

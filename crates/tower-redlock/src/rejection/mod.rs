@@ -5,12 +5,10 @@ mod grpc;
 mod kind;
 mod lock_error;
 mod log;
-mod mark;
 mod outage;
 mod problem;
 mod reasons;
 mod responder;
-mod work;
 
 use std::error::Error;
 use std::fmt;
@@ -25,13 +23,11 @@ pub(crate) use self::body::RejectionBody;
 pub use self::kind::RejectionKind;
 pub(crate) use self::lock_error::is_ours;
 pub(crate) use self::log::About;
-pub(crate) use self::mark::Mark;
 pub(crate) use self::outage::{Outage, Overloaded};
 pub(crate) use self::reasons::why_lost;
 pub use self::responder::RejectionResponse;
 pub(crate) use self::responder::Responder;
-use self::work::OwnLockAskedAt;
-pub(crate) use self::work::Work;
+use crate::work::{Mark, OwnLockAskedAt, Work};
 
 /// The reason why a layer rejects a request, and the response for it. For example, the lock was not acquired or was
 /// lost.
@@ -280,6 +276,16 @@ impl Rejection {
         }
         self.responder = responder.clone();
         self
+    }
+
+    /// Returns whether this is the response of a rejection.
+    pub(crate) fn is_in<B>(response: &Response<B>) -> bool {
+        response.extensions().get::<RejectionKind>().is_some()
+    }
+
+    /// Returns whether the rejection says that the handler has done no work.
+    pub(crate) fn is_before_work(&self) -> bool {
+        self.nothing_done
     }
 
     /// Lets the rejection report to the work of its request. A layer above the `IdempotencyLayer` does not know that work.

@@ -6,9 +6,11 @@ use http::request::Parts;
 use http::{HeaderValue, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{Rejection, RejectionBody, Work, grpc};
+use super::{Rejection, RejectionBody};
 #[cfg(not(feature = "axum"))]
 use crate::BoxError;
+use crate::grpc;
+use crate::work::Work;
 
 /// The default beginning of the problem types. Clients match on it, so it never changes.
 const DOCUMENTED: &str = "https://docs.rs/tower-redlock/#";
@@ -62,7 +64,7 @@ impl Responder {
         (settings.refuses_with_503, settings.locked_status) = (true, None);
     }
 
-    pub(super) fn refuses_with_503(&self) -> bool {
+    pub(crate) fn refuses_with_503(&self) -> bool {
         self.settings.refuses_with_503 || self.work.as_ref().is_some_and(|work| work.needs_503)
     }
 

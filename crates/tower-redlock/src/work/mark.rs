@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use http::{HeaderMap, HeaderName, Response};
 
-use super::grpc;
+use crate::grpc;
 
 const HEADER: HeaderName = HeaderName::from_static("redlock-mark");
 

@@ -3,6 +3,8 @@
 //! A handler whose first lock is refused has done none. Its error response gets the [`Mark`] for that, even if the
 //! application has built the response from its own error type. A handler that says when its work begins is believed instead.
 
+mod mark;
+
 use std::future::poll_fn;
 use std::mem;
 use std::pin::pin;
@@ -12,7 +14,8 @@ use std::time::Instant;
 use http::{Response, StatusCode};
 use parking_lot::Mutex;
 
-use super::{Mark, Rejection, RejectionKind, Responder};
+pub(crate) use self::mark::Mark;
+use crate::grpc;
 
 /// What is known about the work of one request. The `IdempotencyLayer` inserts it into each request that it records. The
 /// lock layers below and their rejections report to it.
@@ -20,12 +23,12 @@ use super::{Mark, Rejection, RejectionKind, Responder};
 pub(crate) struct Work {
     known: Arc<Mutex<Known>>,
     /// The client takes each 4xx as final, also a 4xx of a layer below.
-    pub(super) needs_503: bool,
+    pub(crate) needs_503: bool,
 }
 
 /// An extension of the rejection for a lock that the handler has asked a `Redlock` for, without its scope.
 #[derive(Clone, Copy)]
-pub(super) struct OwnLockAskedAt(pub(super) Instant);
+pub(crate) struct OwnLockAskedAt(pub(crate) Instant);
 
 #[derive(Default)]
 struct Known {
@@ -35,7 +38,7 @@ struct Known {
     unfinished: usize,
     /// The last lock that the handler asked for was its first one, and was refused.
     is_refused: bool,
-    /// A rejection of this request was marked with [`Rejection::after_work`].
+    /// A rejection of this request was marked with `Rejection::after_work`.
     is_done: bool,
     /// An argument of the handler is waiting for its lock.
     is_locking: bool,
@@ -46,8 +49,8 @@ struct Known {
 }
 
 impl Work {
-    pub(crate) fn new(responder: &Responder) -> Self {
-        Self { known: Arc::default(), needs_503: responder.refuses_with_503() }
+    pub(crate) fn new(needs_503: bool) -> Self {
+        Self { known: Arc::default(), needs_503 }
     }
 
     pub(crate) fn begin(&self) {
@@ -89,11 +92,11 @@ impl Work {
     }
 
     /// Records the rejection of the handler's first lock.
-    pub(crate) fn refused(&self, rejection: &Rejection) {
-        self.known.lock().is_refused = rejection.nothing_done;
+    pub(crate) fn refused(&self, is_before_work: bool) {
+        self.known.lock().is_refused = is_before_work;
     }
 
-    pub(super) fn done(&self) {
+    pub(crate) fn done(&self) {
         self.known.lock().is_done = true;
     }
 
@@ -107,6 +110,7 @@ impl Work {
     pub(crate) async fn watch<B, E>(
         &self,
         handler: impl Future<Output = Result<Response<B>, E>>,
+        is_rejection: fn(&Response<B>) -> bool,
     ) -> Result<Response<B>, E> {
         let mut handler = pin!(handler);
         // After the rejection, the handler may have ignored it and called another service.
@@ -133,14 +137,14 @@ impl Work {
             let runs_again = response.extensions().get() == Some(&Mark::NothingDone);
             known.has_waited_before = runs_again && first_wait < asked_at;
         }
-        let grpc = response.headers().get("grpc-status");
+        let grpc = response.headers().get(grpc::STATUS);
         let status = response.status();
         let is_error = status.as_u16() >= 400 || grpc.is_some_and(|status| status != "0");
         if !mem::take(&mut known.is_refused) || known.is_done || !is_error {
             return Ok(response);
         }
         let mark = response.extensions().get::<Mark>().copied();
-        let runs_again = if response.extensions().get::<RejectionKind>().is_some() {
+        let runs_again = if is_rejection(&response) {
             // The response of a rejection tells by itself whether work was done.
             mark == Some(Mark::NothingDone)
         } else if mark.is_some() {
