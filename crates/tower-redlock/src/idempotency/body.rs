@@ -125,6 +125,11 @@ impl<B> BufferedBody<B> {
         Mark::take_from(self.trailers.as_mut()?)
     }
 
+    /// Returns the trailers if the body was read up to them.
+    pub(super) fn trailers(&self) -> Option<&HeaderMap> {
+        self.trailers.as_ref()
+    }
+
     /// Returns the error with which the inner body has ended.
     pub(super) fn error(&self) -> Option<&BoxError> {
         self.error.as_ref()

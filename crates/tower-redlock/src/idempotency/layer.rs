@@ -571,12 +571,9 @@ impl<T> IdempotencyLayer<T> {
     /// Selects the responses that are stored. If a response is not stored, a repeated request is handled
     /// again. Default: all responses of the handler.
     ///
-    /// Two kinds of responses are never stored, because no work was done: a [`Rejection`] that occurs before any work,
-    /// and the [application's own error](Rejection#errors-of-the-application) when the handler's first lock is refused.
-    /// A 503 from the handler, or a 504 from a timeout below the layer, is stored like any other response.
-    ///
-    /// A 404 is not stored if the axum router has no route for the path, or only a fallback. A layer without a
-    /// [caller](crate::guide::without_caller) does not store a 401 to a request that may get a session later.
+    /// The setting does not erase work: after [`begin_work`](super::PendingRecord::begin_work), or in the retry of an
+    /// interrupted request, an excluded response leaves the request unfinished. [What is stored](super#what-is-stored) has
+    /// the whole rule, and the responses that are never stored.
     ///
     /// A status rarely shows whether any work was done. So if the handler knows that it did no work, let it
     /// [discard](super::PendingRecord::discard) the response. Use this setting for responses that come from other

@@ -50,6 +50,33 @@
 //! retries get a 409 until a person or a recovery task has found out what happened. The [guide to interrupted
 //! requests](crate::guide::interrupted_requests) explains both.
 //!
+//! # What is stored
+//!
+//! **Once work may have been done, only the handler ends the request.** Otherwise the error of an argument or a middleware
+//! would be replayed in place of a receipt, or would erase the only trace of a charge. Work may have been done after
+//! [`begin_work`](PendingRecord::begin_work), and in the retry of an interrupted request, but never under [`Unfinished::Rerun`].
+//!
+//! The layer *stores* the response, *keeps* the attempt so that the request counts as interrupted, or *removes* the attempt
+//! so that a retry is a new request. The first row that matches decides:
+//!
+//! | the response | no work so far | work may have been done |
+//! |---|---|---|
+//! | comes from `save_in` | already stored | already stored |
+//! | comes from [`discard`](PendingRecord::discard), or from a [refused lock](crate::guide::interrupted_requests#refused-locks) before `begin_work` | remove | keep in a retry, otherwise remove |
+//! | comes from [`leave_unfinished`](PendingRecord::leave_unfinished) or a lost lock; or follows `begin_work`, and lacks [`finish`](WorkGuard::finish) or comes from a refused lock | keep | keep |
+//! | is a 3xx or 4xx after `finish` in a first attempt, and [`record_if`](IdempotencyLayer::record_if) excludes it, for example to allow another card | – | remove |
+//! | is a 5xx after `finish` under [`Unfinished::Refuse`], and `record_if` accepts it | – | store, and log the id |
+//! | is excluded by `record_if`, is the 404 of a router, or is a 401 for a [guessed caller](crate::guide::without_caller) that may sign in later | remove | keep |
+//! | is a 2xx | store | store |
+//! | is a 3xx or 4xx after `finish` or [`unfinished_since`](PendingRecord::unfinished_since) | store | store |
+//! | is any other error | store | keep |
+//!
+//! A 408 counts as a 5xx. So do the gRPC codes `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`,
+//! `UNAVAILABLE` and `DATA_LOSS`; the other error codes count as a 4xx. If an `IdempotencyLayer` below has kept its attempt, the
+//! layer around it keeps its own too, unless it excludes the response.
+//!
+//! The layer can't see who has built a response. So it believes a middleware that turns a finished 201 into a 4xx.
+//!
 //! # Stores
 //!
 //! All instances of a service need the same store, because a retry may reach any of them.
@@ -113,7 +140,7 @@
 //! | 2.1: the syntax of the key | 400 if the key is invalid, empty or longer than 255 characters. [`min_key_len`](IdempotencyLayer::min_key_len) raises the minimum length. |
 //! | 2.7: 409 while the first request is in progress | 423 with `Retry-After`, as [members of the working group](https://github.com/ietf-wg-httpapi/idempotency/issues/42) suggest. [`in_progress`](IdempotencyLayer::in_progress) can change it to 409. If the lock has a [`wait`](IdempotencyLayer::lock), the duplicate waits and gets the response of the first request. |
 //! | 2.7: 422 if the key was used with another payload | 422. The layer compares a [`Fingerprint`] of the method, path, query, body and [`fingerprint_headers`](IdempotencyLayer::fingerprint_headers), or a [custom fingerprint](IdempotencyLayer::fingerprint). |
-//! | 2.6: a retry gets the first response, a success or an error | Every status is replayed, unless [`record_if`](IdempotencyLayer::record_if) excludes the response or the handler [discards](PendingRecord::discard) it. Without a [caller](#callers), a 401 may not be stored. |
+//! | 2.6: a retry gets the first response, a success or an error | Successes and errors are replayed, except those that [are not stored](#what-is-stored). |
 //! | 2.3: the expiry of keys is published | A response is kept for 24 hours, or for [`keep_for`](IdempotencyLayer::keep_for). Its header `Idempotency-Expires-In` has the remaining seconds. |
 //! | 2.3: keys may expire | After the expiry, the request is handled again. |
 //! | 5: keys of different clients don't collide | The key is combined with the method, the path and the caller. The application names the [`caller`](IdempotencyLayer::caller), or the layer [guesses](crate::guide::without_caller). |
@@ -127,7 +154,7 @@
 //! | case | what happens |
 //! |---|---|
 //! | The request body is too large, ends with an error, or takes longer than [`max_request_wait`](IdempotencyLayer::max_request_wait). | 413, 400 or 408. Nothing was locked. |
-//! | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. |
+//! | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. A webhook gets the status itself. |
 //! | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. |
 //! | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the layer tries, it keeps the lock, so duplicates get a 423, though not beyond the limit of `finish_within` or `max_hold`. After that, the request counts as interrupted. |
 //! | The store is [overloaded](crate::guide::overload). | New requests wait for up to 15 seconds, and then get a 503. Requests that have begun are finished. |
@@ -135,16 +162,10 @@
 //! | A lock is lost while the handler runs. | 500 `lock-lost`. The request counts as interrupted, unless its response was already being stored. This also holds for the lock of a layer below, and for a lock of the handler if it returns that [`Rejection`](crate::Rejection). |
 //! | The client disconnects. | The handler finishes, and its response is stored for the retry. |
 //! | The handler or its response body panics, or the service returns an error. | The panic or error is passed on, as without the layer. The request counts as interrupted. |
-//! | A [`Locked<_>`](crate::Locked) or a layer below does not get its lock. | 423 or 503. No work was done, so the response is not stored. |
-//! | The handler fails after [`begin_work`](PendingRecord::begin_work), also with a refused lock. | Its response is sent but not stored. The request counts as interrupted. |
-//! | The handler is refused a lock, and has not called `begin_work`. | 423 or 503. [The lock decides](crate::guide::interrupted_requests#refused-locks) whether the response is stored. |
-//! | A timeout below the layer ends the handler. | The timeout's response is stored, because part of the work may be done. After `begin_work`, the request counts as interrupted instead. |
+//! | A timeout below the layer ends the handler. | The timeout's response is stored, because part of the work may be done. After `begin_work` or in a retry, the request counts as interrupted instead. |
 //! | A timeout above the layer ends the request. | The handler finishes, and its response is stored for the retry. |
 //! | An interrupted request is repeated. | 409 `outcome-unknown` with the `record_id`, for at least 30 days. With another policy in [`on_unfinished`](IdempotencyLayer::on_unfinished), the handler runs. |
-//! | The handler runs for the retry of an interrupted request, and does no work. | The first attempt stays in the store, so the request still counts as interrupted. |
 //! | An interrupted request is [recovered](Recovery). | Duplicates get the response that the recovery has stored. If the recovery has aborted the attempt, the next duplicate is handled. |
-//! | The handler [can't find out](PendingRecord::leave_unfinished) whether its work was done. | Its response is sent but not stored. The request counts as interrupted. |
-//! | The handler saves its response in its own transaction. | The layer stores nothing more, and duplicates get that response. |
 //! | Two requests hold the lock at once, which can happen after a failover with [`Safety::Plain`](redlock_core::Safety::Plain). | One request is handled, and the other gets a 503 `lock-lost`. With [`Unfinished::Rerun`], both are handled. |
 //! | A request passes two `IdempotencyLayer`s, and has the same [`RecordId`] in both. | The outer layer records the request with its own settings. The inner layer only passes the request on. |
 //! | The service has no route for the path, for example on an old instance during a deployment. | The 404 is not stored, so another instance can handle the retry. A 404 from a handler below `Router::nest_service` is not stored either. A 405 is stored, so deploy a new method before clients use it. |

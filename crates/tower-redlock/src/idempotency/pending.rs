@@ -68,6 +68,8 @@ impl PendingRecord {
     /// whole seconds. Otherwise returns `None`. The earlier attempt may have done part of the work, so look that work
     /// up before you do it again.
     ///
+    /// After this call, the layer takes a 3xx or 4xx as the handler's decision on the earlier attempt, and stores it.
+    ///
     /// A handler gets `Some` only with [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) or
     /// [`Unfinished::Rerun`](super::Unfinished::Rerun). With the default, repeated requests are rejected.
     ///
@@ -106,6 +108,7 @@ impl PendingRecord {
     /// ```
     #[must_use]
     pub fn unfinished_since(&self) -> Option<SystemTime> {
+        self.work.iter().for_each(Work::set_aware);
         let started_at = Duration::from_secs(self.earlier?.started_at);
         SystemTime::UNIX_EPOCH.checked_add(started_at)
     }
@@ -117,10 +120,7 @@ impl PendingRecord {
     /// any error type, also for a lock that is refused after the charge. The [`Unfinished`](super::Unfinished) policy
     /// applies to the retries.
     ///
-    /// Before this call, check only the request itself, such as its syntax. An error there is stored as usual, even for
-    /// the retry of an interrupted request, so checks that read a balance belong after the lookup of the earlier work. A
-    /// refusal by an argument such as [`Locked`](crate::Locked), or by a layer, comes before the call too, and means that
-    /// this attempt did nothing.
+    /// A check that reads a balance belongs after the lookup of the earlier work, which may have changed that balance.
     ///
     /// ```
     /// use http::StatusCode;
@@ -276,10 +276,11 @@ impl fmt::Debug for PendingRecord {
 pub struct WorkGuard(Option<Work>);
 
 impl WorkGuard {
-    /// Tells the layer that the outcome of the work is known, and returns the response unchanged. The layer stores the
-    /// response as usual, even if it is an error, such as that for a declined card.
+    /// Tells the layer that the outcome of the work is known, and returns the response unchanged. Call this last, on the
+    /// value that the handler returns.
     ///
-    /// Call this last, on the value that the handler returns. An error after this call counts as the final response.
+    /// The layer stores a success, and a refusal such as the 402 for a declined card. A 5xx or a 408 may come from a step
+    /// that has failed afterwards, so it [leaves the request unfinished](crate::idempotency#what-is-stored).
     #[must_use = "the handler has to return this response"]
     pub fn finish<R>(self, response: R) -> R {
         self.0.iter().for_each(Work::finish);

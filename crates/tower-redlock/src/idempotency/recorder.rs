@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::{Extensions, HeaderMap, Request, Response};
+use http::{Extensions, HeaderMap, Request, Response, response};
 use http_body::Body;
 use redlock_core::LostReason;
 use tower_service::Service;
 
+use super::EXPIRES_IN;
 use super::body::BufferedBody;
 use super::entries::{Alias, Earlier, EarlierRules, Identities, Identity};
 use super::identity::credentials::Owner;
@@ -20,10 +21,12 @@ use super::pending::PendingRecord;
 use super::settings::{Settings, Unfinished};
 use super::store::record::publish_expiry;
 use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
+use super::warnings::log_stored_failure;
 use super::writes::{abort, begin_in_time, end};
 use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
+use crate::work::verdict::{Answer, Facts, Verdict};
 use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
@@ -213,39 +216,69 @@ impl Recording {
         let (route, has_route) = route(request.extensions());
         // The attempt stays after an error or a panic, because part of the work may be done.
         let mut response = work.watch(inner.call(request), Rejection::is_in).await?;
-        let mut mark = work.decide(Mark::take(&mut response));
+        let mark = Mark::take(&mut response);
         let (mut parts, body) = response.into_parts();
         let mut body = BufferedBody::unread(body);
         if work.has_waited_before_its_lock() {
             settings.warnings.waited_before_lock(route.as_deref());
         }
-        let has_to_sign_in =
-            identity.owner.is_some_and(|owner| owner.has_to_sign_in(parts.status, &parts.headers));
-        let is_recorded =
-            mark.is_none() && !has_to_sign_in && settings.is_recorded(&parts, has_route);
-        if is_recorded {
+        if parts.headers.contains_key(EXPIRES_IN) {
+            // The handler reports to a layer below, which has found this response final.
+            work.set_aware();
+        }
+        let mut facts = Facts {
+            stores_attempts: settings.on_unfinished != Unfinished::Rerun,
+            refuses_retries: settings.on_unfinished == Unfinished::Refuse,
+            is_retry: record.earlier.is_some(),
+            progress: work.progress(),
+            mark,
+            answer: Answer::of(parts.status, &parts.headers, None),
+            // The application's function gets only responses that it can decide on.
+            excluded: matches!(mark, None | Some(Mark::KeptBelow))
+                .then(|| settings.excluded(&parts, has_route, identity.owner))
+                .flatten(),
+        };
+        if facts.verdict() == Verdict::Store {
             body.read_for(settings.max_response_body, settings.max_response_wait).await;
             // A stream of tonic ends with its status.
-            mark = work.decide(body.take_mark());
+            (facts.mark, facts.progress) = (body.take_mark(), work.progress());
+            facts.answer = Answer::of(parts.status, &parts.headers, body.trailers());
         }
-        if mark.is_some() || !is_recorded {
-            match mark {
-                #[cfg(feature = "sql")]
-                Some(Mark::Saved { expires_at }) => {
-                    self.note_stored(expires_at, &mut parts.headers)
+        match facts.verdict() {
+            #[cfg(feature = "sql")]
+            Verdict::Saved { expires_at } => self.note_stored(expires_at, &mut parts.headers),
+            Verdict::Store => {
+                if facts.may_hide_work() {
+                    log_stored_failure(route.as_deref(), id, parts.status);
                 }
-                Some(Mark::Unfinished) => {}
-                Some(Mark::NothingDone | Mark::Discarded) | None => {
-                    // For a layer around this one.
-                    if mark.is_some() {
-                        parts.extensions.insert(Mark::NothingDone);
-                    }
-                    abort(store, &record, scope).await;
-                    self.may_have_worked = false;
+                return Ok(self.save(store, (identity, record), route, parts, body).await);
+            }
+            Verdict::Keep => {
+                if let Some(mistake) = facts.mistake() {
+                    settings.warnings.stays_unfinished(route.as_deref(), id, parts.status, mistake);
                 }
             }
-            return Ok(Response::from_parts(parts, body));
+            Verdict::Remove => {
+                abort(store, &record, scope).await;
+                self.may_have_worked = false;
+            }
         }
+        if let Some(mark) = facts.mark_for_outer_layer() {
+            parts.extensions.insert(mark);
+        }
+        Ok(Response::from_parts(parts, body))
+    }
+
+    /// Stores a response, and returns the one to send.
+    async fn save<T: RecordStore, B>(
+        &self,
+        store: &Arc<T>,
+        (identity, record): (Identity, PendingRecord),
+        route: Option<String>,
+        mut parts: response::Parts,
+        mut body: BufferedBody<B>,
+    ) -> Response<BufferedBody<B>> {
+        let (Self { settings, scope, .. }, id) = (self, record.id);
         let whole = body.as_whole();
         if whole.is_none() {
             settings.warnings.without_body(route.as_deref(), id, parts.status, body.error());
@@ -262,12 +295,12 @@ impl Recording {
                     && !stored.is_error()
                     && let Some(response) = settings.replay(&stored)
                 {
-                    return Ok(response);
+                    return response;
                 }
             }
             None => {}
         }
-        Ok(Response::from_parts(parts, body))
+        Response::from_parts(parts, body)
     }
 }
 

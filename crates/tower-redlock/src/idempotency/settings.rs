@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, Method, Response, StatusCode, response};
 
 use super::body::BufferedBody;
 use super::identity::caller::Callers;
-use super::identity::credentials::NOTE;
+use super::identity::credentials::{NOTE, Owner};
 use super::identity::fingerprint::Fingerprint;
 use super::identity::key_source::KeySource;
 use super::identity::record_id::RecordId;
@@ -21,6 +21,7 @@ use super::store::record::{Record, unix_seconds};
 use super::warnings::Warnings;
 use crate::key::idempotency_key::HEADER;
 use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
+use crate::work::verdict::Excluded;
 
 /// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These headers are neither stored
 /// nor replayed, because they contain credentials that are meant only for the client that got the first response.
@@ -169,11 +170,21 @@ impl Settings {
         }
     }
 
-    /// Returns whether the layer stores this response, which has no mark. `has_route` is false if no route matches the request.
-    pub(super) fn is_recorded(&self, response: &response::Parts, has_route: bool) -> bool {
+    /// Returns why the layer does not want to store this response. `has_route` is false if no route matches the request.
+    pub(super) fn excluded(
+        &self,
+        response: &response::Parts,
+        has_route: bool,
+        owner: Option<Owner>,
+    ) -> Option<Excluded> {
+        if !(self.record_if)(response) {
+            return Some(Excluded::ByRecordIf);
+        }
         // During a deployment, another instance may have the route, and handles the retry.
         let is_unknown = response.status == StatusCode::NOT_FOUND && !has_route;
-        !is_unknown && (self.record_if)(response)
+        let has_to_sign_in =
+            owner.is_some_and(|owner| owner.has_to_sign_in(response.status, &response.headers));
+        (is_unknown || has_to_sign_in).then_some(Excluded::ByDefault)
     }
 
     /// Creates the record of a response. `whole` has the body and the trailers if they were read to the end.
@@ -193,6 +204,18 @@ impl Settings {
     /// Builds the response to replay. Credentials are removed again, because the record may be older than the
     /// setting.
     pub(super) fn replay<B>(&self, record: &Record) -> Option<Response<BufferedBody<B>>> {
+        if record.body.is_none() && self.is_for_webhooks && !self.responder.is_grpc() {
+            // A sender needs only the status, and may switch the endpoint off after a 410.
+            let Record { fingerprint, status, expires_at, .. } = *record;
+            let empty = Some(Bytes::new());
+            return self.replay(&Record::new(
+                fingerprint,
+                status,
+                HeaderMap::new(),
+                empty,
+                expires_at,
+            ));
+        }
         let trailers = self.without_credentials(record.trailers.clone());
         let mut response = record.response()?.map(|bytes| BufferedBody::whole(bytes, trailers));
         let headers = self.without_credentials(mem::take(response.headers_mut()));

@@ -10,6 +10,7 @@ use super::identity::record_id::RecordId;
 use crate::BoxError;
 use crate::cause::root_cause;
 use crate::rejection::{Rejection, RejectionKind};
+use crate::work::verdict::Mistake;
 
 pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fencing token, but the locks of this layer \
                            have no tokens: recover the request with a layer whose `Redlock` has `Safety::Guarded`";
@@ -36,6 +37,8 @@ enum Cause {
     WaitedBeforeLock(Option<String>),
     Refused(RejectionKind, Option<StatusCode>),
     OtherContent,
+    /// With the route.
+    StaysUnfinished(Option<String>, Mistake),
     /// With the route, and whether the body has failed.
     WithoutBody(Option<String>, bool),
 }
@@ -83,6 +86,33 @@ impl Warnings {
         }
     }
 
+    pub(super) fn stays_unfinished(
+        &self,
+        route: Option<&str>,
+        id: RecordId,
+        status: StatusCode,
+        mistake: Mistake,
+    ) {
+        if !self.is_first(Cause::StaysUnfinished(route.map(str::to_owned), mistake)) {
+            return;
+        }
+        let reason = match mistake {
+            Mistake::SuccessWithoutFinish => {
+                "the handler has called `begin_work`, and has not finished: pass the response through `WorkGuard::finish`"
+            }
+            Mistake::FailureAfterFinish => {
+                "it is a server error or a timeout after `finish`: look for a step that has failed afterwards, such as a commit, or give a final refusal a 4xx"
+            }
+            Mistake::ExcludedAfterFinish => {
+                "`record_if` or the layer excludes it, although the handler has called `finish`: give a final response a status that is stored"
+            }
+            Mistake::RefusedLockAfterFinish => {
+                "a lock was refused after `begin_work`: take the lock before the work begins"
+            }
+        };
+        tracing::warn!(route, %id, status = status.as_u16(), "a response is not stored, so its request stays unfinished, because {reason}");
+    }
+
     pub(super) fn no_caller(&self) {
         if self.is_first(Cause::NoCaller) {
             tracing::warn!(
@@ -112,7 +142,12 @@ impl Warnings {
     pub(super) fn delivery_refused(&self, kind: RejectionKind, rejection: Option<&Rejection>) {
         // An outage and a lost lock have warnings of their own.
         let is_logged = kind.is_outage() || kind == RejectionKind::Lost;
-        if !is_logged && self.is_first(Cause::Refused(kind, rejection.map(Rejection::status))) {
+        // Senders often deliver an event twice at the same time, and the other delivery handles it.
+        let is_duplicate = kind == RejectionKind::Locked;
+        if !is_logged
+            && !is_duplicate
+            && self.is_first(Cause::Refused(kind, rejection.map(Rejection::status)))
+        {
             let detail = rejection.map(Rejection::detail);
             tracing::warn!(
                 ?kind,
@@ -127,4 +162,9 @@ impl Warnings {
             tracing::warn!(%id, "the delivery of a webhook is not handled because its id is known, but its content differs: check that the `EventId` differs between events (this is harmless if the sender changes a counter or a time in each delivery)");
         }
     }
+}
+
+/// Each time, because no recovery lists a request with a stored response.
+pub(super) fn log_stored_failure(route: Option<&str>, id: RecordId, status: StatusCode) {
+    tracing::warn!(route, %id, status = status.as_u16(), "a server error after `finish` is stored, and replayed to all retries: check whether the work of this request was done, because a later step such as a commit may have failed");
 }

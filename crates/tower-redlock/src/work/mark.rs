@@ -23,7 +23,9 @@ static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX - 1));
 pub(crate) enum Mark {
     /// A refusal suggests that the handler did no work. This lets a retry run, so it never replaces another mark.
     NothingDone,
-    /// The handler has said that it did no work. This replaces only `NothingDone`.
+    /// An `IdempotencyLayer` below has left the request unfinished.
+    KeptBelow,
+    /// The handler has said that it did no work. This replaces only the marks above.
     Discarded,
     /// The handler can't find out whether its work was done.
     Unfinished,
@@ -64,10 +66,11 @@ impl Mark {
     fn either(first: Option<Self>, second: Option<Self>) -> Option<Self> {
         let weight = |mark: &Self| match mark {
             Self::NothingDone => 0,
-            Self::Discarded => 1,
-            Self::Unfinished => 2,
+            Self::KeptBelow => 1,
+            Self::Discarded => 2,
+            Self::Unfinished => 3,
             #[cfg(feature = "sql")]
-            Self::Saved { .. } => 2,
+            Self::Saved { .. } => 3,
         };
         // The last of equal ones is the maximum.
         second.into_iter().chain(first).max_by_key(weight)

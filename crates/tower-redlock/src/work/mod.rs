@@ -1,9 +1,10 @@
-//! Finds out whether the handler of a request has done any work.
+//! Whether the handler of a request has done any work, and what [becomes of its record](verdict) for that reason.
 //!
 //! A handler whose first lock is refused has done none. Its error response gets the [`Mark`] for that, even if the
 //! application has built the response from its own error type. A handler that says when its work begins is believed instead.
 
 mod mark;
+pub(crate) mod verdict;
 
 use std::future::poll_fn;
 use std::mem;
@@ -30,8 +31,28 @@ pub(crate) struct Work {
 #[derive(Clone, Copy)]
 pub(crate) struct OwnLockAskedAt(pub(crate) Instant);
 
+/// What the handler has said about its work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    /// Nothing, so it may not have run at all.
+    Unaware,
+    /// It has asked for an earlier attempt, so its response takes that attempt into account.
+    Aware,
+    /// It has called `begin_work`, and not `finish`.
+    Begun,
+    Finished,
+}
+
+impl Progress {
+    fn has_begun(self) -> bool {
+        matches!(self, Self::Begun | Self::Finished)
+    }
+}
+
 #[derive(Default)]
 struct Known {
+    /// The handler has asked for an earlier attempt.
+    is_aware: bool,
     /// The handler has said that its work has begun, so no refusal means that nothing was done.
     has_begun: bool,
     /// The number of times that the handler has begun its work and not finished it.
@@ -64,13 +85,17 @@ impl Work {
         known.unfinished = known.unfinished.saturating_sub(1);
     }
 
-    /// Corrects the mark of the response by what the handler has said about its work.
-    pub(crate) fn decide(&self, mark: Option<Mark>) -> Option<Mark> {
-        let known = self.known.lock();
-        match mark {
-            Some(Mark::NothingDone) if known.has_begun => Some(Mark::Unfinished),
-            None if known.unfinished > 0 => Some(Mark::Unfinished),
-            _ => mark,
+    /// Records that the handler knows of an earlier attempt, if there is one.
+    pub(crate) fn set_aware(&self) {
+        self.known.lock().is_aware = true;
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        match *self.known.lock() {
+            Known { unfinished: 1.., .. } => Progress::Begun,
+            Known { has_begun: true, .. } => Progress::Finished,
+            Known { is_aware: true, .. } => Progress::Aware,
+            _ => Progress::Unaware,
         }
     }
 
