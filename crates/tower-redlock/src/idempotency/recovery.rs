@@ -1,10 +1,12 @@
 //! Interrupted requests, whose outcome an operator or a task finds out.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::{HeaderMap, Response, StatusCode, response};
 use redlock_core::{Guard, Lease};
 use tokio::time::sleep;
@@ -12,20 +14,20 @@ use tokio::time::sleep;
 use super::entries::Alias;
 use super::identity::record_id::RecordId;
 use super::pending::PendingRecord;
-use super::settings::Settings;
+use super::settings::{Settings, Unfinished};
 use super::store::record::unix_seconds;
 use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
 use super::warnings::NEEDS_TOKEN;
 use crate::BoxError;
 use crate::cause::root_cause;
 use crate::lock::{self, Access};
-use crate::store_call::{in_time, within};
+use crate::store_call::{STORE_WAIT, in_time, within};
 
 /// The pause between two passes of [`Recovery::run`], and its deadline for one request.
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The most requests that one pass of [`Recovery::run`] lists.
-const MOST_IN_A_PASS: usize = 10_000;
+/// The number of requests that a pass of [`Recovery::run`] asks the store for at first.
+const FIRST_LIMIT: usize = 10_000;
 
 /// Finds interrupted requests and stores their outcome, so that their clients get a response.
 /// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`.
@@ -49,13 +51,13 @@ const MOST_IN_A_PASS: usize = 10_000;
 /// # let app: Router = Router::new().route("/payments", post(pay).layer(once.clone()));
 /// # let request = || Request::post("/payments").header("idempotency-key", "1").body(Body::empty());
 /// # for status in [504, 409] { assert_eq!(app.clone().oneshot(request()?).await?.status(), status); }
-/// let min_age = Duration::from_secs(15 * 60); // a charge that was sent arrives within this time or never
+/// let min_age = Duration::from_secs(15 * 60); // this long after an attempt began, the search finds its charge
 /// # let min_age = min_age * 0;
 /// tokio::spawn(once.recovery().run(min_age, |recovery, id| async move {
 ///     if is_in_our_payments(id).await? && let Some(request) = recovery.lock(&id).await? {
 ///         match find_charge(id).await? {
 ///             Some(charge) => request.complete_with((StatusCode::CREATED, Json(charge))).await?,
-///             None => request.abort().await?, // not under `PassToHandler`; see below
+///             None => request.abort().await?,
 ///         };
 ///     }
 ///     Ok(())
@@ -70,10 +72,8 @@ const MOST_IN_A_PASS: usize = 10_000;
 ///
 /// - Recover only requests that you find in your own data, such as a table of payments that has the id of each record.
 ///   The store may also contain requests of other layers and services.
-/// - Wait before you abort a request. A killed process may have sent a call to another service that is still on its
-///   way, so wait until such a call can no longer arrive. Under
-///   [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler), never abort: a retry is handled anyway, and the last
-///   attempt may be seconds old, because [`started_at`](Attempt::started_at) is the time of the first.
+/// - Abort only after a real search for the work has found nothing. Choose a `min_age` above the time that a handler runs,
+///   plus the time until the search shows its work.
 ///
 /// Without a task, an operator does the same with the command `redlock records`.
 pub struct Recovery<T> {
@@ -82,16 +82,26 @@ pub struct Recovery<T> {
     store: Arc<T>,
     /// Set by `run`, because a listed request may be aborted and begin again before it is locked.
     min_age: Duration,
+    /// The time at which `run` has called the application, whose search may come before the lock.
+    called_at: Option<u64>,
 }
 
 impl<T> Recovery<T> {
     pub(super) fn new(lock: Arc<lock::Settings>, settings: Arc<Settings>, store: Arc<T>) -> Self {
-        Self { lock, settings, store, min_age: Duration::ZERO }
+        Self { lock, settings, store, min_age: Duration::ZERO, called_at: None }
     }
 
-    fn is_old_enough(&self, attempt: &Attempt) -> bool {
-        let age = unix_seconds(Duration::ZERO).saturating_sub(attempt.started_at);
-        Duration::from_secs(age) >= self.min_age
+    fn is_old_enough(&self, time: u64) -> bool {
+        let now = self.called_at.unwrap_or_else(|| unix_seconds(Duration::ZERO));
+        Duration::from_secs(now.saturating_sub(time)) >= self.min_age
+    }
+
+    /// Returns whether a search finds the work of each attempt.
+    fn may_abort(&self, attempt: &Attempt) -> bool {
+        // This policy refuses retries, so the first attempt is the latest.
+        let is_only =
+            attempt.latest_at.is_none() && self.settings.on_unfinished == Unfinished::Refuse;
+        is_only || self.is_old_enough(attempt.idle_since())
     }
 }
 
@@ -99,9 +109,12 @@ impl<T: RecordStore> Recovery<T> {
     /// Once a minute, calls `recover` for each unfinished request that began at least `min_age` ago. This future never
     /// ends, so spawn it. [`Recovery`] has an example.
     ///
-    /// The calls come one after the other, for the oldest 10,000 requests. The request is not locked yet, so that `recover`
-    /// can skip those of other services. If a call fails or takes more than a minute, the next pass repeats it, and the
-    /// other requests are still recovered. A pass with failures logs one warning.
+    /// The calls come one after the other, the oldest request first. The request is not locked yet, so that `recover`
+    /// can skip those of other services. If a call fails, panics or takes more than a minute, the next pass repeats it, and
+    /// the other requests are still recovered. A pass with failures logs one warning.
+    ///
+    /// In these calls, [`abort`](LockedAttempt::abort) changes nothing until the latest attempt is `min_age` old too, because
+    /// the call of a retry may still be on its way to the provider.
     ///
     /// # Cancel safety
     ///
@@ -113,14 +126,21 @@ impl<T: RecordStore> Recovery<T> {
     {
         self.min_age = min_age;
         loop {
-            let listed = self.unfinished(MOST_IN_A_PASS).await.inspect_err(|error| {
+            let listed = self.all_unfinished().await.inspect_err(|error| {
                 tracing::warn!(error = %root_cause(error), "the recovery could not list the unfinished requests, and tries again in a minute");
             });
             let (mut failures, mut first) = (0, None);
             for (id, attempt) in listed.unwrap_or_default() {
-                if self.is_old_enough(&attempt)
-                    && let Err(error) = within(MINUTE, recover(self.clone(), id)).await
-                {
+                if !self.is_old_enough(attempt.started_at) {
+                    continue;
+                }
+                let recovery =
+                    Self { called_at: Some(unix_seconds(Duration::ZERO)), ..self.clone() };
+                // The panic hook has printed the message of a panic.
+                let call = AssertUnwindSafe(async { recover(recovery, id).await }).catch_unwind();
+                let call = call
+                    .map(|called| called.unwrap_or_else(|_| Err("the call has panicked".into())));
+                if let Err(error) = within(MINUTE, call).await {
                     failures += 1;
                     first.get_or_insert((id, error));
                 }
@@ -130,6 +150,23 @@ impl<T: RecordStore> Recovery<T> {
             }
             sleep(MINUTE).await;
         }
+    }
+
+    /// Asks for longer lists until it has all requests that are old enough. A store has no other way to page, and requests
+    /// that nobody settles must not hide newer ones.
+    async fn all_unfinished(&self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
+        let (mut limit, mut listed) = (FIRST_LIMIT, self.unfinished(FIRST_LIMIT).await?);
+        while listed.get(limit - 1).is_some_and(|(_, last)| self.is_old_enough(last.started_at)) {
+            limit = limit.saturating_mul(4);
+            match self.list(limit, MINUTE).await {
+                Ok(longer) => listed = longer,
+                Err(error) => {
+                    tracing::warn!(requests = listed.len(), error = %root_cause(&error), "the recovery could list only the oldest unfinished requests, and tries again in a minute");
+                    break;
+                }
+            }
+        }
+        Ok(listed)
     }
 
     /// Returns up to `limit` requests without a response, the oldest first. This includes requests that are still
@@ -148,7 +185,15 @@ impl<T: RecordStore> Recovery<T> {
     ///
     /// The future may be dropped at any time.
     pub async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        let mut attempts = in_time(self.store.unfinished(limit)).await?;
+        self.list(limit, STORE_WAIT).await
+    }
+
+    async fn list(
+        &self,
+        limit: usize,
+        wait: Duration,
+    ) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
+        let mut attempts = within(wait, self.store.unfinished(limit)).await?;
         attempts.retain(|(_, attempt)| !Alias::is(attempt));
         Ok(attempts)
     }
@@ -180,7 +225,7 @@ impl<T: RecordStore> Recovery<T> {
         let Some(guard) = guard else { return Ok(None) };
         let attempt = match in_time(self.store.find(id)).await? {
             Some(Entry::Unfinished(attempt))
-                if !Alias::is(&attempt) && self.is_old_enough(&attempt) =>
+                if !Alias::is(&attempt) && self.is_old_enough(attempt.started_at) =>
             {
                 attempt
             }
@@ -189,7 +234,7 @@ impl<T: RecordStore> Recovery<T> {
                 return Ok(None);
             }
         };
-        let token = guard.lease().fencing_token();
+        let (token, may_abort) = (guard.lease().fencing_token(), self.may_abort(&attempt));
         // No attempt begins under this lock, so a request whose latest attempt has no time can age from now on.
         let attempt = attempt.with_latest_at(Some(attempt.idle_since()));
         let begin = self.store.begin(id, attempt, Existing::Replace, token);
@@ -211,7 +256,7 @@ impl<T: RecordStore> Recovery<T> {
             work: None,
             settings: Arc::clone(&self.settings),
         };
-        Ok(Some(LockedAttempt { record, guard, store: Arc::clone(&self.store) }))
+        Ok(Some(LockedAttempt { record, may_abort, guard, store: Arc::clone(&self.store) }))
     }
 }
 
@@ -227,7 +272,7 @@ impl Attempt {
 impl<T> Clone for Recovery<T> {
     fn clone(&self) -> Self {
         let (lock, settings) = (Arc::clone(&self.lock), Arc::clone(&self.settings));
-        Self { lock, settings, store: Arc::clone(&self.store), min_age: self.min_age }
+        Self { lock, settings, store: Arc::clone(&self.store), ..*self }
     }
 }
 
@@ -244,6 +289,7 @@ impl<T: fmt::Debug> fmt::Debug for Recovery<T> {
 #[must_use = "dropping this releases the lock"]
 pub struct LockedAttempt<T> {
     record: PendingRecord,
+    may_abort: bool,
     // Released after the store was written.
     guard: Guard,
     store: Arc<T>,
@@ -338,9 +384,11 @@ impl<T: RecordStore> LockedAttempt<T> {
     }
 
     /// Removes the attempt and releases the lock, so that the next retry is handled. Call this only if the attempt did
-    /// no work.
+    /// no work. Outside of [`Recovery::run`], first compare [`Attempt::idle_for`] with the lag of your search.
     ///
-    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the entry.
+    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the record. In `run`, it
+    /// also returns that, and changes nothing, if the latest attempt is younger than `min_age`. A later pass comes back to the
+    /// request. So mark the work as failed in your own data only after [`WriteResult::Stored`].
     ///
     /// # Errors
     ///
@@ -350,7 +398,10 @@ impl<T: RecordStore> LockedAttempt<T> {
     ///
     /// If the future is dropped, the attempt may or may not be removed.
     pub async fn abort(self) -> Result<WriteResult, BoxError> {
-        let written = in_time(self.store.abort(&self.record.id, self.record.token)).await?;
+        let written = match self.may_abort {
+            true => in_time(self.store.abort(&self.record.id, self.record.token)).await?,
+            false => WriteResult::Superseded,
+        };
         self.guard.release().await;
         Ok(written)
     }

@@ -16,8 +16,8 @@ use crate::key::normalized_path;
 /// The id of a record: a hash of the [service](crate::idempotency::IdempotencyLayer::service), the caller, the method, the path and
 /// the `Idempotency-Key`.
 ///
-/// The layer inserts it into the extensions of a request. A handler can pass it on as the idempotency key of
-/// another service. While that service remembers the key, it does the work once, even if the handler runs
+/// The layer inserts it into the extensions of a request. A handler can pass it on to another service, as the idempotency key
+/// and as the reference of a charge. While that service remembers the key, it does the work once, even if the handler runs
 /// twice.
 ///
 /// ```
@@ -25,13 +25,15 @@ use crate::key::normalized_path;
 /// use tower_redlock::idempotency::RecordId;
 ///
 /// async fn pay(Extension(id): Extension<RecordId>) {
-///     // In quotes, as the draft requires. Some providers compare the bytes, so never change the spelling.
-///     let request = http::Request::post("https://provider.example/charges")
-///         .header("idempotency-key", format!("\"{id}\""));
-///     // send it; the provider does not charge twice while it remembers the key
+///     // The first 32 of 64 digits, because some providers refuse more than 36 characters.
+///     let reference = &id.to_string()[..32];
+///     let request = http::Request::post("https://provider.example/charges").header("idempotency-key", reference);
 /// #   assert!(request.body(()).is_ok());
 /// }
 /// ```
+///
+/// A running service has to keep the length and the spelling of its references. Otherwise a retry sends another key than its
+/// first attempt, and does not find the charge of that attempt.
 #[derive(Clone, Copy)]
 pub struct RecordId {
     hash: [u8; 32],
