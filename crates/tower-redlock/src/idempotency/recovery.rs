@@ -261,8 +261,8 @@ impl<T: RecordStore> Recovery<T> {
 }
 
 impl Attempt {
-    /// Returns the id that this entry leads to, if the entry is no request but a
-    /// [second entry](crate::guide::without_caller#what-is-stored) of one. Such an entry needs no recovery.
+    /// Returns the id that this attempt leads to, if it is no request but a
+    /// [second record](crate::guide::without_caller#what-is-stored) of one. Such a record needs no recovery.
     #[must_use]
     pub fn alias_of(&self) -> Option<RecordId> {
         Alias::leads_to(self)
@@ -313,7 +313,7 @@ impl<T: RecordStore> LockedAttempt<T> {
     /// Stores the response of the request, and releases the lock. The client gets this response when it retries. For a
     /// response of axum, use `complete_with`.
     ///
-    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the entry.
+    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the record.
     ///
     /// # Errors
     ///

@@ -37,17 +37,17 @@ pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 
 /// This crate has three stores: `SqlRecords` with the feature `sqlite` or `postgres`, `RedisRecords` with the feature
 /// `bb8-redis`, and [`MemoryRecords`](super::MemoryRecords) for tests. Implement this trait for any other database.
 ///
-/// A store has at most one entry for each id: an [`Attempt`] while the request is handled, and then its [`Record`].
-/// Each write carries the fencing token of the request's lock, a number that is larger for each later lock. The store
-/// keeps the token with the entry. [`begin`](Self::begin) and [`save`](Self::save) may replace an existing entry in two
+/// A store has at most one [`Entry`] for each id: an [`Attempt`] while the request is unfinished, and then the [`Record`] of its
+/// response. Each write carries the fencing token of the request's lock, a number that is larger for each later lock. The store
+/// keeps the token with the `Entry`. [`begin`](Self::begin) and [`save`](Self::save) may replace an existing one in two
 /// cases:
 ///
-/// - The entry has expired.
-/// - The entry is an attempt, and its token is not larger than the token of the write. `begin` replaces such an attempt
+/// - It has expired.
+/// - It is an attempt, and its token is not larger than the token of the write. `begin` replaces such an attempt
 ///   only if it is called with [`Existing::Replace`].
 ///
-/// Otherwise the store keeps the entry and returns [`WriteResult::Superseded`]. A request that lost its lock therefore
-/// can't replace the entry of a later request, and no record is replaced before it expires. The comparison and the
+/// Otherwise the store changes nothing and returns [`WriteResult::Superseded`]. A request that lost its lock therefore
+/// can't replace what a later request has stored, and no response is replaced before it expires. The comparison and the
 /// write must be atomic. With [`Safety::Plain`](redlock_core::Safety::Plain) locks have no token. Treat a missing token
 /// as zero.
 #[diagnostic::on_unimplemented(
@@ -56,7 +56,7 @@ pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 
     note = "implement `RecordStore`, or use `RedisRecords` (feature `bb8-redis`), `SqlRecords` (feature `postgres` or `sqlite`) or, in tests, `MemoryRecords`"
 )]
 pub trait RecordStore: Send + Sync + 'static {
-    /// Returns the entry with this id, unless it has expired.
+    /// Returns the `Entry` with this id, unless it has expired.
     ///
     /// # Errors
     ///
@@ -70,7 +70,7 @@ pub trait RecordStore: Send + Sync + 'static {
         id: &RecordId,
     ) -> impl Future<Output = Result<Option<Entry>, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Looks for an entry before the request has its lock. The default calls [`find`](Self::find).
+    /// Looks for an `Entry` before the request has its lock. The default calls [`find`](Self::find).
     ///
     /// The layer replays a record that this call returns. It runs no handler without another lookup under the lock. So a
     /// store may override this call with a cheaper one, which leaves out the checks that only a new request needs. A store
@@ -115,7 +115,7 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Stores that a request begins, unless the store has an entry with this id that has not expired. Returns that entry
+    /// Stores that a request begins, unless the store has an `Entry` with this id that has not expired. Returns that `Entry`
     /// then, and changes nothing.
     ///
     /// The default calls [`find`](Self::find), and then [`begin`](Self::begin) with [`Existing::Keep`]. Override it if
@@ -160,7 +160,7 @@ pub trait RecordStore: Send + Sync + 'static {
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
     /// Removes the attempt with exactly this token, because no work was done. A repeated request is handled
-    /// again. Returns [`WriteResult::Superseded`] if the entry is a record, has another token or is missing.
+    /// again. Returns [`WriteResult::Superseded`] if the `Entry` is a record, has another token or is missing.
     ///
     /// # Errors
     ///
@@ -180,7 +180,7 @@ pub trait RecordStore: Send + Sync + 'static {
     /// that are still running.
     ///
     /// An attempt whose start is in the year 9999 is not a request. It is a [second
-    /// entry](crate::guide::without_caller#what-is-stored) by which a retry finds its first request. Return it like any
+    /// record](crate::guide::without_caller#what-is-stored) by which a retry finds its first request. Return it like any
     /// other attempt; [`Recovery`](super::Recovery) filters it out.
     ///
     /// # Errors
@@ -210,7 +210,7 @@ pub trait RecordStore: Send + Sync + 'static {
     }
 }
 
-/// An entry of a [`RecordStore`].
+/// What a [`RecordStore`] has for one id.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Entry {
@@ -221,7 +221,7 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// Returns whether the entry has expired.
+    /// Returns whether the `Entry` has expired.
     #[must_use]
     pub fn has_expired(&self) -> bool {
         self.expires_at() <= unix_seconds(Duration::ZERO)
@@ -316,7 +316,7 @@ pub enum Existing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum WriteResult {
-    /// The store has changed or removed the entry.
+    /// The store has changed or removed the `Entry`.
     Stored,
     /// The store has changed nothing, because another request with this id has finished, has a later lock, or holds the
     /// same lock at the same time.
@@ -327,11 +327,11 @@ pub enum WriteResult {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Begun {
-    /// The store had no entry, or an expired one, and has stored the attempt.
+    /// The store had no `Entry`, or an expired one, and has stored the attempt.
     Stored,
-    /// The store has this entry, and has changed nothing.
+    /// The store has this `Entry`, and has changed nothing.
     Found(Entry),
-    /// The store has changed nothing, because another request has written an entry during this call.
+    /// The store has changed nothing, because another request has written an `Entry` during this call.
     Superseded,
 }
 
