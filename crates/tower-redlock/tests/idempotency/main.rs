@@ -40,6 +40,7 @@ mod test_store;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod transactions;
 mod unstored_response_log;
+mod verdicts;
 mod warnings;
 mod webhooks;
 

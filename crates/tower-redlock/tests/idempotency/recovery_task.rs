@@ -2,16 +2,17 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::response::IntoResponse;
 use axum::routing::post;
 use axum::{Json, Router};
 use http::StatusCode;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tower_redlock::idempotency::{
-    Attempt, Existing, IdempotencyLayer, PendingRecord, RecordId, RecordStore,
+    Attempt, Existing, Fingerprint, IdempotencyLayer, MemoryRecords, PendingRecord, RecordId,
+    RecordStore, Unfinished, WriteResult,
 };
 
 use crate::support::text;
@@ -66,8 +67,13 @@ async fn a_call_that_fails_or_hangs_stops_no_other_recovery_and_is_repeated() {
 async fn a_recent_request_is_left_to_a_later_pass() {
     let layer = once(&Store::default());
     let _app = interrupted(&layer, &["a"]).await;
-    let task = layer.recovery().run(15 * MINUTE, |_, id| async move { panic!("{id} is recent") });
-    assert!(tokio::time::timeout(3 * MINUTE, task).await.is_err());
+    let mut calls = 0;
+    let task = layer.recovery().run(15 * MINUTE, |_, _| {
+        calls += 1;
+        async { Ok(()) }
+    });
+    assert!(timeout(3 * MINUTE, task).await.is_err());
+    assert_eq!(calls, 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,6 +94,109 @@ async fn a_request_that_has_begun_again_since_the_list_is_not_locked() {
         }
     }));
     assert_eq!(were_locked.recv().await, Some((true, false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_panics_stops_no_other_recovery_and_is_repeated() {
+    let layer = once(&Store::default());
+    let _app = interrupted(&layer, &["a", "b", "c"]).await;
+    let mut calls = 0;
+    let _task = tokio::spawn(layer.recovery().run(Duration::ZERO, move |recovery, id| {
+        calls += 1;
+        assert_ne!(calls, 1, "this panic is part of the test");
+        async move {
+            let request = recovery.lock(&id).await?.unwrap();
+            assert_ne!(calls, 2, "this panic is part of the test");
+            request.complete_with("paid").await.map(drop)
+        }
+    }));
+    for (after, left) in [(MINUTE / 2, 2), (MINUTE, 0)] {
+        sleep(after).await;
+        assert_eq!(layer.recovery().unfinished(9).await.unwrap().len(), left);
+    }
+}
+
+const HOUR: u64 = 3_600;
+const MONTH: u64 = 30 * 24 * HOUR;
+
+fn now() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// Runs one pass with a `min_age` of 15 minutes, which aborts each request.
+async fn abort_all(layer: &IdempotencyLayer<Store>) -> Vec<WriteResult> {
+    let results = Mutex::new(Vec::new());
+    let task = layer.recovery().run(15 * MINUTE, |recovery, id| {
+        let results = &results;
+        async move {
+            let written = recovery.lock(&id).await?.ok_or("locked")?.abort().await?;
+            results.lock().push(written);
+            Ok(())
+        }
+    });
+    assert!(timeout(MINUTE / 2, task).await.is_err());
+    results.into_inner()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_not_aborted_while_the_call_of_a_retry_may_be_on_its_way() {
+    let store = Store::default();
+    let layer = once(&store).on_unfinished(Unfinished::PassToHandler).keep_for(Duration::MAX);
+    let app = interrupted(&layer, &["a"]).await;
+    let (id, attempt) = store.unfinished(1).await.unwrap()[0];
+    let an_hour_later = async || {
+        let old = Attempt::new(attempt.fingerprint, now() - HOUR, attempt.expires_at);
+        let token = layer.recovery().lock(&id).await.unwrap().unwrap().lease().fencing_token();
+        let old = old.with_latest_at(Some(old.started_at));
+        store.begin(&id, old, Existing::Replace, token).await.unwrap();
+        sleep(MINUTE).await;
+    };
+
+    an_hour_later().await;
+    assert_eq!(send(&app, keyed("a"), "").await.status(), 504);
+    assert_eq!(abort_all(&layer).await, [WriteResult::Superseded]);
+    assert_eq!(store.unfinished(9).await.unwrap().len(), 1);
+
+    an_hour_later().await;
+    assert_eq!(abort_all(&layer).await, [WriteResult::Stored]);
+    assert!(store.unfinished(9).await.unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
+    let id: RecordId = "ab".repeat(32).parse().unwrap();
+    for (policy, expires_at, expected) in [
+        (Unfinished::PassToHandler, now() - HOUR + MONTH, WriteResult::Stored),
+        (Unfinished::PassToHandler, now() - 60 + MONTH, WriteResult::Superseded),
+        (Unfinished::PassToHandler, u64::MAX, WriteResult::Superseded),
+        (Unfinished::Refuse, u64::MAX, WriteResult::Stored),
+    ] {
+        let store = Store::default();
+        let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), now() - HOUR, expires_at);
+        store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
+        assert_eq!(abort_all(&once(&store).on_unfinished(policy)).await, [expected], "{policy:?}");
+        for (_, left) in store.unfinished(1).await.unwrap() {
+            let ages_from_now_on = left.latest_at.is_some_and(|time| time <= now());
+            assert!(ages_from_now_on && left.idle_for() < 15 * MINUTE, "{left:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_reaches_a_request_behind_any_number_that_nobody_settles() {
+    let store = Store::new(MemoryRecords::new().max_records(20_000));
+    for number in 0..10_001 {
+        let id = format!("{number:064x}").parse().unwrap();
+        let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), number, u64::MAX);
+        store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
+    }
+    let mut calls = 0;
+    let task = once(&store).recovery().run(15 * MINUTE, |_, _| {
+        calls += 1;
+        async { Ok(()) }
+    });
+    assert!(timeout(MINUTE / 2, task).await.is_err());
+    assert_eq!(calls, 10_001);
 }
 
 #[tokio::test]

@@ -38,7 +38,8 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         Record::new(fingerprint, status, headers, body, now + keep_for)
             .with_trailers([trailer].into_iter().collect())
     };
-    let attempt = |started_at| Attempt::new(fingerprint, started_at, now + 60);
+    let attempt =
+        |started_at| Attempt::new(fingerprint, started_at, now + 60).with_latest_at(Some(now));
     let token = |token| Some(FencingToken::new(token));
     let begin = async |existing, token| store.begin(&id, attempt(now), existing, token).await;
     let begun = async |token| begin(Existing::Replace, token).await.unwrap();
@@ -64,6 +65,9 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         let kept = begin(Existing::Keep, later).await.unwrap();
         assert_eq!(kept, superseded, "an attempt that the request has not seen stays");
     }
+    let undated = attempt(now).with_latest_at(None);
+    assert_eq!(store.begin(&id, undated, Existing::Replace, None).await.unwrap(), written);
+    assert_eq!(unfinished(9).await, [(id, undated)], "no outdated time stays");
     for plain in [None, None, token(7), token(7)] {
         assert_eq!(begun(plain).await, written, "an attempt is replaced with the same token");
     }

@@ -5,11 +5,12 @@ use axum::body::Body;
 use axum::routing::post;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::Redlock;
-use redlock_tests::{Log, own_process};
+use redlock_tests::{Log, eventually, own_process};
 use tower::ServiceExt;
 use tower_redlock::idempotency::{EXPIRES_IN, EventId, IdempotencyLayer, Unfinished};
 use tower_redlock::{LockScope, RedlockLayer};
 
+use crate::default_callers::interrupt;
 use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, once, send};
 
@@ -71,6 +72,30 @@ async fn a_delivery_is_locked_out_while_another_one_is_handled() {
     assert_eq!(problem(second).await["status"], 503);
     work.gate.open();
     assert_eq!((first.await.unwrap().status(), work.times()), (StatusCode::CREATED, 1));
+}
+
+/// A 410 tells many senders to switch the endpoint off.
+#[tokio::test]
+async fn an_event_whose_status_alone_is_stored_gets_that_status() {
+    let id = HeaderName::from_static("webhook-id");
+    let delivery = |event: &str| Request::post("/").header(&id, event);
+    let work = Work::ungated();
+    let layer = once(&Store::default()).webhooks(EventId::header(id.clone())).max_response_body(0);
+    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    for (event, status) in [("settled", StatusCode::OK), ("refused", StatusCode::FORBIDDEN)] {
+        interrupt(&app, delivery(event)).await;
+        let (id, _) = recovery.unfinished(1).await.unwrap()[0];
+        let lock = async || recovery.lock(&id).await.unwrap();
+        let request = eventually(crate::TIMEOUT, "the lock is free", lock).await;
+        request.complete_without_body(status).await.unwrap();
+    }
+    assert_eq!(text(send(&app, delivery("too-large"), "").await).await, "3");
+    for (event, status) in [("settled", 200), ("refused", 403), ("too-large", 201)] {
+        let again = send(&app, delivery(event), "").await;
+        assert!(again.status() == status && is_replayed(&again), "{event}: {again:?}");
+        assert!(!again.headers().contains_key("number"), "it may describe the lost body");
+        assert_eq!((text(again).await, work.times()), (String::new(), 3));
+    }
 }
 
 #[tokio::test]
@@ -150,7 +175,7 @@ async fn a_delivery_whose_event_may_be_lost_is_logged_once_for_each_cause() {
     let first =
         tokio::spawn(async move { send(&running, Request::post("/"), r#"{"id":1}"#).await });
     work.gate.entered().await;
-    check(r#"{"id":1}"#, 503, Some("Locked")).await;
+    check(r#"{"id":1}"#, 503, None).await;
     work.gate.open();
     first.await.unwrap();
     check(r#"{"id":1}"#, 201, None).await;

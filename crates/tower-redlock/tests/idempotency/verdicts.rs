@@ -1,0 +1,411 @@
+//! Whether the response of a request is stored, its attempt is kept, or its attempt is removed.
+
+use std::convert::Infallible;
+
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use futures_util::stream::Empty;
+use http::{HeaderMap, HeaderName, StatusCode};
+use http_body_util::{BodyExt, Full};
+use redlock_core::Redlock;
+use redlock_tests::{Log, own_process};
+use tokio::net::TcpListener;
+use tonic::transport::server::TcpIncoming;
+use tonic::transport::{Channel, Server};
+use tonic::{Code, Status};
+use tonic_health::pb::health_client::HealthClient;
+use tonic_health::pb::health_server::{Health, HealthServer};
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tower_redlock::LockScope;
+use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
+use tracing::Level;
+
+use self::Fate::{Kept, Removed, Stored};
+use crate::{Store, is_replayed, keyed, send};
+
+const SUCCESSES: [&str; 3] = ["201", "grpc 0", "trailer 0"];
+const REFUSALS: [&str; 7] = ["303", "401", "402", "422", "429", "grpc 9", "trailer 9"];
+const FAILURES: [&str; 6] = ["500", "503", "408", "grpc 4", "grpc 14", "trailer 13"];
+
+type Layer = IdempotencyLayer<Store>;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fate {
+    Stored,
+    Kept,
+    Removed,
+}
+
+fn response(answer: &str) -> Response {
+    let grpc = ("content-type", "application/grpc");
+    match answer.split_once(' ') {
+        None => answer.parse::<StatusCode>().unwrap().into_response(),
+        Some(("grpc", code)) => [grpc, ("grpc-status", code)].into_response(),
+        Some((_, code)) => {
+            let status = (HeaderName::from_static("grpc-status"), code.parse().unwrap());
+            let trailers = async { Some(Ok::<_, Infallible>(HeaderMap::from_iter([status]))) };
+            ([grpc], Body::new(Full::new(Bytes::from("x")).with_trailers(trailers))).into_response()
+        }
+    }
+}
+
+fn header<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
+    headers[name].to_str().unwrap()
+}
+
+/// Takes the steps in the header `steps`, and gives the answer in the header `answer`.
+async fn handler(record: PendingRecord, scope: LockScope, headers: HeaderMap) -> Response {
+    let (mut response, mut work) = (response(header(&headers, "answer")), None);
+    for step in header(&headers, "steps").split_whitespace() {
+        match step {
+            "ask" => _ = record.unfinished_since(),
+            "begin" => work = Some(record.begin_work()),
+            "finish" => response = work.take().unwrap().finish(response),
+            "discard" => response = record.discard(response),
+            "leave" => response = record.leave_unfinished(response),
+            "lock" => response = scope.lock("busy").await.map(drop).into_response(),
+            "commit" => {}
+            _ => panic!("no step `{step}`"),
+        }
+    }
+    response
+}
+
+/// Fails before the handler for the step `argument`, and after it for the step `commit`.
+async fn middleware(request: Request, next: Next) -> Response {
+    let steps = header(request.headers(), "steps");
+    if steps == "argument" {
+        return response(header(request.headers(), "answer"));
+    }
+    let commit_fails = steps.ends_with("commit");
+    let handled = next.run(request).await;
+    if commit_fails { response("500") } else { handled }
+}
+
+fn routes() -> Router {
+    let routes = Router::new().route("/", post(handler)).route("/other", post(handler));
+    routes.route_layer(from_fn(middleware))
+}
+
+async fn call(app: &Router, steps: &str, answer: &str) -> Response {
+    send(app, keyed("1").header("steps", steps).header("answer", answer), "").await
+}
+
+async fn unfinished(layer: &Layer) -> usize {
+    layer.detached().finished().await;
+    layer.recovery().unfinished(9).await.unwrap().len()
+}
+
+fn layer(policy: Unfinished) -> Layer {
+    crate::once(&Store::default()).shared_between_callers().on_unfinished(policy)
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Case {
+    policy: Unfinished,
+    /// An earlier attempt is unfinished.
+    is_retry: bool,
+    /// `record_if` excludes each response.
+    excludes: bool,
+    guesses_caller: bool,
+    /// The handler is below `nest_service`, where a 404 may be that of a router.
+    is_nested: bool,
+}
+
+const fn first(policy: Unfinished) -> Case {
+    Case { policy, is_retry: false, excludes: false, guesses_caller: false, is_nested: false }
+}
+
+const RETRY: Case = Case { is_retry: true, ..first(PassToHandler) };
+
+impl Case {
+    fn excluding(self) -> Self {
+        Self { excludes: true, ..self }
+    }
+
+    async fn fate(self, steps: &str, answer: &str) -> Fate {
+        let redlock = Redlock::in_memory();
+        let _busy = redlock.lock("busy").await.unwrap();
+        let store = Store::default();
+        let layer = IdempotencyLayer::new(redlock, store.clone());
+        let layer = if self.guesses_caller { layer } else { layer.shared_between_callers() };
+        let app = |layer: Layer| match self.is_nested {
+            true => Router::new().fallback_service(routes()).layer(layer),
+            false => routes().layer(layer),
+        };
+        let passing = layer.clone().on_unfinished(PassToHandler);
+        if self.is_retry {
+            call(&app(passing.clone()), "leave", "504").await;
+            assert_eq!(unfinished(&layer).await, 1);
+        }
+        let tested = layer.clone().on_unfinished(self.policy).record_if(move |_| !self.excludes);
+        call(&app(tested), steps, answer).await;
+        if unfinished(&layer).await == 1 {
+            return Kept;
+        }
+        if is_replayed(&call(&app(passing), "", "200").await) { Stored } else { Removed }
+    }
+
+    async fn check(self, steps: &[&str], answers: &[&str], expected: Fate) {
+        for (steps, answer) in
+            steps.iter().flat_map(|steps| answers.iter().map(move |a| (steps, a)))
+        {
+            assert_eq!(self.fate(steps, answer).await, expected, "{self:?}: {steps:?} {answer}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_did_nothing_is_removed_but_an_earlier_one_is_kept() {
+    let steps = ["discard", "begin discard", "begin discard finish", "lock"];
+    for policy in [Refuse, PassToHandler, Rerun] {
+        first(policy).check(&steps, &["201", "402", "503"], Removed).await;
+    }
+    RETRY.check(&steps, &["201", "402", "503"], Kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_the_handler_has_not_finished_is_kept() {
+    let steps = ["leave", "begin", "begin lock", "begin finish lock", "begin leave finish"];
+    for case in [first(Refuse), first(PassToHandler), RETRY] {
+        for case in [case, case.excluding()] {
+            case.check(&steps, &["201", "402", "503"], Kept).await;
+        }
+    }
+}
+
+/// Released programs let a client try another card in this way.
+#[tokio::test(start_paused = true)]
+async fn a_first_decline_that_record_if_excludes_frees_its_key() {
+    for policy in [Refuse, PassToHandler] {
+        first(policy).excluding().check(&["begin finish"], &REFUSALS[..6], Removed).await;
+    }
+}
+
+/// Released programs answer in this way on purpose, and no retry could finish their request.
+#[tokio::test(start_paused = true)]
+async fn a_first_failure_after_finish_is_stored_if_retries_are_refused() {
+    first(Refuse).check(&["begin finish", "begin finish commit"], &FAILURES, Stored).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_excluded_response_removes_an_attempt_without_work() {
+    for policy in [Refuse, PassToHandler] {
+        let steps = ["", "ask", "argument"];
+        first(policy).excluding().check(&steps, &["201", "402", "503"], Removed).await;
+        Case { guesses_caller: true, ..first(policy) }.check(&steps, &["401"], Removed).await;
+        Case { is_nested: true, ..first(policy) }.check(&steps, &["404"], Removed).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_if_does_not_erase_begun_work() {
+    for case in [first(Refuse), first(PassToHandler), RETRY].map(Case::excluding) {
+        case.check(&["begin finish"], &["201", "500", "408", "grpc 0", "grpc 14"], Kept).await;
+        case.check(&["begin finish commit"], &["201", "402"], Kept).await;
+    }
+    RETRY.excluding().check(&["", "ask", "argument", "begin finish"], &["402"], Kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_401_of_a_guessed_caller_does_not_erase_begun_work() {
+    for case in [first(Refuse), first(PassToHandler), RETRY] {
+        Case { guesses_caller: true, ..case }.check(&["begin finish"], &["401"], Kept).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_404_without_a_route_does_not_erase_begun_work() {
+    for case in [first(Refuse), first(PassToHandler), RETRY] {
+        Case { is_nested: true, ..case }.check(&["begin finish"], &["404"], Kept).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_success_is_stored() {
+    for case in [first(Refuse), first(PassToHandler), first(Rerun), RETRY] {
+        case.check(&["", "ask", "argument", "begin finish"], &SUCCESSES, Stored).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_that_the_handler_has_decided_on_is_stored() {
+    for case in [first(Refuse), first(PassToHandler), first(Rerun), RETRY] {
+        case.check(&["ask", "begin finish"], &REFUSALS, Stored).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_error_is_stored_while_no_work_was_done() {
+    for policy in [Refuse, PassToHandler, Rerun] {
+        for answers in [&REFUSALS[..], &FAILURES] {
+            first(policy).check(&["", "ask", "argument"], answers, Stored).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_that_knows_nothing_of_the_earlier_attempt_does_not_end_it() {
+    RETRY.check(&["argument", ""], &REFUSALS, Kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_in_a_retry_does_not_end_the_request() {
+    RETRY.check(&["argument", "", "ask", "begin finish"], &FAILURES, Kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_after_finish_does_not_end_a_request_that_a_retry_can_finish() {
+    first(PassToHandler).check(&["begin finish"], &FAILURES, Kept).await;
+    first(PassToHandler).check(&["begin finish commit"], &["201"], Kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_layer_that_reruns_requests_stores_each_finished_response() {
+    for case in [first(Rerun), Case { policy: Rerun, ..RETRY }] {
+        case.check(&["argument", "begin finish", "begin finish commit"], &FAILURES, Stored).await;
+    }
+    first(Rerun).excluding().check(&["begin finish"], &["201", "402", "500"], Removed).await;
+}
+
+/// Two layers with ids of their own.
+fn nested(outer: Layer) -> (Router, Layer, Layer) {
+    let (outer, inner) = (outer.service("outer"), layer(PassToHandler));
+    (routes().route_layer(inner.clone()).route_layer(outer.clone()), outer, inner)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outer_layer_stores_no_unknown_outcome() {
+    for (steps, answer) in [("begin", "502"), ("leave", "202"), ("begin finish commit", "201")] {
+        for decision in ["201", "402"] {
+            let (app, outer, inner) = nested(layer(PassToHandler));
+            call(&app, steps, answer).await;
+            assert_eq!((unfinished(&outer).await, unfinished(&inner).await), (1, 1), "{steps}");
+            assert_eq!(call(&app, "begin finish", decision).await.status().as_str(), decision);
+            assert_eq!((unfinished(&outer).await, unfinished(&inner).await), (0, 0), "{steps}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outer_layer_that_excludes_the_response_lets_retries_reach_the_inner_one() {
+    let (app, outer, inner) = nested(layer(Refuse).record_if(|response| response.status != 502));
+    let outermost = layer(PassToHandler).service("outermost");
+    let app = app.route_layer(outermost.clone());
+    assert_eq!(call(&app, "begin", "502").await.status(), 502);
+    let listed = [unfinished(&outermost).await, unfinished(&outer).await, unfinished(&inner).await];
+    assert_eq!(listed, [1, 0, 1]);
+    assert_eq!(call(&app, "begin finish", "201").await.status(), 201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_that_stays_unfinished_by_mistake_is_logged_once_for_each_route_and_cause() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let redlock = Redlock::in_memory();
+    let _busy = redlock.lock("busy").await.unwrap();
+    let layer = IdempotencyLayer::new(redlock, Store::default()).shared_between_callers();
+    let layer = layer.on_unfinished(PassToHandler).record_if(|response| response.status != 202);
+    let app = routes().route_layer(layer.clone());
+    let rerun = routes().route_layer(self::layer(Rerun));
+    for (app, path, steps, answer, warning) in [
+        (&app, "/", "begin finish", "201", None),
+        (&app, "/", "begin finish", "402", None),
+        (&app, "/", "begin", "502", None),
+        (&app, "/", "begin", "grpc 14", None),
+        (&app, "/", "begin lock", "201", None),
+        (&app, "/", "begin leave", "201", None),
+        (&app, "/", "begin leave finish", "502", None),
+        (&app, "/", "begin discard finish", "502", None),
+        (&app, "/", "begin", "201", Some("`WorkGuard::finish`")),
+        (&app, "/", "begin", "200", None),
+        (&app, "/other", "begin", "201", Some("route=\"/other\"")),
+        (&rerun, "/", "begin", "201", Some("`WorkGuard::finish`")),
+        (&app, "/", "begin finish commit", "201", Some("a server error")),
+        (&app, "/", "begin finish", "202", Some("`record_if`")),
+        (&app, "/", "begin finish lock", "201", Some("a lock was refused")),
+    ] {
+        let earlier = log.text().len();
+        for _ in 0..2 {
+            let request = keyed(&fastrand::u64(..).to_string()).uri(path);
+            send(app, request.header("steps", steps).header("answer", answer), "").await;
+        }
+        let logged = log.text().split_off(earlier);
+        assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{steps}: {logged}");
+        assert!(logged.contains(warning.unwrap_or_default()), "{steps}: {logged}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_failure_that_is_stored_after_finish_is_logged_with_its_id() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let layer = layer(Refuse);
+    let pay = async |record: PendingRecord| {
+        record.begin_work().finish((StatusCode::BAD_GATEWAY, record.id().to_string()))
+    };
+    let app = routes().route("/pay", post(pay)).route_layer(layer);
+    assert_eq!(call(&app, "", "500").await.status(), 500);
+    for key in ["a", "b", "a"] {
+        let id = crate::support::text(send(&app, keyed(key).uri("/pay"), "").await).await;
+        assert_eq!(log.lines(&id).len(), 1, "{}", log.text());
+    }
+    assert_eq!(log.text().lines().count(), 2, "{}", log.text());
+}
+
+/// Charges once, and loses the answer of the provider. The metadata `fails` stands for an argument that fails.
+#[derive(Debug)]
+struct Payments;
+
+#[tonic::async_trait]
+impl Health for Payments {
+    async fn check(
+        &self,
+        request: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<HealthCheckResponse>, Status> {
+        if let Some(code) = request.metadata().get("fails") {
+            return Err(Status::new(Code::from_bytes(code.as_bytes()), "before the handler"));
+        }
+        let record: &PendingRecord = request.extensions().get().unwrap();
+        let work = record.begin_work();
+        record.unfinished_since().ok_or_else(|| Status::deadline_exceeded("no answer"))?;
+        work.finish(Ok(tonic::Response::new(HealthCheckResponse::default())))
+    }
+
+    type WatchStream = Empty<Result<HealthCheckResponse, Status>>;
+
+    async fn watch(
+        &self,
+        _: tonic::Request<HealthCheckRequest>,
+    ) -> Result<tonic::Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented(""))
+    }
+}
+
+#[tokio::test]
+async fn an_error_of_tonic_in_a_retry_does_not_hide_the_payment() {
+    let layer = layer(PassToHandler).lock(|lock| Ok(lock.wait(crate::TIMEOUT))).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let channel = Channel::from_shared(format!("http://{}", listener.local_addr().unwrap()));
+    let server = Server::builder().layer(layer).add_service(HealthServer::new(Payments));
+    tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+    let client = HealthClient::new(channel.unwrap().connect().await.unwrap());
+    let pay = async |fails: Option<Code>| {
+        let mut request = tonic::Request::new(HealthCheckRequest::default());
+        request.metadata_mut().insert("idempotency-key", 1.into());
+        if let Some(code) = fails {
+            request.metadata_mut().insert("fails", i32::from(code).into());
+        }
+        client.clone().check(request).await.map_or_else(|status| status.code(), |_| Code::Ok)
+    };
+    assert_eq!(pay(None).await, Code::DeadlineExceeded);
+    for code in [Code::Unavailable, Code::Internal, Code::ResourceExhausted] {
+        assert_eq!(pay(Some(code)).await, code);
+    }
+    assert_eq!([pay(None).await, pay(Some(Code::Internal)).await], [Code::Ok; 2]);
+}
