@@ -31,6 +31,7 @@ mod refused_locks;
 #[cfg(feature = "sqlite")]
 mod released_records;
 mod service;
+mod store_calls;
 mod stored_bodies;
 mod stored_outcomes;
 mod stores;
