@@ -13,14 +13,13 @@ use tower_service::Service;
 
 use super::EXPIRES_IN;
 use super::body::BufferedBody;
-use super::entries::{Alias, Earlier, EarlierRules, Identities, Identity};
+use super::entries::{Entries, Identity};
 use super::identity::credentials::Owner;
-use super::identity::record_id::RecordId;
 use super::outcome::Outcome;
 use super::pending::PendingRecord;
 use super::settings::{Settings, Unfinished};
 use super::store::record::publish_expiry;
-use super::store::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
+use super::store::{Attempt, Begun, Entry, RecordStore, WriteResult};
 use super::warnings::log_stored_failure;
 use super::writes::{abort, begin_in_time, end};
 use crate::lock::LockScope;
@@ -30,7 +29,7 @@ use crate::work::verdict::{Answer, Facts, Verdict};
 use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
-/// Handles one request and stores its response. The identities are a field, so that no request can
+/// Handles one request and stores its response. The ids are a field, so that no request can
 /// run unrecorded because a layer in between lost them.
 pub(super) struct Recorder<S, T> {
     pub(super) inner: S,
@@ -42,9 +41,7 @@ pub(super) struct Recorder<S, T> {
 #[derive(Clone)]
 pub(super) struct Recording {
     pub(super) settings: Arc<Settings>,
-    pub(super) identities: Identities,
-    /// `None` unless the request needs a stand-in for instances that do not name its caller.
-    pub(super) earlier: Option<EarlierRules>,
+    pub(super) entries: Entries,
     /// The store had no entry before the lock was acquired.
     pub(super) is_new: bool,
     /// The handler has begun, and its attempt was not removed.
@@ -85,14 +82,8 @@ where
                 }
                 ControlFlow::Break(response) => Ok(response),
             };
-            let Recording { settings, identities, earlier, may_have_worked, scope, .. } = recording;
-            let policy = settings.on_unfinished;
-            identities.end(&*store, policy, &scope).await;
-            if let Some(earlier) = earlier {
-                // This policy stores no attempt, so a slow store may still be saving the response.
-                let may_be_saving = may_have_worked && policy == Unfinished::Rerun;
-                earlier.end(&*store, identities.id(), may_be_saving, policy, &scope).await;
-            }
+            let Recording { settings, entries, may_have_worked, scope, .. } = recording;
+            entries.end(&*store, may_have_worked, settings.on_unfinished, &scope).await;
             response
         })
     }
@@ -105,11 +96,11 @@ impl Recording {
         store: &Arc<T>,
     ) -> Step<B, (Identity, PendingRecord)> {
         // Before the rules are chosen, because the first lookup may have chosen the others.
-        let is_new = self.is_new && self.has_one_entry();
-        let identified = identify(&**store, self.identities, self.earlier).await;
+        let is_new = self.is_new && self.entries.is_one();
         let identity;
-        (identity, self.identities, self.earlier) = available(&self.settings, identified)?;
-        let Self { settings, identities, earlier, work, scope, .. } = &*self;
+        (identity, self.entries) =
+            available(&self.settings, self.entries.identify(&**store).await)?;
+        let Self { settings, entries, work, scope, .. } = &*self;
         let Identity { id, fingerprint, owner, .. } = identity;
         let token = scope.token(&id.lock_key());
         let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
@@ -140,25 +131,17 @@ impl Recording {
         {
             return refuse(settings, refusal);
         }
-        let alias = match free_alias(&**store, settings, identities.alias, id).await {
-            Ok(alias) => alias,
-            Err(refusal) => return refuse(settings, refusal),
+        let rest = match entries.before_attempt(&**store, &record, scope).await {
+            Ok(rest) => rest,
+            Err(rejection) => return refuse(settings, rejection),
         };
-        if let Some(earlier) = earlier
-            && let Err(rejection) = earlier.begin(&**store, &record, scope).await
-        {
-            return refuse(settings, rejection);
-        }
         if stores_attempts {
             let begun = available(settings, begin_in_time(store, &record, true, scope).await)?;
             if !matches!(begun, Begun::Stored) {
                 return self.superseded(&**store, &identity, &record).await;
             }
         }
-        // After the attempt, so that a request that finds the alias finds the attempt too.
-        if let Some((alias, existing)) = alias
-            && let Err(rejection) = alias.begin(&**store, id, &record, existing, scope).await
-        {
+        if let Err(rejection) = rest.store(&**store, &record, scope).await {
             abort(store, &record, scope).await;
             return refuse(settings, rejection);
         }
@@ -182,14 +165,10 @@ impl Recording {
         refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
     }
 
-    fn has_one_entry(&self) -> bool {
-        self.identities.is_one() && self.earlier.is_none()
-    }
-
     /// Remembers that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
     fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
         publish_expiry(expires_at, response);
-        if self.has_one_entry() {
+        if self.entries.is_one() {
             self.scope.release_in_background();
         }
     }
@@ -320,20 +299,6 @@ fn route(_: &Extensions) -> (Option<String>, bool) {
     (None, true)
 }
 
-/// Returns the identity under which the store has the request, or is to have it. Also returns all identities under the same
-/// rules, and the earlier rules if they need a stand-in.
-pub(super) async fn identify(
-    store: &impl RecordStore,
-    identities: Identities,
-    earlier: Option<EarlierRules>,
-) -> Result<(Identity, Identities, Option<EarlierRules>), BoxError> {
-    let (identities, earlier) = match earlier {
-        Some(earlier) if earlier.apply(store, identities.id()).await? => (earlier.0, None),
-        earlier => (identities, earlier),
-    };
-    Ok((identities.stored(store).await?, identities, earlier))
-}
-
 /// Looks up an earlier request with this id, and goes on as [`replay`].
 async fn find<B>(
     store: &impl RecordStore,
@@ -370,27 +335,6 @@ pub(super) fn replay<B>(
         settings.warnings.other_content(&request.id);
     }
     ControlFlow::Break(response)
-}
-
-/// Returns the alias that the request has to store, or its refusal if it was sent with an earlier token.
-async fn free_alias(
-    store: &impl RecordStore,
-    settings: &Settings,
-    alias: Option<Alias>,
-    id: RecordId,
-) -> Result<Option<(Alias, Existing)>, Rejection> {
-    let Some(alias) = alias else { return Ok(None) };
-    match alias.find(store, id).await.map_err(Rejection::records_unavailable)? {
-        Earlier::None(existing) => Ok(existing.map(|existing| (alias, existing))),
-        Earlier::Finished => Err(Rejection::other_credentials()),
-        // Refused even with `PassToHandler`, because the handler would get another id, and could not look up the
-        // earlier work.
-        Earlier::Interrupted(earlier) => {
-            settings.warnings.interrupted(earlier);
-            // Without the id, because the token that has led to it is not verified.
-            Err(Rejection::outcome_unknown())
-        }
-    }
 }
 
 /// Continues with the answer of the store.

@@ -12,9 +12,9 @@ use http_body::Body;
 use tower_service::Service;
 
 use super::body::{BufferedBody, ResponseBody};
-use super::entries::{EarlierRules, Identities, Identity};
+use super::entries::{Entries, Identity};
 use super::identity::record_id::RecordId;
-use super::recorder::{Recorder, Recording, identify, replay};
+use super::recorder::{Recorder, Recording, replay};
 use super::settings::Settings;
 use super::store::admission::Turn;
 use super::store::{Entry, RecordStore};
@@ -93,7 +93,7 @@ where
                 Ok(body) => body.into_parts(),
                 Err(rejection) => return rejected(rejection),
             };
-            let (ids, earlier) = match early {
+            let ids = match early {
                 Some(ids) => ids,
                 None => match settings.ids(&parts, &bytes) {
                     Ok(None) => {
@@ -103,10 +103,8 @@ where
                     Err(rejection) => return rejected(rejection),
                 },
             };
-            let identities = Identities::new(ids, &settings, &parts, &bytes);
-            let earlier =
-                earlier.map(|ids| EarlierRules(Identities::new(ids, &settings, &parts, &bytes)));
-            let (identity, found) = match look_up(&*store, identities, earlier).await {
+            let entries = Entries::new(ids, &settings, &parts, &bytes);
+            let (identity, found) = match look_up(&*store, entries).await {
                 Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
@@ -116,8 +114,7 @@ where
                 ControlFlow::Continue(attempt) => attempt.is_none(),
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
-            let mut keys = identities.lock_keys();
-            keys.extend(earlier.iter().flat_map(|earlier| earlier.0.lock_keys()));
+            let keys = entries.lock_keys();
             let work = Work::new(settings.responder.refuses_with_503());
             parts.extensions.insert(work.clone());
             // `Recorder` sets the final id.
@@ -128,15 +125,8 @@ where
                 is_locked = true;
                 let scope = scope.clone();
                 let settings = Arc::clone(&settings);
-                let recording = Recording {
-                    settings,
-                    identities,
-                    earlier,
-                    is_new,
-                    may_have_worked: false,
-                    work,
-                    scope,
-                };
+                let recording =
+                    Recording { settings, entries, is_new, may_have_worked: false, work, scope };
                 Recorder { inner, store, recording }
             })
             .await?;
@@ -160,14 +150,13 @@ where
 /// Returns the identity and the entry of a request. These are the only calls that wait for admission.
 async fn look_up(
     store: &impl RecordStore,
-    identities: Identities,
-    earlier: Option<EarlierRules>,
+    entries: Entries,
 ) -> Result<(Identity, Option<Entry>), BoxError> {
     let mut turn = match store.admission() {
         Some(admission) => Some(admission.turn().await?),
         None => None,
     };
-    let (identity, ..) = identify(store, identities, earlier).await?;
+    let (identity, _) = entries.identify(store).await?;
     turn.iter_mut().for_each(Turn::begin_last_lookup);
     let found = in_time(store.peek(&identity.id)).await?;
     turn.into_iter().for_each(Turn::answered);

@@ -3,6 +3,7 @@
 mod alias;
 mod earlier;
 mod matching;
+mod request;
 
 use std::borrow::Cow;
 
@@ -10,8 +11,8 @@ use bytes::Bytes;
 use http::request::Parts;
 use redlock_core::Key;
 
-pub(super) use self::alias::{Alias, Earlier};
-pub(super) use self::earlier::EarlierRules;
+pub(super) use self::alias::Alias;
+pub(super) use self::request::Entries;
 use super::identity::caller::{Caller, Callers};
 use super::identity::credentials::Owner;
 use super::identity::fingerprint::Fingerprint;
