@@ -49,7 +49,7 @@ impl Orders for SqliteOrders {
     ) -> Result<Option<Order>, BoxError> {
         let query = sqlx::query_as(OPEN_PAYMENT).bind(id).bind(&buyer.0);
         let query = query.bind(&payment.reference).bind(&payment.card);
-        // SQLite commits after the last row, and `fetch_optional` would not wait for that.
+        // SQLite commits after the last row, so `fetch_optional` would miss a commit that fails.
         let row = query.fetch_all(&self.0).await?.pop();
         Ok(row.map(|(cents, reference, card, is_paid)| Order {
             cents,
