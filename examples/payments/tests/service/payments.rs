@@ -108,6 +108,42 @@ async fn a_retry_looks_its_charge_up_and_does_not_send_it_again() {
 }
 
 #[tokio::test]
+async fn a_retry_that_is_rejected_before_the_handler_does_not_hide_the_charge() {
+    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let service = Service::start(&mut with_provider(&database, &provider));
+    provider.answer(500);
+    assert_eq!(service.pay("k", "alice", 10).await.status, 502);
+    let invalid = service.request(Method::POST, "/payments").header("idempotency-key", "k");
+    let invalid = invalid.header("x-provider-delay", "soon");
+    let invalid = invalid.json(&json!({ "account": "alice", "amount_cents": 10 }));
+    assert_eq!(answer(invalid).await.status, 400);
+    provider.answer_lookups(200);
+    assert_eq!(service.pay("k", "alice", 10).await.status, 201);
+    assert_eq!(service.balance().await, (99_990, 1));
+}
+
+#[tokio::test]
+async fn after_an_outage_of_the_provider_an_abandoned_payment_ends_as_charged_or_declined() {
+    for (decision, available) in [(201, 99_990), (402, 100_000)] {
+        let (database, provider) = (Database::sqlite(), Provider::start().await);
+        let service =
+            Service::start(with_provider(&database, &provider).env("PAYMENTS_RECOVERY", "100ms"));
+        provider.answer(503);
+        assert_eq!(service.pay("k", "alice", 10).await.status, 502);
+        provider.answer(decision);
+        let payment = format!("/payments/{}", provider.requests(1).await[0]);
+        eventually(TIMEOUT, "the recovery ends the payment", async || {
+            service.get(&payment).await.body["status"] != "in_progress"
+        })
+        .await;
+        let late = service.pay("k", "alice", 10).await;
+        assert_eq!((late.status, late.replayed), (decision, true));
+        let rest = service.withdraw("k", "alice", available).await;
+        assert_eq!(rest.body["balance_cents"], 0, "no money stays reserved: {rest:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_next_process_finishes_the_charge_of_a_killed_one_without_a_retry() {
     for database in Database::both().await {
         let provider = Provider::start().await;
