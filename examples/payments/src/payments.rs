@@ -10,7 +10,7 @@ use tower_redlock::idempotency::PendingRecord;
 use crate::app::App;
 use crate::extract::{IdempotencyKey, JsonObject, Name, check_amount};
 use crate::problem::{Problem, Result};
-use crate::provider::ProviderDelay;
+use crate::provider::Faults;
 use crate::store::{NewPayment, Payment, in_time};
 
 /// Charges an account once per idempotency key. The layer holds the lock of that key, so no other request
@@ -20,7 +20,7 @@ pub(crate) async fn pay(
     IdempotencyKey { tenant, key }: IdempotencyKey,
     record: PendingRecord,
     scope: LockScope,
-    ProviderDelay(delay): ProviderDelay,
+    faults: Faults,
     JsonObject(new): JsonObject<NewPayment>,
 ) -> Result<Response> {
     check_amount(new.amount_cents)?;
@@ -34,7 +34,7 @@ pub(crate) async fn pay(
         Err(refused) if refused.status.is_client_error() => return work.finish(Err(refused)),
         payment => payment?,
     };
-    let response = charge(&app, &record, payment, delay).await?;
+    let response = charge(&app, &record, payment, faults).await?;
     Ok(work.finish(response))
     // ANCHOR_END: pay
 }
@@ -45,13 +45,13 @@ pub(crate) async fn charge(
     App { store, provider, .. }: &App,
     record: &PendingRecord,
     mut payment: Payment,
-    delay: Option<u64>,
+    faults: Faults,
 ) -> Result<Response> {
     // ANCHOR: charge
     // An interrupted attempt may have charged the account. The provider would ignore
     // a second charge with the same id, but only while it remembers that id.
     let was_charged = record.unfinished_since().is_some() && provider.has_charge(&payment).await?;
-    let response = if was_charged || provider.charge(&payment, delay).await? {
+    let response = if was_charged || provider.charge(&payment, faults).await? {
         payment.status = "charged".into();
         (StatusCode::CREATED, Json(&payment)).into_response()
     } else {

@@ -13,27 +13,36 @@ use tower_redlock::idempotency::HEADER;
 use crate::problem::{Problem, Result};
 use crate::store::Payment;
 
-/// The duration of a simulated charge in milliseconds.
 const DELAY: &str = "x-provider-delay";
+const LOSE_ANSWERS: &str = "x-provider-lose-answers";
 pub(crate) const MAX_DELAY_MS: u64 = 30_000;
 
-/// The value of the header `x-provider-delay`, for demonstrations. Only a simulated provider obeys it.
-#[derive(Debug)]
-pub(crate) struct ProviderDelay(pub(crate) Option<u64>);
+/// The faults that the headers of a request ask for, for demonstrations. Only a simulated provider obeys them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Faults {
+    /// The duration of the charge.
+    pub(crate) delay_ms: Option<u64>,
+    /// The provider charges, but never confirms this payment. Only a lookup finds the charge.
+    pub(crate) lose_answers: bool,
+}
 
-impl<S: Sync> FromRequestParts<S> for ProviderDelay {
+impl<S: Sync> FromRequestParts<S> for Faults {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
-        let Some(value) = parts.headers.get(DELAY) else { return Ok(Self(None)) };
-        let value = value.to_str().unwrap_or_default();
-        if let Ok(delay @ ..=MAX_DELAY_MS) = value.parse::<u64>() {
-            return Ok(Self(Some(delay)));
-        }
-        let detail = format!(
-            "the header `{DELAY}` must be milliseconds from 0 to {MAX_DELAY_MS}: `{value}`"
-        );
-        Err(Problem::new(StatusCode::BAD_REQUEST, detail))
+        let header = |name| parts.headers.get(name).map(|value| value.to_str().unwrap_or_default());
+        let invalid = |name: &str, expected: &str, value: &str| {
+            let detail = format!("the header `{name}` must be {expected}: `{value}`");
+            Problem::new(StatusCode::BAD_REQUEST, detail)
+        };
+        let delay_ms = header(DELAY).map(|value| match value.parse::<u64>() {
+            Ok(delay @ ..=MAX_DELAY_MS) => Ok(delay),
+            _ => Err(invalid(DELAY, &format!("milliseconds from 0 to {MAX_DELAY_MS}"), value)),
+        });
+        let lose_answers = header(LOSE_ANSWERS).map_or(Ok(false), |value| {
+            value.parse().map_err(|_| invalid(LOSE_ANSWERS, "`true` or `false`", value))
+        });
+        Ok(Self { delay_ms: delay_ms.transpose()?, lose_answers: lose_answers? })
     }
 }
 
@@ -55,12 +64,15 @@ impl Provider {
     }
 
     /// Charges a payment once, even if it is called again. Returns `false` if the provider declines the charge.
-    pub(crate) async fn charge(&self, payment: &Payment, delay: Option<u64>) -> Result<bool> {
+    pub(crate) async fn charge(&self, payment: &Payment, faults: Faults) -> Result<bool> {
         let charge = json!({ "account": payment.account, "amount_cents": payment.amount_cents });
         for pause_ms in [100, 200, 0] {
             let mut request = self.http.post(&self.charges_url).header(HEADER, &payment.payment_id);
-            if let Some(delay) = delay {
+            if let Some(delay) = faults.delay_ms {
                 request = request.header(DELAY, delay);
+            }
+            if faults.lose_answers {
+                request = request.header(LOSE_ANSWERS, "true");
             }
             match request.json(&charge).send().await.map(|response| response.status()) {
                 Ok(status) if status.is_success() => return Ok(true),

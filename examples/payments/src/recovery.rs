@@ -2,6 +2,7 @@
 //!
 //! A process that dies after a charge and before its booking leaves the payment in progress. A retry by the
 //! client finishes the payment. If no retry arrives, the recovery finishes it, under the same lock as a request.
+//! If the provider has no charge yet, the recovery sends it, so an abandoned payment also ends as charged or declined.
 
 use std::error::Error;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tower_redlock::idempotency::{RecordId, Recovery, SqlRecords};
 
 use crate::app::App;
 use crate::payments::charge;
+use crate::provider::Faults;
 use crate::store::{Payment, in_time, payment_of};
 
 /// The number of payments that are finished concurrently, so that a slow payment does not delay the others.
@@ -40,15 +42,18 @@ async fn recover_payment(
     recovery: &Recovery<SqlRecords>,
     id: RecordId,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    // `None` if the request is still running, or has finished.
+    // ANCHOR: recover
+    // The recovery takes the lock of the request, and calls `charge` as a retry does.
+    // It gets `None` if the request is still running, or has finished.
     let Some(attempt) = recovery.lock(&id).await? else { return Ok(()) };
     let payment = in_time(payment_of(&app.store.pool, id)).await?;
     let Some(payment) = payment.filter(Payment::is_in_progress) else { return Ok(()) };
     let charged = tokio::select! {
         biased;
         reason = attempt.lease().lost() => return Err(format!("the lock was lost: {reason}").into()),
-        charged = charge(app, attempt.record(), payment, None) => charged,
+        charged = charge(app, attempt.record(), payment, Faults::default()) => charged,
     };
+    // ANCHOR_END: recover
     charged.map_err(|problem| problem.detail)?;
     tracing::info!(%id, "finished an interrupted payment");
     Ok(())

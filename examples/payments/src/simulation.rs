@@ -1,6 +1,6 @@
 //! A simulated payment provider, which can be slow and can fail. It keeps its charges in memory.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tower_redlock::idempotency::HEADER;
 
 use crate::extract::JsonObject;
 use crate::problem::{self, Problem, Result};
-use crate::provider::{MAX_DELAY_MS, ProviderDelay};
+use crate::provider::{Faults, MAX_DELAY_MS};
 
 /// The behavior of the simulated provider. `PUT /behavior` changes it.
 #[derive(clap::Args, Clone, Copy, Debug, Default, Deserialize)]
@@ -40,6 +40,8 @@ struct Simulation {
     behavior: Behavior,
     /// Charges by payment id.
     charges: HashMap<String, Charge>,
+    /// The ids of the payments whose answers are lost.
+    unanswered: HashSet<String>,
     /// Requests for a charge, including repeated and failed ones.
     requests: u64,
 }
@@ -72,7 +74,7 @@ pub(crate) async fn serve(
 
 async fn charge(
     State(simulation): State<Shared>,
-    ProviderDelay(delay): ProviderDelay,
+    faults: Faults,
     headers: HeaderMap,
     JsonObject(charge): JsonObject<Charge>,
 ) -> Result<(StatusCode, Json<Value>), StatusCode> {
@@ -83,7 +85,7 @@ async fn charge(
         simulation.requests += 1;
         simulation.behavior
     };
-    tokio::time::sleep(Duration::from_millis(delay.unwrap_or(behavior.latency_ms))).await;
+    tokio::time::sleep(Duration::from_millis(faults.delay_ms.unwrap_or(behavior.latency_ms))).await;
     if fastrand::f64() < behavior.fail_before {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
@@ -91,6 +93,13 @@ async fn charge(
     let charged = simulation.charges.entry(payment_id.into()).or_insert_with(|| charge.clone());
     if *charged != charge {
         return Err(StatusCode::UNPROCESSABLE_ENTITY);
+    }
+    if faults.lose_answers {
+        simulation.unanswered.insert(payment_id.into());
+    }
+    if simulation.unanswered.contains(payment_id) {
+        // A gateway in front of the provider sends this status if it gets no answer.
+        return Err(StatusCode::GATEWAY_TIMEOUT);
     }
     if fastrand::f64() < behavior.fail_after {
         return Err(StatusCode::INTERNAL_SERVER_ERROR);

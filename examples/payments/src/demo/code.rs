@@ -11,9 +11,10 @@ use serde::Serialize;
 const BEGIN: &str = "// ANCHOR: ";
 const END: &str = "// ANCHOR_END: ";
 
-const SOURCES: [(&str, &str); 6] = [
+const SOURCES: [(&str, &str); 7] = [
     ("src/app.rs", include_str!("../app.rs")),
     ("src/payments.rs", include_str!("../payments.rs")),
+    ("src/recovery.rs", include_str!("../recovery.rs")),
     ("src/demo/account_lock.rs", include_str!("account_lock.rs")),
     ("src/demo/data_loss.rs", include_str!("data_loss.rs")),
     ("src/demo/redis_servers.rs", include_str!("redis_servers.rs")),

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use crate::app::App;
 use crate::extract::{IdempotencyKey, JsonObject, check_amount};
 use crate::problem::{Problem, Result};
-use crate::provider::ProviderDelay;
+use crate::provider::Faults;
 use crate::store::{NewPayment, Payment, Store, book, check_balance, in_time};
 use crate::telemetry;
 
@@ -30,7 +30,7 @@ pub(super) fn routes(app: &App) -> Router<App> {
 async fn pay(
     State(App { store, provider, .. }): State<App>,
     key: IdempotencyKey,
-    ProviderDelay(delay): ProviderDelay,
+    faults: Faults,
     JsonObject(new): JsonObject<NewPayment>,
 ) -> Result<Response> {
     check_amount(new.amount_cents)?;
@@ -41,7 +41,7 @@ async fn pay(
     // THE BUG: until the first request has saved its payment, every
     // duplicate passes the check above, and charges the account too.
     let payment = with_new_id(&new);
-    let is_charged = provider.charge(&payment, delay).await?;
+    let is_charged = provider.charge(&payment, faults).await?;
     if is_charged {
         in_time(save(&store, &key, &payment)).await?;
     }

@@ -6,6 +6,9 @@ const seconds = (ms) => `${(ms / 1000).toFixed(1)} s`;
 const count = (number, noun) => `${number} ${noun}${number === 1 ? "" : "s"}`;
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const NO_ANSWER = "The service did not answer. Is it still running?";
+// The recovery runs every five seconds by default, so it is sometimes faster than the retry, and sometimes slower.
+const RETRY_AFTER_MS = 2000;
+const MAX_RETRIES = 5;
 
 // Each open page is a tenant, so visitors see only their own keys.
 const tenant = `page-${random()}`;
@@ -51,6 +54,8 @@ function chips(answers) {
     return create("span", `chip ${name === "201 charged" && times > 1 ? "bad" : tone}`, `${times} × ${name}`);
   });
 }
+
+const moment = (ms, text) => create("p", "moment", create("span", "note", seconds(ms)), text);
 
 function failure(answers) {
   const { status, body } = answers.find(({ status }) => status !== 423) ?? answers[0];
@@ -132,6 +137,26 @@ for (const button of document.querySelectorAll("[data-pay]")) {
     run(button, $("payments"), title, (...rest) => pay(button.dataset.pay, withoutLock, ...rest));
   };
 }
+
+$("interrupt").onclick = () => run($("interrupt"), $("interruptions"), "Simulated loss, for this payment only", async (payment, _answers, _received, responses) => {
+  const [began, headers] = [performance.now(), { "idempotency-key": `order-${random()}` }];
+  const note = (text) => responses.append(moment(performance.now() - began, text));
+  let answer = await post("/payments", payment, { ...headers, "x-provider-lose-answers": "true" });
+  if (answer.status !== 502) return failure([answer]);
+  note("The provider has charged, but its answers are lost. The client gets 502, and the money stays reserved.");
+  for (let retries = 0; retries < MAX_RETRIES; retries++) {
+    await sleep(RETRY_AFTER_MS);
+    answer = await post("/payments", payment, headers);
+    note(`The client retries with the same key, and gets ${answer.replayed ? "the stored " : ""}${answer.status}.`);
+    // The recovery holds the lock while it works on the payment.
+    if (answer.status !== 423) break;
+  }
+  if (answer.status !== 201) return failure([answer]);
+  // The provider never confirms this payment, so only a lookup leads to a 201. Only the recovery can have stored one.
+  const finder = answer.replayed ? "The recovery found the charge before the retry arrived" : "The retry found the charge at the provider";
+  return ["good", `Charged once: ${euros(payment.amount_cents)}.`, `${finder}, and booked it.`];
+});
+
 for (const button of document.querySelectorAll("[data-loss]")) {
   const without_quarantine = button.dataset.loss === "plain";
   const title = without_quarantine ? "Plain Redlock, without the quarantine" : "With the quarantine, which takes 4 seconds here";
@@ -139,7 +164,7 @@ for (const button of document.querySelectorAll("[data-loss]")) {
     const answer = await post("/demo/data-loss", { without_quarantine });
     if (answer.status !== 200) return failure([answer]);
     const { steps, two_holders } = answer.body;
-    responses.append(...steps.map(({ at_ms, text }) => create("p", "moment", create("span", "note", seconds(at_ms)), text)));
+    responses.append(...steps.map(({ at_ms, text }) => moment(at_ms, text)));
     if (two_holders) return ["bad", "Two holders.", "A and B could both withdraw the same money."];
     return ["good", "One holder at a time.", "Nobody else got the lock while A held it."];
   });
@@ -153,15 +178,24 @@ $("form").onsubmit = (event) => event.preventDefault();
 function highlight(code) {
   // `split` puts the matches at the odd positions.
   return code.split(/(\/\/.*|"[^"\n]*"|\b(?:let|if|else|match|return|await|async|fn)\b)/).map((part, index) => {
-    if (index % 2 === 0) return part;
-    return create("span", { "/": "comment", '"': "string" }[part[0]] ?? "keyword", part);
+    const kind = index % 2 === 0 ? "" : { "/": "comment", '"': "string" }[part[0]] ?? "keyword";
+    // A long expression may wrap before a method, and after a parenthesis or a part of a path.
+    const pieces = part.split(/(?=\.[a-z])|(?<=\(|::)(?!\))|(?<=[\w}]\/)/);
+    return create("span", kind, ...pieces.flatMap((piece, at) => (at ? [create("wbr", ""), piece] : [piece])));
   });
+}
+
+// Each line is a block, so that the rest of a wrapped line is indented further than its beginning.
+function codeLine(text) {
+  const line = create("span", "line", ...highlight(text), "\n");
+  line.style.setProperty("--indent", `${text.search(/\S|$/) + 2}ch`);
+  return line;
 }
 
 function showCode(id, title, names) {
   const figures = names.map((name) => {
     const { file, line, code } = excerpts[name];
-    const lines = Object.assign(create("pre", "", ...highlight(code)), { tabIndex: 0 });
+    const lines = create("pre", "", ...code.split("\n").map(codeLine));
     return create("figure", "", create("figcaption", "", `${file}, line ${line}`), lines);
   });
   $(id).replaceChildren(create("summary", "", title), ...figures);
@@ -254,18 +288,19 @@ async function start() {
   $("account").replaceChildren(...accounts.map((name) => create("option", "", name)));
   showCode("withdraw-code", "The code behind this button", ["account_lock"]);
   showPaymentCode();
+  showCode("interrupt-code", "The code that finds the charge", ["charge", "recover"]);
   showCode("loss-code", "The code behind these buttons", ["data_loss"]);
   showCode("servers-code", "The code that connects to the servers", ["servers"]);
   $("servers-code").hidden = locks !== "own";
   $("try-buttons").hidden = locks === "memory";
   $("servers-hint").append(...{
-    memory: ["If Redis is installed, this command adds three servers that you can stop and start: ", create("code", "", "cargo run -p payments -- --with-redis 3")],
+    memory: ["If Redis is installed, this command adds three servers that you can stop and start: ", create("code", "", "cargo run -p payments ", create("span", "unbroken", "-- --with-redis 3"))],
     servers: ["A lock needs the votes of a majority of the servers. Stop one of your servers, and try a payment."],
     own: ["A lock needs the votes of a majority of the servers. Stop one server, then two, and try a payment each time. A stopped server loses its data."],
   }[locks]);
   for (const button of document.querySelectorAll("[data-pay]")) button.disabled = false;
   for (const note of document.querySelectorAll(".not-local")) note.hidden = local_demo;
-  for (const control of document.querySelectorAll("#withdraw, #without-lock, [data-loss]")) control.disabled = !local_demo;
+  for (const control of document.querySelectorAll("#withdraw, #without-lock, #interrupt, [data-loss]")) control.disabled = !local_demo;
   listen();
   if (locks !== "memory") watchServers(locks === "own");
   await showLedger();

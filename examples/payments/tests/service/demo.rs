@@ -70,6 +70,33 @@ async fn twenty_copies_right_after_the_start_get_one_201_and_nineteen_423() {
 }
 
 #[tokio::test]
+async fn the_simulated_provider_charges_a_payment_and_loses_only_its_answers() {
+    let database = Database::sqlite();
+    let provider =
+        Service::start(command(&database).args(["provider", "--address", "127.0.0.1:0"]));
+    let settings = [("PAYMENTS_PROVIDER", &*provider.url), ("PAYMENTS_RECOVERY", "1h")];
+    let service = Service::start(command(&database).envs(settings));
+    let pay = async |key: &str, lose: &str| {
+        let request = service.request(Method::POST, "/payments").header("idempotency-key", key);
+        answer(request.header("x-provider-lose-answers", lose).json(&payment())).await
+    };
+    assert_eq!(pay("lost", "true").await.status, 502);
+    assert_eq!(pay("other", "false").await.status, 201);
+    let invalid = pay("invalid", "yes").await;
+    assert_eq!(invalid.status, 400);
+    assert!(invalid.body["detail"].as_str().unwrap().contains("`yes`"), "{invalid:?}");
+    let charged = provider.get("/charges").await.body;
+    assert_eq!(charged["charges"].as_object().unwrap().len(), 2);
+    assert_eq!(service.balance().await, (99_999, 1));
+
+    let retry = service.pay("lost", "alice", 1).await;
+    assert_eq!((retry.status, retry.replayed, service.balance().await), (201, false, (99_998, 2)));
+    assert_eq!(provider.get("/charges").await.body, charged, "the retry has sent no charge");
+    let id = retry.body["payment_id"].as_str().unwrap();
+    assert_eq!(provider.post("/charges", id, &payment()).await.status, 504, "only a lookup helps");
+}
+
+#[tokio::test]
 async fn without_redis_a_loss_of_data_gives_a_second_holder_only_without_the_quarantine() {
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PATH", ""));
@@ -155,7 +182,7 @@ async fn the_code_on_the_page_is_a_few_lines_of_the_source_files() {
     let database = Database::sqlite();
     let excerpts = Service::start(&mut command(&database)).get("/demo/code").await.body;
     let excerpts = excerpts.as_object().unwrap();
-    assert_eq!(excerpts.len(), 8);
+    assert_eq!(excerpts.len(), 9);
     for (name, excerpt) in excerpts {
         let script = include_str!("../../src/page/page.js");
         assert!(script.contains(&format!("\"{name}\"")), "the page does not show `{name}`");

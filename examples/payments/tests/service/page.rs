@@ -38,22 +38,27 @@ const ARGUMENTS: [&str; 9] = [
     "--remote-debugging-pipe",
 ];
 
-/// Returns the words of code that stand on two lines, and a note if the page is wider than the screen.
-const BROKEN_WORDS: &str = r#"
-const broken = document.documentElement.scrollWidth > screen.width ? ["the page is too wide"] : [];
+/// Returns the words of code that stand on two lines or outside of their box, and a note if the page is wider than the
+/// screen. A line of Rust may wrap between two names, and a command only at a space.
+const UNREADABLE_CODE: &str = r#"
+const faults = document.documentElement.scrollWidth > screen.width ? ["the page is too wide"] : [];
 for (const code of document.querySelectorAll("pre, code")) {
   const texts = document.createTreeWalker(code, NodeFilter.SHOW_TEXT);
   for (let text; (text = texts.nextNode()); ) {
-    for (const word of text.data.matchAll(/\S+/g)) {
+    for (const word of text.data.matchAll(code.matches("pre") ? /\w+|\S/g : /\S+/g)) {
       const range = new Range();
       range.setStart(text, word.index);
       range.setEnd(text, word.index + word[0].length);
-      if (new Set([...range.getClientRects()].map(({ top }) => top)).size > 1) broken.push(word[0]);
+      const parts = [...range.getClientRects()];
+      if (new Set(parts.map(({ top }) => top)).size > 1) faults.push(`broken: ${word[0]}`);
+      if (parts.some(({ right }) => right > code.getBoundingClientRect().right + 1)) faults.push(`cut off: ${word[0]}`);
     }
   }
 }
-return broken;
+return faults;
 "#;
+
+const INTERRUPT: &str = "Pay and lose the provider’s answers";
 
 /// Starts a browser, and returns it with its supervisor and the folder of its profile.
 async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
@@ -77,6 +82,13 @@ async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
     // chromedriver would fail to print if this end of the pipe were closed.
     std::thread::spawn(move || lines.count());
     (WebDriver::new(driver_url, chromium).await.unwrap(), driver, profile)
+}
+
+fn with_screen(width: u32) -> ChromeCapabilities {
+    let mut chromium = DesiredCapabilities::chrome();
+    let screen = json!({ "deviceMetrics": { "width": width, "height": 640, "touch": false } });
+    chromium.add_experimental_option("mobileEmulation", screen).unwrap();
+    chromium
 }
 
 /// Waits until an element of the page contains this text.
@@ -106,12 +118,19 @@ async fn press_until(browser: &WebDriver, label: &str, id: &str, text: &str) {
     .await;
 }
 
+async fn assert_readable_code(browser: &WebDriver) {
+    assert_eq!(browser.execute(UNREADABLE_CODE, []).await.unwrap().json(), &json!([]));
+}
+
 async fn update_screenshot(browser: &WebDriver) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/images/demo.png");
+    press(browser, INTERRUPT).await;
+    see(browser, "interruptions", "Charged once").await;
     press(browser, "Lose the data under a lock").await;
     see(browser, "losses", "One holder at a time.").await;
-    // The picture ends below the result of the third part.
-    let height = "document.activeElement.blur(); $('pay-code').open = false; scrollTo(0, 0);
+    // The picture ends below the result of the last part.
+    let height = "document.activeElement.blur();
+        $('pay-code').open = $('interrupt-code').open = false; scrollTo(0, 0);
         return Math.round($('losses').getBoundingClientRect().bottom) + 8 + outerHeight - innerHeight";
     let height = browser.execute(height, []).await.unwrap().convert().unwrap();
     browser.set_window_rect(0, 0, 1100, height).await.unwrap();
@@ -175,10 +194,7 @@ async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_
     for key in ["first", "second"] {
         assert_eq!(service.withdraw(key, "alice", 100).await.status, 200);
     }
-    let mut phone = DesiredCapabilities::chrome();
-    let screen = json!({ "deviceMetrics": { "width": 320, "height": 640, "touch": false } });
-    phone.add_experimental_option("mobileEmulation", screen).unwrap();
-    let (browser, mut driver, _profile) = open(phone).await;
+    let (browser, mut driver, _profile) = open(with_screen(320)).await;
     browser.goto(&service.url).await.unwrap();
     see(&browser, "balance", "alice has €997.00 after 1 charge and 2 withdrawals.").await;
     let header = browser.find(By::Tag("header")).await.unwrap().text().await.unwrap();
@@ -188,7 +204,55 @@ async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_
     press_until(&browser, "Lose the data under a lock", "losses", "One holder at a time.").await;
     see(&browser, "losses", "the server is in quarantine").await;
     see(&browser, "loss-code", "flush()").await;
-    assert_eq!(browser.execute(BROKEN_WORDS, []).await.unwrap().json(), &json!([]));
+    assert_readable_code(&browser).await;
+    press(&browser, "Pay slowly and retry").await;
+    see(&browser, "pay-code", "begin_work").await;
+    assert_readable_code(&browser).await;
+    browser.find(By::Id("without-lock")).await.unwrap().click().await.unwrap();
+    see(&browser, "pay-code", "THE BUG").await;
+    assert_readable_code(&browser).await;
+    browser.quit().await.unwrap();
+    driver.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_shows_that_the_retry_finds_the_charge_of_an_interrupted_payment() {
+    let database = Database::sqlite();
+    let service = Service::start(command(&database).env("PAYMENTS_RECOVERY", "1h"));
+    let (browser, mut driver, _profile) = open(with_screen(375)).await;
+    browser.goto(&service.url).await.unwrap();
+    see(&browser, "balance", "alice has €1,000.00").await;
+    press(&browser, INTERRUPT).await;
+    for text in ["Simulated", "gets 502", "Charged once: €1.99. The retry found the charge"] {
+        see(&browser, "interruptions", text).await;
+    }
+    see(&browser, "balance", "alice has €998.01 after 1 charge").await;
+    see(&browser, "interrupt-code", "has_charge").await;
+    assert_readable_code(&browser).await;
+
+    // A payment that never reaches the provider is not shown as interrupted.
+    browser.execute("$('amount').value = 1000", []).await.unwrap();
+    press(&browser, INTERRUPT).await;
+    see(&browser, "interruptions", "The service answered 402.").await;
+    let newest = browser.find(By::Css("#interruptions li")).await.unwrap().text().await.unwrap();
+    assert!(!newest.contains("The provider has charged"), "{newest}");
+    assert_eq!(service.balance().await, (99_801, 1));
+    browser.quit().await.unwrap();
+    driver.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_shows_that_the_recovery_finds_the_charge_before_the_retry() {
+    let database = Database::sqlite();
+    let service = Service::start(command(&database).env("PAYMENTS_RECOVERY", "100ms"));
+    let (browser, mut driver, _profile) = open(with_screen(1280)).await;
+    browser.goto(&service.url).await.unwrap();
+    see(&browser, "balance", "alice has €1,000.00").await;
+    // On a busy machine, the retry may still be first.
+    let found = "Charged once: €1.99. The recovery found the charge";
+    press_until(&browser, INTERRUPT, "interruptions", found).await;
+    see(&browser, "interruptions", "the stored 201").await;
+    assert_readable_code(&browser).await;
     browser.quit().await.unwrap();
     driver.wait().unwrap();
 }
