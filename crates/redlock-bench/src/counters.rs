@@ -1,16 +1,20 @@
-//! Figures that hardly depend on the machine: commands and socket reads per lock, and keys left behind.
+//! Figures that hardly depend on the machine: commands and socket reads per lock, keys left behind, and commands per
+//! idempotent request.
 
 use std::future::IntoFuture;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use axum::Router;
 use redlock_core::Redlock;
 use redlock_tests::Fleet;
 use tokio::task::JoinSet;
+use tower_redlock::idempotency::RedisRecords;
 
 use crate::Result;
 use crate::contender::{Library, connect_patiently};
 use crate::goal::Bound::{AtLeast, AtMost};
+use crate::idempotency::{pay, with_layer};
 use crate::report::Section;
 
 /// Commands that read or write a key, sent by clients or called by scripts.
@@ -30,11 +34,16 @@ const CYCLES_PER_BATCH: usize = 2_500;
 
 const DROPPED: usize = 1_000;
 
+/// The idempotent requests of each task.
+const REQUESTS: usize = 50;
+
 const GRACE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn measure() -> Result<Section> {
     let fleet = Fleet::start(SERVERS).await;
-    let mut section = Section::new(format!("on {SERVERS} servers, for each lock and its release"));
+    let mut section = Section::new(format!(
+        "for each lock and its release on {SERVERS} servers, and for each idempotent request"
+    ));
     for library in [Library::Plain, Library::Guarded] {
         let redlock = connect_patiently(&fleet.urls(), library).await?;
         let before = totals(&fleet).await;
@@ -66,7 +75,74 @@ pub(crate) async fn measure() -> Result<Section> {
         section.expect_exactly("keys left behind", AtMost(0.0));
         section.expect_exactly("left by dropped futures", AtMost(0.0));
     }
+    count_requests(&mut section).await?;
     Ok(section)
+}
+
+/// Counts all commands, including those that scripts call. The locks and the records have a server each, to tell their
+/// commands apart. The tests of `tower-redlock` count the round trips.
+async fn count_requests(section: &mut Section) -> Result<()> {
+    let fleet = Fleet::start(2).await;
+    let urls = fleet.urls();
+    let records = RedisRecords::connect(&urls[1]).await?.key_prefix("count:");
+    let requests = TASKS * REQUESTS;
+    for replays in [false, true] {
+        let redlock = connect_patiently(&urls[..1], Library::Guarded).await?;
+        let app = with_layer(redlock.clone(), records.clone());
+        // The first request checks the settings of the server, and loads the script.
+        pay(&app, "first", replays).await?;
+        let before = request_totals(&fleet).await;
+        pay_all(&app, replays).await?;
+        // Releases are sent in the background.
+        redlock.close(GRACE).await;
+        let after = request_totals(&fleet).await;
+        let [lock, record, info] =
+            [0, 1, 2].map(|total| (after[total] - before[total]) as f64 / requests as f64);
+        let kind = if replays { "replays" } else { "new requests" };
+        section.add(
+            "idempotency",
+            format!("{requests} {kind} by {TASKS} tasks"),
+            [
+                ("commands", lock + record + info),
+                ("for the lock", lock),
+                ("for the record", record),
+                ("INFO of the store", info),
+            ],
+        );
+        // The fractions leave room for the commands that a process sends in the background.
+        if replays {
+            section.expect_exactly("commands", AtMost(1.1));
+        } else {
+            section.expect_exactly("for the record", AtMost(16.1));
+            // The machine decides how many locks share a batch, and how many requests share the `INFO` of each second.
+            section.expect("commands", AtMost(18.0));
+        }
+    }
+    Ok(())
+}
+
+async fn pay_all(app: &Router, replays: bool) -> Result<()> {
+    let mut running = JoinSet::new();
+    for task in 0..TASKS {
+        let app = app.clone();
+        running.spawn(async move {
+            for request in 0..REQUESTS {
+                pay(&app, &format!("{task}:{request}"), replays).await?;
+            }
+            Result::Ok(())
+        });
+    }
+    while let Some(done) = running.join_next().await {
+        done??;
+    }
+    Ok(())
+}
+
+/// All commands of the server with the locks, those of the server with the records except `INFO`, and its `INFO`.
+async fn request_totals(fleet: &Fleet) -> [u64; 3] {
+    let (locks, mut records) = (fleet[0].command_stats().await, fleet[1].command_stats().await);
+    let info = records.remove("info").unwrap_or(0);
+    [locks.values().sum(), records.values().sum(), info]
 }
 
 async fn lock_all(redlock: &Redlock) -> Result<()> {

@@ -12,10 +12,13 @@ use bb8_redis::redis::aio::MultiplexedConnection;
 use bb8_redis::redis::{Client, cmd};
 use futures_util::future::try_join_all;
 use http_body_util::BodyExt;
+use redlock_core::Redlock;
 use redlock_tests::{Fleet, HANG, Postgres, eventually};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
-use tower_redlock::idempotency::{IdempotencyLayer, REPLAYED, RedisRecords, SqlRecords};
+use tower_redlock::idempotency::{
+    IdempotencyLayer, REPLAYED, RecordStore, RedisRecords, SqlRecords,
+};
 use tower_service::Service;
 
 use crate::contender::{Contender, Library, connect_patiently, without_nagle};
@@ -55,20 +58,10 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     let pool = PgPoolOptions::new().test_before_acquire(false).connect(&database).await?;
     sqlx::query("CREATE TABLE claims (key TEXT PRIMARY KEY, body BYTEA)").execute(&pool).await?;
 
-    let payments = || Router::new().route("/", post(async || payment(BODY.into(), false)));
-    let caller = |_: &Parts| "ann";
     let services = [
-        (
-            "Redis",
-            "layer",
-            payments().layer(IdempotencyLayer::new(redlock.clone(), in_redis).caller(caller)),
-        ),
+        ("Redis", "layer", with_layer(redlock.clone(), in_redis)),
         ("Redis", "by hand", by_hand(Claims::Redis(redis))),
-        (
-            "PostgreSQL",
-            "layer",
-            payments().layer(IdempotencyLayer::new(redlock, in_sql).caller(caller)),
-        ),
+        ("PostgreSQL", "layer", with_layer(redlock, in_sql)),
         ("PostgreSQL", "by hand", by_hand(Claims::Postgres(pool))),
     ];
 
@@ -127,7 +120,7 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
             ],
         );
         if (store, name) == ("Redis", "layer") {
-            section.expect(FIRST_RATIO, AtLeast(0.33));
+            // The ratio for new requests depends too much on the machine, so `counters` limits their commands instead.
             section.expect(REPLAY_RATIO, AtLeast(0.6));
         }
     }
@@ -156,6 +149,11 @@ pub(crate) async fn pay(app: &Router, key: &str, is_replay: bool) -> Result<()> 
 fn payment(body: Vec<u8>, is_replay: bool) -> Response {
     let replayed = is_replay.then_some([(REPLAYED, "true")]);
     (StatusCode::CREATED, [("content-type", "application/json")], replayed, body).into_response()
+}
+
+pub(crate) fn with_layer(redlock: Redlock, records: impl RecordStore) -> Router {
+    let layer = IdempotencyLayer::new(redlock, records).caller(|_: &Parts| "ann");
+    Router::new().route("/", post(async || payment(BODY.into(), false))).layer(layer)
 }
 
 fn by_hand(claims: Claims) -> Router {

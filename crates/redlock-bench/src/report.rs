@@ -17,7 +17,7 @@ pub(crate) struct Section {
     pub(crate) plot: Option<Plot>,
 }
 
-/// The figures of one measurement. All rows of a section have the same ones.
+/// The figures of one measurement. Consecutive rows with the same figures form one table.
 #[derive(Debug)]
 pub(crate) struct Row {
     /// The contender.
@@ -78,11 +78,15 @@ impl Row {
 
 impl fmt::Display for Section {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "== {}", self.title)?;
-        let names = self.rows.first().map(|row| &row.figures);
-        write!(f, "{:45}", "")?;
-        names.into_iter().flatten().try_for_each(|(name, _)| write!(f, "  {name:>9}"))?;
+        write!(f, "== {}", self.title)?;
+        let mut heading = Vec::new();
         for row in &self.rows {
+            let names: Vec<_> = row.figures.iter().map(|(name, _)| *name).collect();
+            if names != heading {
+                write!(f, "\n{:45}", "")?;
+                names.iter().try_for_each(|name| write!(f, "  {name:>9}"))?;
+                heading = names;
+            }
             write!(f, "\n{:>12} {:32}", row.of, row.load)?;
             for (name, figure) in &row.figures {
                 let decimals = if figure.abs() < 100.0 { 2 } else { 0 };
