@@ -39,6 +39,8 @@ jobs:
       - name: Install musl
         if: runner.os == 'Linux'
         run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends musl-tools
+      - name: Install cargo-about
+        run: cargo install --locked --features cli cargo-about@0.9.3
       - run: scripts/dist "$TARGET" "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v7
         with:
