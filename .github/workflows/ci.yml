@@ -7,7 +7,7 @@ on:
   pull_request:
   schedule:
     # New advisories and new toolchains can break a commit that passed before.
-    - cron: "23 4 * * 1"
+    - cron: "23 4 * * *"
 
 permissions:
   contents: read
@@ -22,7 +22,7 @@ env:
 
 jobs:
   check:
-    name: .ci/run and .ci/full
+    name: checks
     # The tests need Chromium and its driver. This image includes both, and Ubuntu has no packages of
     # them that `.ci/install` could install.
     runs-on: ubuntu-24.04
@@ -50,6 +50,7 @@ jobs:
         run: printf '#!/bin/sh\nexit 101\n' | sudo install --mode 755 /dev/stdin /usr/sbin/policy-rc.d
       - run: .ci/run
       - run: .ci/full
+        if: github.event_name != 'pull_request'
 
   libraries:
     name: libraries on ${{ matrix.os }}
@@ -72,6 +73,26 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/libraries
         shell: bash
+
+  # The workflow Release starts after the crates are published, which is too late to find an error.
+  program:
+    name: the program and its archive on macOS
+    runs-on: macos-15
+    timeout-minutes: 45
+    env:
+      RUSTUP_TOOLCHAIN: stable
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - name: Install Rust
+        run: rustup toolchain install stable --profile minimal --no-self-update
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - name: Install cargo-about
+        run: cargo install --locked --features cli cargo-about@0.9.3
+      - run: scripts/dist aarch64-apple-darwin
 
   msrv:
     name: minimum supported Rust versions
