@@ -144,7 +144,7 @@ $("interrupt").onclick = () => run($("interrupt"), $("interruptions"), "Simulate
   let answer = await post("/payments", payment, { ...headers, "x-provider-lose-answers": "true" });
   if (answer.status !== 502) return failure([answer]);
   note("The provider has charged, but its answers are lost. The client gets 502, and the money stays reserved.");
-  for (let retries = 0; retries < MAX_RETRIES; retries++) {
+  for (let retries = MAX_RETRIES; retries > 0; retries--) {
     await sleep(RETRY_AFTER_MS);
     answer = await post("/payments", payment, headers);
     note(`The client retries with the same key, and gets ${answer.replayed ? "the stored " : ""}${answer.status}.`);
@@ -180,7 +180,7 @@ function highlight(code) {
   return code.split(/(\/\/.*|"[^"\n]*"|\b(?:let|if|else|match|return|await|async|fn)\b)/).map((part, index) => {
     const kind = index % 2 === 0 ? "" : { "/": "comment", '"': "string" }[part[0]] ?? "keyword";
     // A long expression may wrap before a method, and after a parenthesis or a part of a path.
-    const pieces = part.split(/(?=\.[a-z])|(?<=\(|::)(?!\))|(?<=[\w}]\/)/);
+    const pieces = part.replace(/(?=\.[a-z])|(\((?!\))|::|[\w}]\/)/g, "$1\n").split("\n");
     return create("span", kind, ...pieces.flatMap((piece, at) => (at ? [create("wbr", ""), piece] : [piece])));
   });
 }
