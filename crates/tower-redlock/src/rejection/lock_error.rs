@@ -1,19 +1,10 @@
 //! The rejections for errors of the lock service.
 
-use std::time::Duration;
-
 use http::StatusCode;
 use redlock_core::{ErrorKind, LockError};
 
 use super::reasons::DEFAULT_RETRY_AFTER;
 use super::{Rejection, RejectionKind};
-
-/// The longest time that is added to the rest of a quarantine.
-const LONGEST_SPREAD: Duration = Duration::from_secs(30);
-
-/// A client gives up at once if it is told to wait beyond its timeout, which is often 30 or 60 seconds. These waits leave it
-/// time for another attempt, even after `Retry-After` was rounded up.
-const BEFORE_TIMEOUTS: [Duration; 2] = [Duration::from_secs(27), Duration::from_secs(57)];
 
 /// For handlers that lock with a `Redlock` directly instead of through the layer. The client gets [the default
 /// response](Rejection::to_response), because the `on_rejection` of a layer does not apply.
@@ -56,8 +47,7 @@ impl From<LockError> for Rejection {
             }
             _ if error.is_quarantined() => {
                 let detail = "the lock servers are in quarantine after a possible data loss; try again later";
-                Self::new(RejectionKind::Quarantined, unavailable, detail)
-                    .retriable(after.map(spread))
+                Self::new(RejectionKind::Quarantined, unavailable, detail).retriable(after)
             }
             _ if error.is_occupied() => {
                 let detail = "the lock key of this request is occupied by data of another program; contact the \
@@ -74,13 +64,6 @@ impl From<LockError> for Rejection {
     }
 }
 
-/// Lengthens the rest of a quarantine by up to a half. Otherwise all refused clients would return in the same second.
-fn spread(rest: Duration) -> Duration {
-    let timeout = BEFORE_TIMEOUTS.iter().find(|wait| rest.as_secs() <= wait.as_secs());
-    let room = timeout.map_or(Duration::MAX, |wait| wait.saturating_sub(rest));
-    rest.saturating_add((rest / 2).min(LONGEST_SPREAD).min(room).mul_f64(fastrand::f64()))
-}
-
 /// Returns whether the key is locked by this library. A value of another program has no label, and it shows only in the
 /// answers of the servers.
 pub(crate) fn is_ours(error: &LockError) -> bool {
@@ -90,6 +73,7 @@ pub(crate) fn is_ours(error: &LockError) -> bool {
 #[cfg(test)]
 mod tests {
     use std::error::Error;
+    use std::time::Duration;
 
     use http::Response;
     use http::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -184,21 +168,6 @@ mod tests {
             !rejection.detail().contains("REDLOCK"),
             "a client can't change settings: {rejection}"
         );
-    }
-
-    #[test]
-    fn a_spread_wait_is_never_too_short_and_passes_no_usual_timeout() {
-        for (rest, longest) in
-            [(0., 0.), (10., 15.), (20., 27.), (27.9, 27.9), (30., 45.), (50., 57.), (600., 630.)]
-        {
-            let wait = |_| spread(Duration::from_secs_f64(rest)).as_secs_f64();
-            let mut waits: Vec<_> = (0..1000).map(wait).collect();
-            waits.sort_by(f64::total_cmp);
-            let tenth = (longest - rest) / 10. + 1e-6;
-            assert!((rest - 1e-6..rest + tenth).contains(&waits[0]), "{rest}: {}", waits[0]);
-            assert!((longest - tenth..longest + 1e-6).contains(&waits[999]), "{}", waits[999]);
-        }
-        assert_eq!(spread(Duration::MAX), Duration::MAX);
     }
 
     #[tokio::test]

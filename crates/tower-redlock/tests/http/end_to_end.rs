@@ -241,7 +241,7 @@ async fn a_request_to_another_instance_is_423_with_retry_after() {
 
 /// New servers are in quarantine, because they can't be distinguished from servers that lost their data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn during_a_quarantine_retry_after_is_at_least_the_time_until_servers_vote() {
+async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     let fleet = Fleet::start(3).await;
     let quarantine = Duration::from_secs(6);
     let config = Config::servers(fleet.urls())
@@ -271,7 +271,7 @@ async fn during_a_quarantine_retry_after_is_at_least_the_time_until_servers_vote
     eventually(TIMEOUT, "the servers vote", async || finish(pay().await).await == StatusCode::OK)
         .await;
     let (waited, second) = (told.start.elapsed(), Duration::from_secs(1));
-    assert!(after <= waited * 3 / 2 + second, "{after:?}, not {waited:?}");
+    assert!(after <= waited + second, "{after:?}, not {waited:?}");
     // The quarantine began after the first request.
     let until = told.end + after - began;
     assert!(until >= quarantine, "{until:?} from the first request, not {quarantine:?}");
