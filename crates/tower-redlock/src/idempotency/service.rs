@@ -104,7 +104,7 @@ where
                 },
             };
             let entries = Entries::new(ids, &settings, &parts, &bytes);
-            let (identity, found) = match look_up(&*store, entries).await {
+            let (identity, found) = match look_up(&*store, entries, bytes.len()).await {
                 Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
@@ -151,9 +151,10 @@ where
 async fn look_up(
     store: &impl RecordStore,
     entries: Entries,
+    body_bytes: usize,
 ) -> Result<(Identity, Option<Entry>), BoxError> {
     let mut turn = match store.admission() {
-        Some(admission) => Some(admission.turn().await?),
+        Some(admission) => Some(admission.turn(body_bytes).await?),
         None => None,
     };
     let (identity, _) = entries.identify(store).await?;

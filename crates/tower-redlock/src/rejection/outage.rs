@@ -15,7 +15,7 @@ use super::kind::RejectionKind;
 /// it, because a server may flap, or only one of several groups may be down.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// The error of a request that has waited in vain for a store that answers other requests.
+/// The error of a request that has waited in vain for a store that answers other requests, or has found its queue full.
 #[derive(Debug)]
 pub(crate) struct Overloaded;
 

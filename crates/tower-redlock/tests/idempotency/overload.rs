@@ -8,10 +8,12 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::routing::post;
+use bytes::Bytes;
 use futures_util::future::join_all;
 use http::StatusCode;
 use http::request::Parts;
 use parking_lot::Mutex;
+use redlock_core::testing::Cluster;
 use redlock_core::{FencingToken, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::sync::Semaphore;
@@ -207,6 +209,70 @@ async fn new_payments_succeed_within_30_seconds_after_a_burst() {
     let watched: Vec<_> = payments.iter().filter(|paid| (35..50).contains(&paid.arrived)).collect();
     let failed = watched.iter().filter(|paid| !paid.is_made).count();
     assert!(failed <= watched.len() / 10, "{failed} of {}", watched.len());
+}
+
+/// An instance whose only lock server has just restarted.
+async fn after_a_restart(store: impl RecordStore) -> (Cluster, Router) {
+    let cluster = Cluster::new(1);
+    let redlock = cluster.redlock();
+    redlock.lock("first").wait(60 * SECOND).await.unwrap().release().await;
+    cluster.server(0).restart_empty();
+    let layer = IdempotencyLayer::new(redlock, store).caller(|_: &Parts| "shop");
+    (cluster, Work::ungated().app(layer))
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_whose_timeout_is_a_third_above_the_quarantine_all_ride_it_out() {
+    let (_cluster, instance) = after_a_restart(Store::default()).await;
+    let payments = load(&[instance], RetryLayer::new().timeout(40 * SECOND), &[(100, 1)]).await;
+    assert_eq!(payments.iter().filter(|paid| paid.is_made && paid.ended >= 30).count(), 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_payments_succeed_although_all_refused_clients_return_at_the_end_of_a_quarantine() {
+    let (database, connections) = (Database::new(Duration::ZERO), Semaphore::new(10));
+    let store = Pool { database, connections, admission: Some(Admission::new(10)) };
+    let (_cluster, instance) = after_a_restart(store).await;
+    let payments = load(&[instance], RetryLayer::new(), &[(7, 120)]).await;
+    let watched: Vec<_> = payments.iter().filter(|paid| (30..60).contains(&paid.arrived)).collect();
+    let failed = watched.iter().filter(|paid| !paid.is_made).count();
+    assert!(failed <= watched.len() / 10, "{failed} of {}", watched.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_requests_are_refused_at_once_only_while_over_256_mib_of_bodies_wait() {
+    own_process!();
+    const LARGE: usize = 65 << 20;
+    const ORDINARY: usize = 16 << 10;
+    let log = Log::listen(Level::WARN);
+    let database = Database::new(Duration::ZERO);
+    let (connections, admission) = (Semaphore::new(1), Some(Admission::new(1)));
+    let layer = once(Pool { database: Arc::clone(&database), connections, admission });
+    // A debug build would hash the bodies for many seconds.
+    let layer = layer.max_request_body(usize::MAX).fingerprint(|_: &Parts, _: &Bytes| "");
+    let app = Work::ungated().app(layer);
+    let zeros = Bytes::from(vec![0; 4 * LARGE]);
+    let upload = async |key: String, bytes: usize| {
+        let began = Instant::now();
+        let status = send(&app, keyed(&key), zeros.slice(..bytes)).await.status().as_u16();
+        (status, began.elapsed().is_zero())
+    };
+    let burst = async |name: &str, sizes: &[usize]| {
+        let sizes = sizes.iter().enumerate();
+        join_all(sizes.map(|(number, bytes)| upload(format!("{name}-{number}"), *bytes))).await
+    };
+    let (handled, refused) = ((201, false), (503, true));
+    // The first request needs no wait, so it does not count.
+    let sizes = [LARGE, LARGE, LARGE, LARGE, LARGE, ORDINARY + 1, ORDINARY, 0];
+    let mut expected = [handled; 8];
+    expected[5] = refused;
+    assert_eq!(burst("first", &sizes).await, expected);
+    assert_eq!(log.lines("is overloaded").len(), 1, "{}", log.text());
+
+    // Neither the bodies of admitted requests count any longer, nor those whose clients have left.
+    database.occupy(2 * SECOND);
+    timeout(SECOND, burst("left", &[0, 4 * LARGE])).await.unwrap_err();
+    assert_eq!(burst("later", &[0, ORDINARY + 1, 4 * LARGE]).await, [handled; 3]);
 }
 
 #[tokio::test(start_paused = true)]

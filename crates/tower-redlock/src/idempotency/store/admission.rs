@@ -4,7 +4,7 @@
 //! lookups would use up an overloaded store, and the attempts after them would time out. So only the lookup waits here,
 //! and the queue of the store itself stays short.
 //!
-//! Only a request that has waited is refused. A limit on the length of the queue would refuse bursts that the store can
+//! Apart from the bounds on memory, only a request that has waited is refused. A short queue would refuse bursts that the store can
 //! finish, and a rule that refuses while the store is slow lets all retries in whenever the store has caught up.
 
 use std::collections::BTreeMap;
@@ -36,6 +36,12 @@ const FIRST_LIMIT: usize = 16;
 /// The most waiting requests. It only bounds the memory.
 const MOST_WAITING: usize = 100_000;
 
+/// While the bodies of the waiting requests are larger than this together, only small requests may join them.
+const MOST_WAITING_BYTES: usize = 256 << 20;
+
+/// The largest body of a small request. Uploads that fill the queue must not keep ordinary payments out.
+const SMALL_BODY: usize = 16 << 10;
+
 /// The queue in which new requests wait while a [`RecordStore`](crate::idempotency::RecordStore) is busy.
 ///
 /// It lets an [overloaded](crate::guide::overload) store finish the requests that it has begun. `SqlRecords` and
@@ -52,14 +58,22 @@ struct Queue {
     limit: usize,
     /// The number of requests that have one.
     running: usize,
-    /// By the order of arrival. A request gets the number of turns, including its own.
-    waiting: BTreeMap<u64, oneshot::Sender<usize>>,
+    /// By the order of arrival.
+    waiting: BTreeMap<u64, Waiter>,
+    /// The size of their bodies together.
+    waiting_bytes: usize,
     arrivals: u64,
     /// For each request that has given up, the newest one goes first once. Otherwise a long queue would only admit
     /// requests whose clients are about to leave.
     given_up: usize,
     /// The number of lookups that have succeeded.
     answers: u64,
+}
+
+struct Waiter {
+    /// The request gets the number of turns, including its own.
+    admitted: oneshot::Sender<usize>,
+    body_bytes: usize,
 }
 
 impl Admission {
@@ -73,20 +87,21 @@ impl Admission {
         Self { max_lookups, queue: Mutex::new(queue) }
     }
 
-    /// Waits until a new request may call the store.
-    pub(crate) async fn turn(&self) -> Result<Turn<'_>, BoxError> {
+    /// Waits until a new request may call the store. The request keeps a body of this size in memory meanwhile.
+    pub(crate) async fn turn(&self, body_bytes: usize) -> Result<Turn<'_>, BoxError> {
         let (mut turn, mut admitted, mut answers) = {
             let mut queue = self.queue.lock();
             if queue.running < queue.limit {
                 queue.running += 1;
                 return Ok(Turn::new(self, Stage::Running(queue.running)));
             }
-            if queue.waiting.len() >= MOST_WAITING {
+            if !queue.has_room_for(body_bytes) {
                 return Err(Overloaded.into());
             }
             let ((sender, admitted), arrival) = (oneshot::channel(), queue.arrivals);
             queue.arrivals += 1;
-            queue.waiting.insert(arrival, sender);
+            queue.waiting.insert(arrival, Waiter { admitted: sender, body_bytes });
+            queue.waiting_bytes += body_bytes;
             (Turn::new(self, Stage::Waiting(arrival)), admitted, queue.answers)
         };
         for _ in 0..WAITS {
@@ -148,7 +163,8 @@ impl Drop for Turn<'_> {
         let mut queue = self.admission.queue.lock();
         match self.stage {
             Stage::Waiting(arrival) => {
-                if queue.waiting.remove(&arrival).is_some() {
+                if let Some(waiter) = queue.waiting.remove(&arrival) {
+                    queue.waiting_bytes -= waiter.body_bytes;
                     queue.given_up = if queue.waiting.is_empty() { 0 } else { queue.given_up + 1 };
                     return;
                 }
@@ -170,6 +186,11 @@ impl Drop for Turn<'_> {
 }
 
 impl Queue {
+    fn has_room_for(&self, body_bytes: usize) -> bool {
+        self.waiting.len() < MOST_WAITING
+            && (body_bytes <= SMALL_BODY || self.waiting_bytes <= MOST_WAITING_BYTES)
+    }
+
     fn admit(&mut self) {
         while self.running < self.limit {
             let next = match self.given_up {
@@ -177,10 +198,11 @@ impl Queue {
                 _ => self.waiting.pop_last(),
             };
             let Some((_, next)) = next else { break };
+            self.waiting_bytes -= next.body_bytes;
             self.given_up = self.given_up.saturating_sub(1);
             self.running += 1;
             // A request that is being dropped passes the turn on.
-            let _may_be_gone = next.send(self.running);
+            let _may_be_gone = next.admitted.send(self.running);
         }
         if self.waiting.is_empty() {
             self.given_up = 0;
