@@ -11,12 +11,13 @@ use axum::routing::any;
 use futures_util::future::join_all;
 use http::StatusCode;
 use redlock_core::Redlock;
-use redlock_tests::{PgBouncer, Postgres, PostgresAddress, eventually};
+use redlock_tests::{Log, PgBouncer, Postgres, PostgresAddress, eventually, own_process};
 use sqlx::PgPool;
 use tokio::time::timeout;
 use tower_redlock::idempotency::{
     EXPIRES_IN, IdempotencyLayer, PendingRecord, RecordStore, SqlRecords, Unfinished,
 };
+use tracing::Level;
 
 use crate::{TIMEOUT, Work, is_replayed, keyed, send};
 
@@ -264,4 +265,40 @@ async fn responses_are_saved_in_transactions_behind_a_pooler_that_loses_prepared
             assert_eq!(sent, [(201, replayed); TOGETHER], "round {round}");
         }
     }
+}
+
+#[tokio::test]
+async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_one() {
+    own_process!();
+    let (log, server) = (Log::listen(Level::WARN), Postgres::start());
+    let url = |path: &str| format!("{}&options=-c%20search_path%3D{path}", server.url("postgres"));
+    let warnings = || log.lines("outside of the current schema");
+    let schemas = || {
+        server.run(
+            "SELECT string_agg(schemaname, ',' ORDER BY schemaname) FROM pg_tables \
+             WHERE tablename = 'idempotency_records'",
+        )
+    };
+    let work = Work::ungated();
+    send(&work.app(once(&records(&server.url("postgres")).await)), keyed("k"), "").await;
+    let _ = server.run("CREATE SCHEMA billing; CREATE SCHEMA shop");
+    // The current schema is the first one that exists.
+    for path in ["public", "public,billing", "missing,public", "shop", "shop,public"] {
+        records(&url(path)).await;
+    }
+    assert_eq!((schemas().as_str(), warnings()), ("public,shop", Vec::new()));
+
+    let shared = records(&url("billing,public")).await;
+    assert!(is_replayed(&send(&work.app(once(&shared)), keyed("k"), "").await));
+    let names_both = |line: &String| line.contains("public") && line.contains("billing");
+    assert!(matches!(&*warnings(), [line] if names_both(line)), "{}", log.text());
+    // A migration of the application may have given the index another name.
+    let _ = server.run("ALTER INDEX public.idempotency_records_unfinished RENAME TO unfinished");
+    SqlRecords::from_pool(connect(&url("billing,public")).await).create_table().await.unwrap();
+    assert_eq!((schemas().as_str(), warnings().len()), ("public,shop", 2));
+
+    let _ = server.run(&format!("SET search_path = billing, public; {}", SqlRecords::POSTGRES));
+    let own = records(&url("billing,public")).await;
+    assert!(!is_replayed(&send(&work.app(once(&own)), keyed("k"), "").await));
+    assert_eq!(warnings().len(), 2);
 }

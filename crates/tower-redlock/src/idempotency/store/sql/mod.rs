@@ -44,6 +44,11 @@ const CREATE: &str = concat!(
     "END IF; END $$"
 );
 
+/// Returns the schema of the table and the current schema, if the search path of PostgreSQL leads to the table in another one.
+const OTHER_SCHEMA: &str = "SELECT nspname::text, current_schema()::text \
+    FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace \
+    WHERE pg_class.oid = to_regclass('idempotency_records') AND nspname <> current_schema()";
+
 /// A store in the table `idempotency_records` of SQLite (feature `sqlite`) or PostgreSQL (feature
 /// `postgres`).
 ///
@@ -205,6 +210,14 @@ impl SqlRecords {
 
     /// Creates the table unless it exists. Several instances may call this at the same time.
     ///
+    /// PostgreSQL looks for the table in all schemas of its `search_path`. If it finds the table outside of the current schema,
+    /// such as in `public` with the path `billing, public`, the store uses that table and logs a warning. A second table would
+    /// hide the existing records, and their requests would be handled again.
+    ///
+    /// The warning matters if another service uses the same table: a webhook that one service has handled then counts as a
+    /// duplicate in the other. To give a service a table of its own, stop it, run [`POSTGRES`](Self::POSTGRES) in its schema, and copy its
+    /// records there. If the table is where you want it, put its schema first in the path, or do not call this function.
+    ///
     /// # Errors
     ///
     /// - An error of the database.
@@ -219,6 +232,18 @@ impl SqlRecords {
             let fix = "each connection of the pool has a separate SQLite database in memory: \
                        set `max_connections` to 1";
             return Err(sqlx::Error::Configuration(fix.into()));
+        }
+        if self.pool.is_postgres()
+            && let [schema, current_schema] =
+                &*self.run(Statement::texts(OTHER_SCHEMA)).await?.texts
+        {
+            tracing::warn!(
+                schema,
+                current_schema,
+                "the table idempotency_records is outside of the current schema; if another service uses it too, each can \
+                 take new requests for duplicates: see `SqlRecords::create_table`"
+            );
+            return Ok(());
         }
         self.run(Statement::script(CREATE).on_sqlite(Self::SQLITE)).await.map(drop)
     }

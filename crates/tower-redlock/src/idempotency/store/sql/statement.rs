@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use sqlx::database::HasStatementCache;
 use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Database, Encode, Executor, SqlSafeStr, SqlStr, Transaction, Type};
+use sqlx::{AssertSqlSafe, Database, Encode, Executor, Row, SqlSafeStr, SqlStr, Transaction, Type};
 
 use super::row::{Stored, stored};
 
@@ -23,6 +23,7 @@ pub struct Statement {
 enum Kind {
     Read,
     Write,
+    Texts,
     /// Several statements without arguments, such as those that create the table.
     Script,
 }
@@ -44,6 +45,11 @@ impl Statement {
     /// A statement that returns the number of rows that it has changed.
     pub(super) fn write(sql: &'static str) -> Self {
         Self::new(Kind::Write, sql)
+    }
+
+    /// A statement that returns at most one row, whose columns are all text.
+    pub(super) fn texts(sql: &'static str) -> Self {
+        Self::new(Kind::Texts, sql)
     }
 
     /// Statements without arguments, which are separated by semicolons.
@@ -153,6 +159,7 @@ pub enum Preparation {
 pub struct StatementResult {
     pub(crate) changed: u64,
     pub(super) rows: Vec<Stored>,
+    pub(super) texts: Vec<String>,
 }
 
 impl StatementResult {
@@ -191,7 +198,7 @@ macro_rules! run {
         ) -> Result<StatementResult, sqlx::Error> {
             let is_postgres = self.is_postgres();
             let query = || statement.query::<$database>(is_postgres, preparation);
-            let (mut changed, mut rows) = (0, Vec::new());
+            let (mut changed, mut rows, mut texts) = (0, Vec::new(), Vec::new());
             match statement.kind {
                 Kind::Read => {
                     for row in self.fetch_all(query()).await? {
@@ -199,12 +206,19 @@ macro_rules! run {
                     }
                 }
                 Kind::Write => changed = self.execute(query()).await?.rows_affected(),
+                Kind::Texts => {
+                    for row in self.fetch_all(query()).await? {
+                        for column in 0..row.len() {
+                            texts.push(row.try_get(column)?);
+                        }
+                    }
+                }
                 Kind::Script => {
                     let script = statement.sql(is_postgres, Preparation::Kept);
                     self.execute(sqlx::raw_sql(script)).await?;
                 }
             }
-            Ok(StatementResult { changed, rows })
+            Ok(StatementResult { changed, rows, texts })
         }
     };
 }
