@@ -280,7 +280,7 @@ pub(crate) fn server_error(server: &str, kind: &'static str) {
 }
 
 /// The field `name` of an event. It is left out if the lock has no name.
-fn shown(name: &'static str) -> Option<&'static str> {
+pub(crate) fn shown(name: &'static str) -> Option<&'static str> {
     (!name.is_empty()).then_some(name)
 }
 

@@ -9,8 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use redlock_core::{Config, Guard, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, all_answer, eventually, provision};
+use redlock_tests::{Fleet, HANG, Log, all_answer, eventually, own_process, provision};
 use tokio::time::sleep;
+use tracing::Level;
 
 const MIN_HOLD: Duration = Duration::from_secs(3);
 
@@ -221,4 +222,19 @@ async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension
         assert_eq!(redlock.close(HANG).await.unreleased, 0);
         assert!(is_stored().await);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_a_stopping_process_refuses_is_logged_by_its_name_and_a_taken_one_is_not() {
+    own_process!();
+    let (log, redlock) = (Log::listen(Level::INFO), Redlock::in_memory());
+    let job = |key| redlock.lock(key).name("report").min_hold(MIN_HOLD).server_wait(LONG);
+    job("monday").run(async |_| ()).await.unwrap();
+    assert!(job("monday").await.unwrap_err().is_contended());
+    assert_eq!(log.lines("job"), [""; 0]);
+    redlock.finish_jobs().await;
+    assert!(job("tuesday").await.unwrap_err().is_closed());
+    let lines = log.lines("scheduled job");
+    assert!(matches!(&*lines, [line] if line.contains("name=\"report\"")), "{}", log.text());
+    assert!(!log.text().contains("tuesday"), "{}", log.text());
 }

@@ -140,12 +140,13 @@ impl Redlock {
     /// `tower_redlock::serve` calls it for you.
     ///
     /// It waits for the work under each lock with [`min_hold`](crate::LockRequest::min_hold) that is held at the time of the call,
-    /// because no other instance repeats [such a job](crate::guide::scheduled_jobs). It waits neither for the end of `min_hold`
-    /// itself, nor for later locks.
+    /// because no other instance repeats [such a job](crate::guide::scheduled_jobs). Then it waits once more, for such work that
+    /// has begun meanwhile. It does not wait for work that begins during the second wait, because a worker may take such locks in a
+    /// loop. Nor does it wait for the end of `min_hold` itself.
     ///
     /// Work that other instances can take over stops at once, with the error [`Closed`](crate::ErrorKind::Closed):
     /// [elections](crate::Election::run), and scheduled jobs with [`server_wait`](crate::LockRequest::server_wait) that have
-    /// no lock yet. Other locks are still granted, because a job may need them.
+    /// no lock yet. Each such job is logged at the level INFO. Other locks are still granted, because a job may need them.
     ///
     /// A job that is part of a leader's future is dropped with it, so spawn the job as a task. From this call on, the key of
     /// a dropped [`with_lock`](Self::with_lock) or [`run`](crate::LockRequest::run) is left to expire, as after `shutdown`.
@@ -173,13 +174,16 @@ impl Redlock {
         }
         let _new_or_set = context.finishing_jobs.set(());
         let has_ended = |state| matches!(state, LeaseState::Lost(_) | LeaseState::Released);
-        let mut jobs = context.renewer.locks();
-        jobs.retain(|lock| !has_ended(lock.state()) && lock.validity.lock().has_min_hold());
-        if !jobs.is_empty() {
-            tracing::info!(locks = jobs.len(), "waiting for jobs with min_hold to finish");
-        }
-        for job in jobs {
-            job.wait_for(|state| has_ended(state).then_some(())).await;
+        // A lock with only `min_hold` is not refused meanwhile, because it may be the rate limit of a running job.
+        for _wait in 0..2 {
+            let mut jobs = context.renewer.locks();
+            jobs.retain(|lock| !has_ended(lock.state()) && lock.validity.lock().has_min_hold());
+            if !jobs.is_empty() {
+                tracing::info!(locks = jobs.len(), "waiting for jobs with min_hold to finish");
+            }
+            for job in jobs {
+                job.wait_for(|state| has_ended(state).then_some(())).await;
+            }
         }
     }
 

@@ -100,7 +100,26 @@ async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn finish_jobs_does_not_wait_for_locks_that_are_granted_after_its_call() {
+async fn finish_jobs_also_waits_for_a_job_that_begins_while_it_waits() {
+    let redlock = Redlock::in_memory();
+    let first = tokio::spawn(job(&redlock).run(|_| sleep(7 * SECOND)));
+    sleep(SECOND).await;
+    let stop = async {
+        redlock.finish_jobs().await;
+        redlock.shutdown(5 * SECOND).await
+    };
+    let (closed, later) = tokio::join!(stop, async {
+        sleep(3 * SECOND).await;
+        // Without `server_wait`, as a rate limit has it. It is not refused.
+        redlock.lock("later").min_hold(30 * SECOND).run(|_| sleep(7 * SECOND)).await
+    });
+    later.unwrap();
+    first.await.unwrap().unwrap();
+    assert_eq!(closed.left_to_expire, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn finish_jobs_ends_although_workers_keep_taking_locks_with_min_hold() {
     let redlock = Redlock::in_memory();
     for key in ["a", "b"] {
         let redlock = redlock.clone();
@@ -111,7 +130,7 @@ async fn finish_jobs_does_not_wait_for_locks_that_are_granted_after_its_call() {
     }
     let began = Instant::now();
     timeout(60 * SECOND, redlock.finish_jobs()).await.unwrap();
-    assert_eq!(began.elapsed(), SECOND * 5 / 4, "the end of the call of `b`");
+    assert!(began.elapsed() <= 2 * 2 * SECOND, "at most two calls: {:?}", began.elapsed());
 }
 
 #[test]

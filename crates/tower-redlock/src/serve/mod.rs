@@ -69,7 +69,8 @@ const RELEASE_WAIT: Duration = Duration::from_secs(5);
 ///    second later, its handler gets an error from the body. A response that is still being sent without a lock then
 ///    has one more second.
 /// 4. Leaders are told to stop, and running jobs finish, because no other instance would repeat them.
-///    [`Redlock::finish_jobs`] waits for the work that holds a lock with `min_hold` at this moment.
+///    [`Redlock::finish_jobs`] waits for the work that holds a lock with `min_hold` at this moment, and then
+///    once more for such work that has begun meanwhile.
 /// 5. [`Redlock::shutdown`] tells other background work that its locks are lost. If that work may still be running, its
 ///    keys are not released, and a warning counts these keys.
 ///

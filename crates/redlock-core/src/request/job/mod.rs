@@ -21,6 +21,7 @@ use crate::key::Key;
 use crate::lock::attempt::AcquireParams;
 use crate::quarantine::state::State;
 use crate::report::{ServerAnswer, ServerReport};
+use crate::telemetry::shown;
 
 /// How long attempts are repeated while connections open, or while machines that started together split the votes.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
@@ -57,7 +58,7 @@ impl<'r> Job<'r> {
         }
         let guard = tokio::select! {
             biased;
-            () = context.jobs_refused() => return Err(LockError::stopping()),
+            () = context.jobs_refused() => return Err(self.leave_to_others()),
             locked = self.wait_for_both(server_wait, report) => locked??,
         };
         self.delay.check(options.min_hold)?;
@@ -67,11 +68,20 @@ impl<'r> Job<'r> {
         // because other machines may have seen the key.
         lock.begin_min_hold(options.min_hold);
         let is_open = match context.finishing_jobs.initialized() {
-            true => Err(LockError::stopping()),
+            true => Err(self.leave_to_others()),
             false => context.check_not_closed(),
         };
         is_open.inspect_err(|_| lock.begin_min_hold(Duration::ZERO))?;
         Ok(guard)
+    }
+
+    /// Logged, because callers usually ignore this error, and there may be no other instance.
+    fn leave_to_others(&self) -> LockError {
+        tracing::info!(
+            name = shown(self.request.options.name),
+            "this process is stopping, so it skips a scheduled job; check that another instance runs it"
+        );
+        LockError::stopping()
     }
 
     /// Whether one machine runs the job, and the other machines skip it.
