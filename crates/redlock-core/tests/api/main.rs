@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod extremes;
+mod hourly_job;
 mod in_memory;
 mod jobs;
 mod leaders;
