@@ -1,10 +1,12 @@
 //! Short connections that ask the servers behind a host name who they are.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::connection::Connection;
@@ -22,40 +24,55 @@ const TRIES: usize = 2;
 /// The deadline for asking the server at one address.
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The run ids of the servers behind further connections to the same address. Failed connections are
-/// ignored.
-pub(crate) async fn runs_behind(server: &CheckedServer, login: Option<&Login>) -> Vec<Arc<str>> {
-    let Ok(Route { addresses, .. }) = route(server).await else { return Vec::new() };
-    let tried = match addresses.len() {
-        0 | 1 => vec![addresses.first().copied(); TRIES],
-        _ => addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect(),
-    };
-    runs_at(server, login, tried).await
-}
+/// The run ids of the servers that probes have reached. Each id is added when it arrives, so that it counts even if the
+/// caller stops waiting for an address that hangs. Failed connections are ignored.
+#[derive(Default)]
+pub(crate) struct Probes(Mutex<BTreeSet<Arc<str>>>);
 
-/// The run ids of the servers at the other addresses in the next answer of the resolver.
-///
-/// A name may lead to several servers in turn, with one address in each answer. Only another lookup shows that. Call this
-/// after a server has answered, so that an outage causes no lookups.
-pub(crate) async fn runs_in_turn(
-    server: &CheckedServer,
-    login: Option<&Login>,
-    route: &Route,
-) -> Vec<Arc<str>> {
-    let (Some(name), [only]) = (&route.name, &route.addresses[..]) else { return Vec::new() };
-    let Some((_, next)) = refresh(name, Duration::ZERO).await else { return Vec::new() };
-    let others = next.into_iter().filter(|other| *other != only.ip().to_canonical());
-    let others = others.take(MAX_ADDRESSES).map(|other| Some((other, only.port()).into()));
-    runs_at(server, login, others.collect()).await
-}
+impl Probes {
+    pub(crate) fn runs(&self) -> Vec<Arc<str>> {
+        self.0.lock().iter().cloned().collect()
+    }
 
-async fn runs_at(
-    server: &CheckedServer,
-    login: Option<&Login>,
-    addresses: Vec<Option<SocketAddr>>,
-) -> Vec<Arc<str>> {
-    let infos = addresses.into_iter().map(|address| read_info(server, address, login, "server"));
-    join_all(infos).await.into_iter().filter_map(|info| info.ok()?.run_id()).collect()
+    /// Asks the servers behind further connections to the same address.
+    pub(crate) async fn ask_behind(&self, server: &CheckedServer, login: Option<&Login>) {
+        let Ok(Route { addresses, .. }) = route(server).await else { return };
+        let tried = match addresses.len() {
+            0 | 1 => vec![addresses.first().copied(); TRIES],
+            _ => addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect(),
+        };
+        self.ask_at(server, login, tried).await;
+    }
+
+    /// Asks the servers at the other addresses in the next answer of the resolver.
+    ///
+    /// A name may lead to several servers in turn, with one address in each answer. Only another lookup shows that. Call this
+    /// after a server has answered, so that an outage causes no lookups.
+    pub(crate) async fn ask_in_turn(
+        &self,
+        server: &CheckedServer,
+        login: Option<&Login>,
+        route: &Route,
+    ) {
+        let (Some(name), [only]) = (&route.name, &route.addresses[..]) else { return };
+        let Some((_, next)) = refresh(name, Duration::ZERO).await else { return };
+        let others = next.into_iter().filter(|other| *other != only.ip().to_canonical());
+        let others = others.take(MAX_ADDRESSES).map(|other| Some((other, only.port()).into()));
+        self.ask_at(server, login, others.collect()).await;
+    }
+
+    async fn ask_at(
+        &self,
+        server: &CheckedServer,
+        login: Option<&Login>,
+        addresses: Vec<Option<SocketAddr>>,
+    ) {
+        let ask = |address| async move {
+            let info = read_info(server, address, login, "server").await;
+            self.0.lock().extend(info.ok().and_then(|info| info.run_id()));
+        };
+        join_all(addresses.into_iter().map(ask)).await;
+    }
 }
 
 /// A section of the `INFO` of the server at an address that its host name has or had. `None` if it does not answer in time.

@@ -1,12 +1,15 @@
 //! What the resolver is asked, and how often.
 
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use redlock_core::internals::resolve_by;
 use redlock_core::{KeyReader, Redlock, Server};
 use redlock_tests::{HANG, Proxy, eventually, free_port, plain_config};
+use tokio::net::TcpListener;
 
-use super::{PRIMARY, Pair, REPLICA, Reply, Resolver, connected};
+use super::{ALIAS, PRIMARY, Pair, REPLICA, Reply, Resolver, connected};
 
 const SOON: Duration = Duration::from_millis(5);
 
@@ -141,4 +144,28 @@ async fn the_survey_of_the_doctor_finds_servers_that_a_name_leads_to_in_turn() {
     assert!(!reader.has_several_servers().await);
     resolver.answer(Reply::OneOf(&[PRIMARY, REPLICA]));
     assert!(reader.has_several_servers().await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_that_hangs_neither_hides_a_second_server_nor_stops_a_single_one() {
+    const HANGING: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 5);
+    let pair = Pair::without_replication().await;
+    let _hanging = TcpListener::bind((HANGING, pair.port)).await.unwrap();
+    let config = |host: &str, second: Ipv4Addr| {
+        resolve_by(host, move || Ok([PRIMARY, second, HANGING].map(Into::into).into()));
+        plain_config(pair.url(host)).build().unwrap()
+    };
+    let (one, two) = (config("one-server.test", ALIAS), config("two-servers.test", REPLICA));
+    let redlock = Redlock::new(one.clone());
+    eventually(HANG, "a lock", async || redlock.try_lock("seat").await).await.release().await;
+    // A connection is not refused if the other server takes too long to answer.
+    eventually(HANG, "a refusal", async || {
+        let shown = format!("{:?}", Redlock::new(two.clone()).inspect("seat").await);
+        if shown.contains("leads to several servers") { Ok(()) } else { Err(shown) }
+    })
+    .await;
+    for (config, has_several) in [(one, false), (two, true)] {
+        let reader = KeyReader::connect(&config).await.remove(0).remove(0).unwrap();
+        assert_eq!(reader.has_several_servers().await, has_several);
+    }
 }

@@ -1,6 +1,6 @@
 //! Questions of the program `redlock`: the key prefixes on a server, whether it accepts writes, and the servers behind its address.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::key_reader::{KeyReader, unexpected};
 use crate::client::PrimaryConnection;
 use crate::client::lookup::route;
-use crate::client::probe::{runs_behind, runs_in_turn};
+use crate::client::probe::Probes;
 use crate::client::resp::Frame;
 use crate::config::Config;
 use crate::key::Key;
@@ -78,20 +78,20 @@ impl KeyReader {
             return false;
         }
         let Ok(login) = self.server.login().await else { return false };
-        let mut runs = HashSet::new();
+        let probes = Probes::default();
         // One after the other, because the server may have few connections to spare.
-        let probes = async {
+        let probing = async {
             for _ in 0..PROBES {
-                runs.extend(runs_behind(&self.server, login.as_ref()).await);
-                if !runs.is_empty()
+                probes.ask_behind(&self.server, login.as_ref()).await;
+                if !probes.runs().is_empty()
                     && let Ok(route) = route(&self.server).await
                 {
-                    runs.extend(runs_in_turn(&self.server, login.as_ref(), &route).await);
+                    probes.ask_in_turn(&self.server, login.as_ref(), &route).await;
                 }
             }
         };
-        let _complete_or_not = timeout(PROBE_TIME, probes).await;
-        runs.len() > 1
+        let _complete_or_not = timeout(PROBE_TIME, probing).await;
+        probes.runs().len() > 1
     }
 
     /// Sends a write that changes nothing.
