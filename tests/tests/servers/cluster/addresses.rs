@@ -8,10 +8,13 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use redlock_core::internals::resolve_by;
 use redlock_core::{Redlock, Released};
-use redlock_tests::{HANG, Proxy, RedisCluster, RedisServer, eventually, free_port, plain_config};
+use redlock_tests::{
+    HANG, Log, Proxy, RedisCluster, RedisServer, eventually, free_port, own_process, plain_config,
+};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tracing::{Level, dispatcher};
 
 const PREFIX: &str = "{locks}:";
 
@@ -98,7 +101,7 @@ async fn nodes_with_published_ports_are_reached_at_the_seeds_also_after_a_restar
 
 /// If the address of the owner leads to another node, that node grants no lock.
 #[tokio::test]
-async fn a_forwarded_port_is_used_only_while_it_leads_to_the_owner() {
+async fn a_forwarded_port_that_leads_to_another_node_is_refused_while_the_owner_answers() {
     let one_shard = || RedisCluster::options().shards(1).start();
     let (cluster, another) = tokio::join!(one_shard(), one_shard());
     cluster[0].config_set("cluster-announce-ip", "127.0.0.1").await;
@@ -106,9 +109,42 @@ async fn a_forwarded_port_is_used_only_while_it_leads_to_the_owner() {
     let tunnel = Proxy::in_front_of(&cluster[0]).await;
     let first = process(&format!("redis+cluster://127.0.0.1:{}", tunnel.port()));
     let _held = first.lock("order").wait(HANG).await.unwrap();
-    // The shared check keeps its connection to the owner.
+    // The check closes its connections to seeds until it has found the owner, and keeps the next one. The age is in whole
+    // seconds, so a connection with an age of 2 has outlasted the deadline of its first answer.
+    eventually(HANG, "a connection that the check keeps", async || {
+        let clients: String = cluster[0].try_run("CLIENT LIST").await.unwrap();
+        let is_new = |client: &str| client.contains(" age=0 ") || client.contains(" age=1 ");
+        clients.lines().any(|client| client.contains(" cmd=cluster|nodes ") && !is_new(client))
+    })
+    .await;
     tunnel.lead_new_connections_to(&[&another[0]]);
     refused_with(&Redlock::new(first.config().clone()), "another node answers").await;
+}
+
+#[tokio::test]
+async fn a_rebuilt_cluster_is_used_with_a_warning_and_a_restarted_one_without() {
+    own_process!();
+    const WARNING: &str = "lead to another cluster";
+    let log = Log::listen(Level::WARN);
+    // The check logs on a thread of the library.
+    dispatcher::set_global_default(dispatcher::get_default(Clone::clone)).unwrap();
+    let one_shard = || RedisCluster::options().shards(1).start();
+    let (cluster, rebuilt) = tokio::join!(one_shard(), one_shard());
+    let tunnel = Proxy::in_front_of(&cluster[0]).await;
+    let redlock = process(&format!("redis+cluster://127.0.0.1:{}", tunnel.port()));
+    locks(&redlock).await;
+    cluster.kill(0);
+    cluster.restart(0).await;
+    locks(&redlock).await;
+    assert_eq!(log.lines(WARNING), [""; 0]);
+
+    cluster.kill(0);
+    tunnel.lead_to(&[&rebuilt[0]]).await;
+    locks(&redlock).await;
+    eventually(HANG, "the warning", async || !log.lines(WARNING).is_empty()).await;
+    let asked = questions(&rebuilt[0]).await;
+    eventually(HANG, "further answers", async || questions(&rebuilt[0]).await >= asked + 2).await;
+    assert_eq!(log.lines(WARNING).len(), 1, "{}", log.text());
 }
 
 #[tokio::test]

@@ -218,7 +218,7 @@ impl Survey<'_> {
         let confirmation = tally.confirmation(self.cluster.slot);
         let mut targets = tally.voters();
         match &confirmation {
-            Ok(confirmed) => *self.check.members.lock() = tally.members(&confirmed.owner),
+            Ok(confirmed) => self.remember(tally.members(&confirmed.owner)),
             // Any node may know the present primaries.
             Err(_) => {
                 let members = self.check.members.lock();
@@ -239,6 +239,20 @@ impl Survey<'_> {
         }
         self.check.status.send_replace(Status { confirmation, complete_since });
         targets
+    }
+
+    /// A cluster without any known member is used all the same, because one that was rebuilt at the same addresses has none.
+    fn remember(&self, members: Vec<Member>) {
+        let mut known = self.check.members.lock();
+        let is_known = |member: &Member| known.iter().any(|one| one.id == member.id);
+        if !known.is_empty() && !members.iter().any(is_known) {
+            reporter::warn!(
+                server = %self.cluster.address(),
+                "the seeds now lead to another cluster; make sure that the previous one has stopped, or two processes can \
+                 hold the same lock"
+            );
+        }
+        *known = members;
     }
 
     fn log_change(&mut self, owner: &Owner) {
