@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::failure::{Failure, UNAVAILABLE};
-use crate::report::{Format, Report, printable};
+use crate::report::{Format, Report, printable, readable};
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
@@ -199,7 +199,8 @@ fn report(locks: &[Lock], is_complete: bool) -> Report {
     let holders = locks.iter().map(|lock| lock.holder.len()).max().unwrap_or_default();
     let mut text = String::new();
     for (key, Lock { holder, free_in, .. }) in shown.iter().zip(locks) {
-        let free_in = free_in.map_or("does not expire".into(), |left| format!("{left:.1?} left"));
+        let free_in =
+            free_in.map_or("does not expire".into(), |left| format!("{} left", readable(left)));
         let _infallible = writeln!(text, "{key:keys$}  {holder:holders$}  {free_in}");
     }
     let _infallible = match (locks.len(), is_complete) {

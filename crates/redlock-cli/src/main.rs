@@ -95,7 +95,7 @@ enum Command {
     /// TERM, HUP or QUIT, its remaining processes get SIGTERM, and SIGKILL after --kill-after. `redlock` holds the lock
     /// until they have ended, and names them in one line. If the command ends by itself, its background processes keep
     /// running without the lock. So do those with a session of their own (`setsid`), if the command exits with 0 after any
-    /// signal but TERM.
+    /// signal but TERM; a line then names them.
     ///
     /// If standard input is a terminal, the command shares the process group of `redlock`, so that it can read from the
     /// terminal. INT and QUIT then reach the command only from the keyboard, and only on Linux does `redlock` stop and

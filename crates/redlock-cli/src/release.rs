@@ -4,13 +4,14 @@ use std::collections::HashSet;
 
 use clap::{ArgGroup, Args};
 use futures_util::future::join_all;
-use redlock_core::{Config, KeyReader, Redlock, Released, ServerReport, Token};
+use redlock_core::{Config, KeyReader, Redlock, Released, ServerAnswer, ServerReport, Token};
 use serde_json::json;
 
 use crate::confirm::confirm;
 use crate::failure::{Failure, LOCKED, UNAVAILABLE, USAGE};
 use crate::inspect::{describe, inspect, slots};
 use crate::report::{Format, Report, printable};
+use crate::retry::retry_until;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("proof").args(["token", "force"]).required(true))]
@@ -24,6 +25,9 @@ pub(crate) struct Release {
     ///
     /// Stop the holder first. A running holder notices the loss only at its next renewal. Until then it keeps working,
     /// while another process can lock the key and work at the same time.
+    ///
+    /// If the key is free, this still removes the copy of a long --min-hold from a server that was down during an earlier
+    /// release. That needs the permission for GETRANGE.
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation that the holder has been stopped
@@ -42,7 +46,18 @@ impl Release {
         let inspection = inspect(key, redlock).await?;
         let tokens = match token {
             Some(token) => HashSet::from([token]),
-            None if !inspection.held => HashSet::new(),
+            None if !inspection.held => {
+                let copies = copies_of_long_holds(key, redlock.config()).await;
+                // The holder may still run, if the other servers have just lost their data.
+                if let Some(copy) = copies.iter().next() {
+                    let (key, holder) = (printable(key), printable(copy.label()));
+                    self.confirm(&format!(
+                        "{key} is free, but a minority of the servers still keeps it for {holder}"
+                    ))
+                    .await?;
+                }
+                copies
+            }
             None => {
                 // Read the tokens before the prompt. If another process locks the key while the prompt waits, its lock
                 // has another token and is not released.
@@ -51,6 +66,7 @@ impl Release {
                 tokens
             }
         };
+        let had_copies = self.force && !inspection.held && !tokens.is_empty();
         let mut released = Released::AlreadyExpired;
         for token in tokens {
             match redlock.unlock(key, &token).await? {
@@ -58,7 +74,14 @@ impl Release {
                 result => released = result,
             }
         }
+        // A release returns with the answers of a majority, which need not include a server with a copy.
+        let copies = async || copies_of_long_holds(key, redlock.config()).await;
+        let has_copies = had_copies && !retry_until(copies, HashSet::is_empty).await.is_empty();
         let (code, result) = match released {
+            _ if has_copies => {
+                (UNAVAILABLE, "is free, but a server still has a copy of its hold; try again")
+            }
+            _ if had_copies => (0, "was free already, and the copy of its hold is released"),
             Released::Released => (0, "is released"),
             Released::AlreadyExpired if !inspection.held => (0, "was free already"),
             // During a resharding, only a minority of the servers may have had the key.
@@ -105,6 +128,33 @@ impl Release {
             false => Err(Failure::new(USAGE, "nothing was released: answer y, or add --yes")),
         }
     }
+}
+
+/// Reads the tokens that only a minority of the key's servers has, and that outlast `max_ttl`. Shorter votes may belong to a
+/// lock that is being acquired.
+async fn copies_of_long_holds(key: &str, config: &Config) -> HashSet<Token> {
+    let names = [[config.key_prefix(), key.as_bytes()].concat()];
+    let copy = |server: Result<KeyReader, ServerReport>| async {
+        let mut server = server.ok()?;
+        let token = server.token(&names[0]).await.ok()??;
+        match server.holders(&names).await.ok()?.pop()? {
+            ServerAnswer::Held { label: Some(label), remaining: Some(left) } => {
+                (left > config.max_ttl() && *label == *token.label()).then_some(token)
+            }
+            _ => None,
+        }
+    };
+    // A group that has lost the key in a resharding may still have its hold, but has no vote.
+    let owner = config.group_of(key).ok();
+    let mut groups = KeyReader::connect(config).await.into_iter().zip(config.groups());
+    let Some((servers, _)) = groups.find(|(_, (name, _))| Some(*name) == owner) else {
+        return HashSet::new();
+    };
+    let answers = join_all(servers.into_iter().map(copy)).await;
+    let copies = answers.iter().flatten();
+    // With a majority, a job has locked the key since it was found free.
+    let is_minority = 2 * copies.clone().count() <= answers.len();
+    copies.filter(|_| is_minority).cloned().collect()
 }
 
 /// Reads the tokens that `holder` has stored under the key, from all servers that answer. The result is empty if

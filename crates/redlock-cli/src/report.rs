@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind, Write, stderr, stdout};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
@@ -57,6 +58,15 @@ fn printable_lines(text: &str) -> String {
 /// Prints a message on standard error. `eprintln` would panic if that is closed or full.
 pub(crate) fn print_message(message: &str) {
     let _printed = writeln!(stderr(), "redlock: {}", printable_lines(message));
+}
+
+/// A time with one decimal: in hours from an hour on, and in days from a day on.
+pub(crate) fn readable(time: Duration) -> String {
+    match time.as_secs_f64() / 3600. {
+        ..1. => format!("{time:.1?}"),
+        hours @ ..24. => format!("{hours:.1}h"),
+        hours => format!("{:.1}d", hours / 24.),
+    }
 }
 
 /// Escapes control characters as JSON does, because a key may contain terminal escape sequences.

@@ -60,7 +60,7 @@ pub(crate) struct Run {
     /// when the key is locked. Keep it clearly below the period of the job, such as 55m for an hourly one.
     ///
     /// It may be longer than --max-ttl. Servers that lose their data then forget it, so the job may run again in that
-    /// time, but never beside itself.
+    /// time, but not while the lock of the first run is still renewed.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     min_hold: Duration,
     /// How long the processes that outlive an interrupted command have to end, before they get SIGKILL
@@ -86,6 +86,9 @@ pub(crate) struct Run {
     #[arg(short = 'E', long, value_name = "NUMBER", default_value_t = LOCKED)]
     conflict_exit_code: u8,
     /// Print no message if the key is locked, or while waiting for the lock servers
+    ///
+    /// With --min-hold, a key that stays locked for longer than --min-hold plus --max-ttl is still reported, because an
+    /// earlier schedule may have left that hold.
     #[arg(short, long)]
     quiet: bool,
     /// The command and its arguments
@@ -114,11 +117,17 @@ impl Run {
                 return Err(failure);
             }
         };
-        let ended = self.supervise(process, &guard, signals, stops).await;
-        // With permits, the recorded failure may belong to another command that holds a permit, so it is kept.
-        if locked_at.elapsed() < self.min_hold && self.permits.is_none() {
-            forget_failure(&self.key, redlock).await;
-        }
+        let forget_earlier_failure = async || {
+            // With permits, the recorded failure may belong to another command that holds a permit, so it is kept.
+            if locked_at.elapsed() < self.min_hold && self.permits.is_none() {
+                forget_failure(&self.key, redlock).await;
+            }
+        };
+        // At the start, for the machines that skip this run. Beside the command, so that slow servers delay no signal.
+        let supervised = self.supervise(process, &guard, signals, stops);
+        let (ended, ()) = tokio::join!(supervised, forget_earlier_failure());
+        // Again, because a holder whose key was released by hand records its failure only when it notices the loss.
+        forget_earlier_failure().await;
         let rest = self.min_hold.saturating_sub(locked_at.elapsed());
         if !matches!(ended, Ok(0)) && !rest.is_zero() {
             note_failure(&self.key, rest, redlock).await;

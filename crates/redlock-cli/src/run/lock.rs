@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use redlock_core::{Guard, LockError, LockRequest, Redlock};
+use redlock_core::{Config, Guard, LockError, LockRequest, Redlock};
 
 use super::Run;
 use super::failure_note::failed_on;
 use crate::failure::{Failure, LOCKED};
-use crate::report::{print_message, printable};
+use crate::report::{print_message, printable, readable};
 
 /// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may follow.
 pub(crate) const RESTART_WAIT: Duration = Duration::from_secs(30);
@@ -44,7 +44,14 @@ impl Run {
             );
             return Err(Failure::new(LOCKED, message));
         }
+        let left = error.retry_after().unwrap_or_default();
         let message = match error.holder() {
+            // The exit code stays, because the longer hold may be intended, and a scheduler would then retry in vain.
+            Some(holder) if self.is_left_by_another_schedule(left, redlock.config()) => format!(
+                "{key} is locked by {holder} for another {}, which is longer than --min-hold. If an earlier schedule has \
+                 left this hold and its command has ended, free the key with `redlock release --force`",
+                readable(left)
+            ),
             _ if self.quiet => String::new(),
             Some(holder) if self.is_scheduled() => {
                 format!("{key} is locked by {holder}, which runs the command or has run it")
@@ -82,6 +89,13 @@ impl Run {
     /// Whether this is a scheduled job: one machine runs the command, and the other machines skip it.
     fn is_scheduled(&self) -> bool {
         !self.min_hold.is_zero()
+    }
+
+    /// Whether a job finds its key locked for longer than any run with the same options can have locked it.
+    fn is_left_by_another_schedule(&self, left: Duration, config: &Config) -> bool {
+        // The plain mode allows a time to live above `max_ttl`.
+        let lease = config.max_ttl().max(self.ttl.unwrap_or_default());
+        self.is_scheduled() && self.permits.is_none() && left > self.min_hold.saturating_add(lease)
     }
 
     /// Releases the lock of a command that did not start. `--min-hold` would keep the key from other machines.

@@ -128,6 +128,7 @@ impl Process {
         let status = self.status().await?;
         if self.was_asked_to_end || status.signaled() {
             self.end_the_rest(kill_after).await;
+            self.report_daemons();
         }
         match status.exit_status() {
             Some(code) => Ok(u8::try_from(code).unwrap_or(u8::MAX)),
@@ -165,6 +166,20 @@ impl Process {
         }
         if timeout(until(kill_after), self.all_ended()).await.is_err() && !self.kill().await {
             print_message(MAY_STILL_RUN);
+        }
+    }
+
+    /// Names the daemons that an interrupted command leaves behind, because one of them may be a worker that needs the lock.
+    fn report_daemons(&self) {
+        if !self.keeps_daemons() {
+            return;
+        }
+        let names = names(self.descendants.list().iter().filter(|process| process.is_daemon));
+        if !names.is_empty() {
+            print_message(&format!(
+                "the command has exited with 0, so its programs with a session of their own keep running without the \
+                 lock{names}; stop them if they need the lock"
+            ));
         }
     }
 

@@ -9,6 +9,7 @@ mod exit_codes;
 mod first_process;
 mod keys;
 mod logins;
+mod long_holds;
 mod lost_data;
 mod memory;
 mod prefixes;

@@ -216,15 +216,20 @@ async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term(
         if runs {
             send(daemon, Signal::KILL);
         }
-        let is_named = |pid| ended.stderr.contains(&format!("sleep {pid}"));
-        assert_eq!((runs, is_named(daemon)), (is_kept, !is_kept), "{signal:?}: {ended:?}");
-        assert!(!exists(worker) && is_named(worker), "{signal:?}: {ended:?}");
-        assert_eq!((ended.code, ended.stderr.lines().count()), (code.parse().ok(), 1));
+        let is_named = |pid, what| {
+            let mut lines = ended.stderr.lines();
+            lines.any(|line| line.contains(&format!("sleep {pid}")) && line.contains(what))
+        };
+        let of_daemon = (runs, is_named(daemon, "without the lock"), is_named(daemon, "TERM"));
+        assert_eq!(of_daemon, (is_kept, is_kept, !is_kept), "{signal:?}: {ended:?}");
+        assert!(!exists(worker) && is_named(worker, "TERM"), "{signal:?}: {ended:?}");
+        let lines = 1 + usize::from(is_kept);
+        assert_eq!((ended.code, ended.stderr.lines().count()), (code.parse().ok(), lines));
     }
 }
 
 #[tokio::test]
-async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_in_silence() {
+async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named() {
     let fleet = Fleet::start(1).await;
     let script = "trap 'setsid sleep 120 >/dev/null 2>&1 & echo $!; exit 0' HUP; echo ready; \
                   i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done 2>/dev/null";
@@ -236,6 +241,18 @@ async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_in_silenc
     let ended = running.ended().await;
     assert!(exists(&daemon), "{ended:?}");
     send(&daemon, Signal::KILL);
+    assert_eq!((ended.code, ended.stderr.lines().count()), (Some(0), 1), "{ended:?}");
+    assert!(ended.stderr.contains(&format!(" {daemon})")), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_daemon_of_a_command_that_got_no_signal_is_kept_in_silence() {
+    let fleet = Fleet::start(1).await;
+    let script = "setsid sleep 120 >/dev/null 2>&1 & echo $!";
+    let ended = answered(|| redlock(&fleet, &["run", "job", "--", "sh", "-c", script])).await;
+    let daemon = ended.stdout.trim();
+    assert!(exists(daemon), "{ended:?}");
+    send(daemon, Signal::KILL);
     assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""));
 }
 
