@@ -99,7 +99,6 @@ async fn nodes_with_published_ports_are_reached_at_the_seeds_also_after_a_restar
     locks(&redlock).await;
 }
 
-/// If the address of the owner leads to another node, that node grants no lock.
 #[tokio::test]
 async fn a_forwarded_port_that_leads_to_another_node_is_refused_while_the_owner_answers() {
     let one_shard = || RedisCluster::options().shards(1).start();
