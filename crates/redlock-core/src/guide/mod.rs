@@ -143,6 +143,7 @@ pub mod eviction {}
 
 /// [eviction]: crate::guide::eviction
 /// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
+/// [permissions]: crate::guide::servers#permissions
 /// [plain]: crate::guide::default_mode#the-plain-mode
 /// [sentinel]: crate::guide::failovers#sentinel
 #[doc = include_str!("services.md")]
