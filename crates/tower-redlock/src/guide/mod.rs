@@ -125,6 +125,7 @@ pub mod placement {}
 /// [The error responses](crate#error-responses).
 pub mod recipes {}
 
+/// [interrupted]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 /// [servers]: redlock_core::guide::servers
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: redlock_core::guide::eviction
