@@ -198,6 +198,9 @@ pub use self::recovery::{LockedAttempt, Recovery};
 pub use self::service::IdempotencyService;
 pub use self::settings::{CREDENTIAL_HEADERS, Unfinished};
 pub use self::store::admission::Admission;
+#[cfg(any(feature = "bb8-redis", feature = "sql"))]
+#[doc(hidden)]
+pub use self::store::listing::{DamagedRecord, Listing};
 pub use self::store::memory::MemoryRecords;
 pub use self::store::record::Record;
 #[cfg(feature = "bb8-redis")]

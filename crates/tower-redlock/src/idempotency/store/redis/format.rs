@@ -10,14 +10,16 @@ use bytes::Bytes;
 use http::StatusCode;
 use redlock_core::FencingToken;
 
-use crate::BoxError;
 use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::store::header_lines;
+use crate::idempotency::store::listing::DamagedRecord;
 use crate::idempotency::store::record::{Record, unix_seconds};
 use crate::idempotency::store::{Attempt, Entry};
 
 const VERSION: &str = "1";
+
+const REPAIR: &str = "find out whether the request was handled, then delete the key of this record";
 
 /// The fields of one hash. It is empty if the entry is missing.
 pub(super) struct Fields(pub(super) Vec<(Vec<u8>, Vec<u8>)>);
@@ -116,24 +118,39 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
 
 /// Returns the entry in a hash. A hash that can't be read is an error and never a missing entry, because the request
 /// would be handled again.
-pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, BoxError> {
+pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, DamagedRecord> {
     if fields.is_empty() {
         return Ok(None);
     }
     if let Some(version) = fields.get("version").filter(|version| *version != VERSION.as_bytes()) {
         let version = version.escape_ascii();
-        return Err(format!(
+        let message = format!(
             "the record {id} in Redis has format version {version}, and this program reads version {VERSION}: \
              update `tower-redlock`"
-        )
-        .into());
+        );
+        return Err(DamagedRecord::new(id, message));
     }
     entry(fields).map(Some).map_err(|field| {
-        format!(
-            "the field `{field}` of the record {id} in Redis is missing or invalid: find out whether the request was \
-             handled, then delete the key of this record"
-        )
-        .into()
+        let message = format!(
+            "the field `{field}` of the record {id} in Redis is missing or invalid: {REPAIR}"
+        );
+        DamagedRecord::new(id, message)
+    })
+}
+
+/// The error for a key that has another type than a hash.
+pub(super) fn no_hash(id: &RecordId) -> DamagedRecord {
+    DamagedRecord::new(id, format!("the record {id} in Redis is not a hash: {REPAIR}"))
+}
+
+/// Reads a member of the index of attempts.
+pub(super) fn indexed_id(member: &[u8]) -> Result<RecordId, DamagedRecord> {
+    parse(member).ok_or_else(|| {
+        let member = member.escape_ascii();
+        let message = format!(
+            "the index of unfinished records in Redis has the member \"{member}\", which is no id: remove it with ZREM"
+        );
+        DamagedRecord::new(member, message)
     })
 }
 

@@ -10,10 +10,10 @@ mod place;
 mod reply;
 mod url;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use bb8_redis::bb8::{ManageConnection, Pool};
 use bb8_redis::redis::aio::MultiplexedConnection;
@@ -29,8 +29,9 @@ use self::format::Fields;
 use self::place::{Call, Origin, Place};
 use super::admission::Admission;
 use super::cleanup::Cleanup;
+use super::listing::Listing;
 use super::overdue::Overdue;
-use super::record::{Record, unix_seconds};
+use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::idempotency::identity::record_id::RecordId;
@@ -142,6 +143,51 @@ impl RedisRecords {
     #[doc(hidden)]
     pub async fn diagnose(&self) -> Vec<(&'static str, String)> {
         self.place().read_info().await.map(|info| info.diagnose()).unwrap_or_default()
+    }
+
+    /// For `redlock records`: returns the other key prefixes under which a search of at most 2 seconds finds records.
+    #[doc(hidden)]
+    pub async fn other_key_prefixes(&self) -> BTreeSet<String> {
+        self.place().other_prefixes().await
+    }
+
+    /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which counts for the limit.
+    #[doc(hidden)]
+    pub async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
+        let Listing { mut attempts, mut damaged } = Listing::default();
+        // If the index changes between two pages, an attempt may be left for the next call.
+        for first in (0..).step_by(PAGE) {
+            if attempts.len() + damaged.len() >= limit {
+                break;
+            }
+            let page = self.call("unfinished_ids", &[], [first, first + PAGE - 1].map(argument));
+            let (members, mut ids) = (reply::strings(self.place().read(&page).await?)?, Vec::new());
+            for member in &members {
+                match format::indexed_id(member) {
+                    Ok(id) => ids.push(id),
+                    Err(error) => damaged.push(error),
+                }
+            }
+            let entries = reply::list(self.place().read(&self.call("read", &ids, [])).await?)?;
+            for (id, hash) in ids.iter().zip(entries) {
+                let entry = match hash {
+                    Reply::Integer(0) => Err(format::no_hash(id)),
+                    hash => format::decode(id, reply::fields(hash)?.if_live()),
+                };
+                match entry {
+                    Ok(Some(Entry::Unfinished(attempt))) => attempts.push((*id, attempt)),
+                    Ok(_) => {}
+                    Err(error) => damaged.push(error),
+                }
+            }
+            if members.len() < PAGE {
+                break;
+            }
+        }
+        attempts.sort_unstable_by_key(|(id, attempt)| (attempt.started_at, *id));
+        attempts.dedup_by_key(|(id, _)| *id);
+        attempts.truncate(limit);
+        Ok(Listing { attempts, damaged })
     }
 
     fn on(server: &SharedConnection) -> Self {
@@ -272,7 +318,7 @@ impl RedisRecords {
         if fields.is_empty() {
             self.place().check_database_0(id).await?;
         }
-        format::decode(id, fields)
+        Ok(format::decode(id, fields)?)
     }
 }
 
@@ -363,30 +409,7 @@ impl RecordStore for RedisRecords {
     }
 
     async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        let (mut attempts, mut first) = (Vec::new(), 0);
-        // If the index changes between two pages, an attempt may be left for the next call.
-        while attempts.len() < limit {
-            let ranks = [first, first + PAGE - 1].map(argument);
-            let ids = self.ids(&self.call("unfinished_ids", &[], ranks)).await?;
-            let entries = reply::list(self.place().read(&self.call("read", &ids, [])).await?)?;
-            let now = unix_seconds(Duration::ZERO);
-            for (id, fields) in ids.iter().zip(entries) {
-                match format::decode(id, reply::fields(fields)?)? {
-                    Some(Entry::Unfinished(attempt)) if attempt.expires_at > now => {
-                        attempts.push((*id, attempt));
-                    }
-                    _ => {}
-                }
-            }
-            if ids.len() < PAGE {
-                break;
-            }
-            first += PAGE;
-        }
-        attempts.sort_unstable_by_key(|(id, attempt)| (attempt.started_at, *id));
-        attempts.dedup_by_key(|(id, _)| *id);
-        attempts.truncate(limit);
-        Ok(attempts)
+        self.listing(limit).await?.complete()
     }
 
     fn admission(&self) -> Option<&Admission> {

@@ -1,5 +1,6 @@
 //! The records under one key prefix, and the calls of `records.lua` on their server.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
@@ -8,11 +9,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use redlock_core::client_for_records::{CallError, Command, LineId, Reply, SharedConnection};
 use sha1::{Digest, Sha1};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::error::{Failure, Kind};
 use super::format::Keys;
 use super::info::Info;
+use super::reply;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::store::record::unix_seconds;
 
@@ -26,6 +28,9 @@ const CHECK_AGE: Duration = Duration::from_secs(1);
 
 /// The key prefix of locks in a cluster, unless another one is set.
 const CLUSTER_PREFIX: &str = "{locks}:";
+
+/// The longest search for other prefixes if this one has no records, and if it has some.
+const SEARCH_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_millis(200)];
 
 type Answer = Result<Option<(LineId, Reply)>, CallError>;
 
@@ -256,6 +261,39 @@ impl Place {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Returns the other prefixes under which a short search finds records. In a cluster, it searches only the node of this
+    /// prefix. An error ends the search, because the user may lack the permission for `SCAN`.
+    pub(super) async fn other_prefixes(&self) -> BTreeSet<String> {
+        let call = async |words: &[&str]| {
+            self.connection.call(words.iter().map(|word| Vec::from(*word)).collect()).await.ok()
+        };
+        let (index, mut found) = (Keys::new("").expiry(), BTreeSet::new());
+        let (start, [long, short]) = (Instant::now(), SEARCH_TIMES);
+        let search = async {
+            let own = reply::list(call(&["ZRANGE", &self.keys.expiry(), "0", "0"]).await?).ok()?;
+            let (pattern, mut cursor) = (format!("*{index}"), String::from("0"));
+            loop {
+                let page = call(&["SCAN", &cursor, "MATCH", &pattern, "COUNT", "1000"]).await?;
+                let Ok([Reply::Bytes(next), keys]) = <[_; 2]>::try_from(reply::list(page).ok()?)
+                else {
+                    return None;
+                };
+                for key in reply::strings(keys).ok()? {
+                    found.extend(
+                        String::from_utf8_lossy(&key).strip_suffix(&index).map(String::from),
+                    );
+                }
+                cursor = String::from_utf8(next).ok()?;
+                if cursor == "0" || !own.is_empty() && start.elapsed() > short {
+                    return Some(());
+                }
+            }
+        };
+        let _complete_or_not = timeout(long, Box::pin(search)).await;
+        found.remove(&self.prefix);
+        found
     }
 
     /// The prefix that the locks had if they have moved to a cluster, which needs a hash tag, or away from one.

@@ -123,7 +123,12 @@ end
 
 if operation == 'read' then
   local entries = {}
-  for at = 3, #KEYS do entries[at - 2] = call('HGETALL', KEYS[at]) end
+  for at = 3, #KEYS do
+    local hash = redis.pcall('HGETALL', KEYS[at])
+    -- A key of another type gives 0, so that it does not hide the other entries. Other errors end the script.
+    if hash.err then hash = string.sub(hash.err, 1, 9) == 'WRONGTYPE' and 0 or call('HGETALL', KEYS[at]) end
+    entries[at - 2] = hash
+  end
   return entries
 end
 

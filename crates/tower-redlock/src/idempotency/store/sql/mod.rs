@@ -25,6 +25,7 @@ pub(crate) use self::run::is_refused;
 use self::statement::{Statement, StatementResult};
 use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory};
 use super::admission::Admission;
+use super::listing::Listing;
 use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
@@ -285,6 +286,21 @@ impl SqlRecords {
         }
     }
 
+    /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which counts for the limit.
+    #[doc(hidden)]
+    pub async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
+        let (rows, mut listing) =
+            (self.run(row::unfinished(limit)?).await?.rows, Listing::default());
+        for row in rows.into_iter().filter_map(|row| row.entry) {
+            match row {
+                Ok((id, Entry::Unfinished(attempt))) => listing.attempts.push((id, attempt)),
+                Ok((_, Entry::Finished(_))) => {}
+                Err(damaged) => listing.damaged.push(damaged),
+            }
+        }
+        Ok(listing)
+    }
+
     async fn run(&self, statement: Statement) -> Result<StatementResult, sqlx::Error> {
         self.pool.run(&self.state, statement).await
     }
@@ -303,7 +319,8 @@ impl RecordStore for SqlRecords {
             expired::delete_sometimes(&self.pool, &self.state);
         }
         self.state.overdue.count_if_due(self);
-        row::found(rows).inspect_err(|_| self.state.found_pooler())
+        let found = row::found(rows).inspect_err(|_| self.state.found_pooler())?;
+        Ok(found.transpose()?.map(|(_, entry)| entry))
     }
 
     async fn begin(
@@ -355,12 +372,7 @@ impl RecordStore for SqlRecords {
     }
 
     async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        let rows = self.run(row::unfinished(limit)?).await?.rows;
-        let attempt = |(id, entry)| match entry {
-            Entry::Unfinished(attempt) => Some((id, attempt)),
-            Entry::Finished(_) => None,
-        };
-        Ok(rows.into_iter().filter_map(|row| row.entry.and_then(attempt)).collect())
+        self.listing(limit).await?.complete()
     }
 
     fn admission(&self) -> Option<&Admission> {

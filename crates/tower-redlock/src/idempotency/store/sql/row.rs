@@ -11,6 +11,7 @@ use crate::BoxError;
 use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::store::header_lines;
+use crate::idempotency::store::listing::DamagedRecord;
 use crate::idempotency::store::record::{Record, unix_seconds};
 use crate::idempotency::store::{Attempt, Entry, Existing};
 
@@ -84,12 +85,11 @@ pub(super) fn find(id: &RecordId) -> Result<Statement, BoxError> {
     Ok(find.text(id.to_string()).number(now()?))
 }
 
-/// Returns the entry in the answer to [`find`].
-pub(super) fn found(mut rows: Vec<Stored>) -> Result<Option<Entry>, BoxError> {
+/// Returns the row in the answer to [`find`].
+pub(super) fn found(mut rows: Vec<Stored>) -> Result<Option<Decoded>, BoxError> {
     let lost =
         "the database has not run the query of the store: a pooler loses prepared statements";
-    let row = rows.pop().ok_or(lost)?;
-    Ok(row.entry.map(|(_, entry)| entry))
+    Ok(rows.pop().ok_or(lost)?.entry)
 }
 
 pub(super) fn unfinished(limit: usize) -> Result<Statement, BoxError> {
@@ -163,17 +163,19 @@ fn saturated(seconds: u64) -> i64 {
     i64::try_from(seconds).unwrap_or(i64::MAX)
 }
 
+type Decoded = Result<(RecordId, Entry), DamagedRecord>;
+
 /// A row of the table, or none with this id.
 #[derive(Debug)]
 pub(super) struct Stored {
-    pub(super) entry: Option<(RecordId, Entry)>,
+    pub(super) entry: Option<Decoded>,
     is_read_only: bool,
 }
 
 impl Stored {
     /// Returns whether the primary may have another entry. A record never changes, so it is replayed from any server.
     pub(super) fn may_be_outdated(&self) -> bool {
-        self.is_read_only && !matches!(self.entry, Some((_, Entry::Finished(_))))
+        self.is_read_only && !matches!(self.entry, Some(Ok((_, Entry::Finished(_)))))
     }
 }
 
@@ -187,7 +189,17 @@ where
 {
     let is_read_only = row.try_get::<String, _>("read_only")? == "on";
     let id = row.try_get::<Option<String>, _>("id")?;
-    let entry = id.map(|id| Ok::<_, BoxError>((id.parse()?, entry(row)?))).transpose()?;
+    let decode = |id: &str| Ok::<_, BoxError>((id.parse()?, entry(row)?));
+    let entry = id.map(|id| {
+        decode(&id).map_err(|cause| {
+            let id = id.escape_debug();
+            let message = format!(
+                "the record {id} in the table `idempotency_records` is damaged ({cause}): find out whether the request \
+                 was handled, then delete this row"
+            );
+            DamagedRecord::new(id, message)
+        })
+    });
     Ok(Stored { entry, is_read_only })
 }
 
@@ -200,12 +212,13 @@ where
 {
     let fingerprint = row.try_get::<Vec<u8>, _>("fingerprint")?;
     let fingerprint: [u8; 32] =
-        fingerprint.try_into().map_err(|_| "a stored fingerprint does not have 32 bytes")?;
+        fingerprint.try_into().map_err(|_| "its fingerprint does not have 32 bytes")?;
     let fingerprint = Fingerprint::from_bytes(fingerprint);
     let expires_at = u64::try_from(row.try_get::<i64, _>("expires_at")?)?;
     let kept = row.try_get::<i64, _>("kept")?;
     if let Some(since) = row.try_get::<Option<i64>, _>("unfinished_since")? {
-        let attempt = Attempt::new(fingerprint, u64::try_from(since)?, expires_at);
+        let since = u64::try_from(since).map_err(|_| "its `unfinished_since` is negative")?;
+        let attempt = Attempt::new(fingerprint, since, expires_at);
         // 0 and 1 are the values for a response, and no times.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
         return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at)));
