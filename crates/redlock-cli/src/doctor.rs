@@ -4,6 +4,7 @@ mod advice;
 mod memory;
 mod records;
 mod resharding;
+mod store;
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -21,6 +22,8 @@ use self::advice::{OWN_QUARANTINE, SEVERAL_SERVERS, advice, advice_on_distance, 
 use self::memory::advice_on_eviction;
 use self::records::Unfinished;
 use self::resharding::refuse_unprepared;
+use self::store::NamedStore;
+pub(crate) use self::store::examine_store;
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::prefix::Prefix;
 use crate::quarantine::is_quarantined;
@@ -155,7 +158,12 @@ pub(crate) async fn examine(redlock: &Redlock) -> Result<Examination, Failure> {
     Ok(Examination { groups, seen })
 }
 
-pub(crate) fn report(examination: Examination, config: &Config, prefix: &Prefix) -> Report {
+pub(crate) fn report(
+    examination: Examination,
+    store: Option<&NamedStore>,
+    config: &Config,
+    prefix: &Prefix,
+) -> Report {
     let Examination { mut groups, seen } = examination;
     let dangers = refuse_unprepared(&mut groups, &seen, config);
 
@@ -209,11 +217,13 @@ pub(crate) fn report(examination: Examination, config: &Config, prefix: &Prefix)
     if groups.iter().all(|group| group.servers.len() == 1) && groups.len() > 1 {
         text += "Each key is on one server only. To lock each key on a majority of the servers, separate the URLs with commas instead of semicolons.\n";
     }
+    text.extend(store.map(NamedStore::text));
     let text = format!("{text}{voting} of {} servers vote: {result}", findings.len());
     let json = json!({
         "voting": voting,
         "available": code != UNAVAILABLE,
         "servers": findings.iter().map(Finding::json).collect::<Vec<_>>(),
+        "store": store.map(NamedStore::json),
     });
     Report { code, text, json }
 }

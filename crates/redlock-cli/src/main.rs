@@ -4,6 +4,7 @@ mod confirm;
 mod doctor;
 mod failure;
 mod finish_resharding;
+mod ignored;
 mod inspect;
 mod list;
 mod pages;
@@ -47,11 +48,11 @@ Exit codes:
   1    `redlock doctor`: a majority of the lock servers grants locks, but not all of them
   64   an argument or a setting is invalid
   65   `redlock records`: an id is not that of an unfinished request
-  69   too few lock servers grant locks, the store of records has failed, or a scheduled job was skipped because it
-       may have run elsewhere
+  69   too few lock servers grant locks, the store of records has failed or has a damaged record, or a scheduled job
+       was skipped because it may have run elsewhere
   70   the lock was lost or reached --max-hold, and the command was stopped
   71   the operating system reported an error
-  75   the key is locked; `redlock run -E NUMBER` sets another code
+  75   the key is locked; `redlock run -E NUMBER` sets another code. `redlock records`: a request is locked or recent
   126  the command can't be executed
   127  the command does not exist
   Otherwise, `redlock run` exits with the command's exit code. If a signal ended the command, a shell
@@ -124,7 +125,8 @@ enum Command {
     /// Each line has a key, its holder, and the time until the lock expires unless it is renewed. A key with permits or
     /// readers has one line for each holder, such as KEY#0 and KEY#1.
     ///
-    /// This command is read-only. The Redis user needs permission for SCAN, GETRANGE and PTTL.
+    /// This command is read-only. The Redis user needs permission for SCAN, GETRANGE and PTTL, and for HMGET and TIME to see
+    /// locks whose keys are evicted.
     #[command(name = "ls")]
     List(List),
     /// Show which servers grant locks ("vote"), and how to fix the others
@@ -140,6 +142,14 @@ enum Command {
     ///
     /// If REDLOCK_PREVIOUS is set, the command also checks that the move of keys is safe to deploy. It exits with 69
     /// until the servers refuse processes that lack this variable.
+    ///
+    /// The command counts the unfinished idempotency records on each lock server, and warns if that server may lose them. If
+    /// IDEMPOTENCY_STORE is set, it also reads that store, once and for at most 2 seconds. It warns if the store can't be read,
+    /// or if requests began more than 15 minutes ago and are still unfinished. In Redis, it looks only under the key prefix
+    /// of the locks.
+    ///
+    /// Warnings do not change the exit code. They also include shards without a replica, and addresses that a cluster
+    /// announces and this machine can't reach. An address that leads now to a primary and now to its replica does not vote.
     Doctor {
         /// Wait until all servers vote, for example before you restart the next server
         ///
@@ -160,8 +170,10 @@ enum Command {
     /// processes could then hold the same lock.
     ///
     /// If a service has already begun the quarantine, the command first waits for the longest time to live of its locks,
-    /// usually 10 seconds. It refuses with 75 if a holder sets its key again in that time. If the Redis user lacks SCAN or
-    /// GETRANGE, it waits for the whole quarantine instead.
+    /// usually 10 seconds. In that time, each holder sets its key again or loses its lock. If a key appears, the command
+    /// changes nothing and exits with 75. If it can't search all keys within 2 seconds, or the Redis user lacks SCAN or
+    /// GETRANGE, it waits for the whole quarantine instead. It can't protect a holder that has not connected since a loss of
+    /// data.
     Provision {
         #[command(flatten)]
         format: Format,
@@ -247,7 +259,11 @@ impl Cli {
             Command::Doctor { wait: true, format } => {
                 let report = async |redlock: &Redlock, prefix: &Prefix| {
                     doctor::wait_for_all(redlock).await;
-                    Ok(doctor::report(doctor::examine(redlock).await?, redlock.config(), prefix))
+                    let (store, examination) = tokio::join!(
+                        doctor::examine_store(&self.servers),
+                        Box::pin(doctor::examine(redlock))
+                    );
+                    Ok(doctor::report(examination?, store.as_ref(), redlock.config(), prefix))
                 };
                 self.print_writing(report, format).await
             }
@@ -260,9 +276,13 @@ impl Cli {
                             false => doctor::examine(looking).await,
                         }
                     });
-                let (prefix, examination) =
-                    tokio::join!(Prefix::look_up(&config), Box::pin(examination));
-                let report = examination.map(|found| doctor::report(found, &config, &prefix));
+                let (prefix, store, examination) = tokio::join!(
+                    Prefix::look_up(&config),
+                    doctor::examine_store(&self.servers),
+                    Box::pin(examination)
+                );
+                let report = examination
+                    .map(|found| doctor::report(found, store.as_ref(), &config, &prefix));
                 prefix.print(report, format)
             }
             Command::Provision { format } => self.print_writing(provision::report, format).await,

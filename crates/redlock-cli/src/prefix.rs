@@ -87,16 +87,16 @@ impl Prefix {
 
     /// Says on standard error if the servers don't know this prefix, and which others the search has found.
     pub(crate) fn print_notice(&self) {
-        let listed: Vec<_> = self.others.iter().take(MOST_LISTED).map(|one| quoted(one)).collect();
-        let more = if self.others.len() > MOST_LISTED { " and more" } else { "" };
-        let unused = ", and the servers have no trace of a process with that setting";
-        let found = match (self.is_used == Some(false), &*listed.join(", ")) {
+        let user = if self.own.is_empty() { "runs without one" } else { "uses it" };
+        let unused = format!(", but the servers know of no process that {user}");
+        let found = match (self.is_used == Some(false), &*list(&self.others)) {
             (false, "") => return,
-            (false, others) => format!(". The servers also have {others}{more}"),
-            (true, "") => {
-                format!("{unused}. The plain mode leaves none, and a loss of data erases it")
-            }
-            (true, others) => format!("{unused}. They have {others}{more}"),
+            (false, others) => format!(". Other processes have used {others}"),
+            (true, "") => format!(
+                "{unused}. They don't know the prefixes of processes with --safety plain, and they forget all prefixes when \
+                 they lose their data"
+            ),
+            (true, others) => format!("{unused}. Other processes have used {others}"),
         };
         let article = if self.own.is_empty() { "" } else { "the " };
         print_message(&format!("this command has {article}{}{found}", self.name()));
@@ -109,6 +109,12 @@ pub(crate) fn name(prefix: &[u8]) -> String {
         true => "no key prefix".into(),
         false => format!("key prefix {}", quoted(prefix)),
     }
+}
+
+/// Lists the first prefixes in a sentence. It is empty if there are none.
+pub(crate) fn list(prefixes: &BTreeSet<Vec<u8>>) -> String {
+    let listed: Vec<_> = prefixes.iter().take(MOST_LISTED).map(|one| quoted(one)).collect();
+    listed.join(", ") + if prefixes.len() > MOST_LISTED { " and more" } else { "" }
 }
 
 fn quoted(prefix: &[u8]) -> String {

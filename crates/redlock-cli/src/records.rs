@@ -1,6 +1,8 @@
 //! `redlock records`: lists, shows and settles the requests that an `IdempotencyLayer` has not finished.
 
 mod ids;
+mod interruption;
+mod reference;
 mod settle;
 mod store;
 mod view;
@@ -9,11 +11,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use humantime::parse_duration;
-use tower_redlock::idempotency::{RecordId, RecordStore};
 
+use self::reference::Name;
 use self::settle::Settle;
-use self::store::{Store, StoreOptions};
-pub(crate) use self::view::{age, unfinished};
+pub(crate) use self::store::{Backend, StoreOptions, VARIABLE, without_aliases};
+pub(crate) use self::view::age;
 use crate::failure::Failure;
 use crate::report::Format;
 use crate::servers::Servers;
@@ -30,11 +32,14 @@ pub(crate) struct Records {
 enum Action {
     /// List the unfinished requests, the oldest first
     ///
-    /// Each line has the id of a record, the start of the request's first attempt, and the time since then. The list
-    /// includes requests that are still running. This command is read-only.
+    /// Each line has the id of a record, the start and the age of the request's first attempt, and those of its latest
+    /// attempt. The list includes requests that are still running. This command is read-only.
+    ///
+    /// If a record is damaged, the command names it on standard error, lists the others, and exits with 69. With --json,
+    /// `complete` is false then, and also if --limit has cut the list.
     #[command(visible_alias = "ls")]
     List {
-        /// List only requests that began at least this long ago, such as 15m
+        /// List only requests whose first attempt began at least this long ago, such as 15m
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         older_than: Option<Duration>,
         /// Maximum number of requests
@@ -45,50 +50,53 @@ enum Action {
     },
     /// Show the state of one request
     ///
-    /// This command is read-only, and prints no headers or body. The exit code is 65 if the store has no such record.
+    /// This command is read-only, and prints no headers or body. The exit code is 65 if it finds no such request.
+    ///
+    /// An alias is a further record by which a retry with new credentials finds its request. For an alias, the command names
+    /// the id of that request.
     Show {
         /// The id of the record: the member `record_id` of a 409, or the field `id` in the service's log
-        #[arg(value_parser = ids::parse)]
-        id: RecordId,
+        ///
+        /// For an unfinished request, the first 32 digits are enough.
+        #[arg(value_parser = Name::parse)]
+        id: Name,
         #[command(flatten)]
         format: Format,
     },
     /// Store whether the work of interrupted requests was done
     ///
-    /// First find that out, for example by searching for the id among the idempotency keys of your payment provider. If
-    /// you can't find it out, change nothing.
+    /// First find that out: search the charges at your payment provider for the reference of the request. The reference is
+    /// the first 32 digits of the id, or all 64 if your service sends the whole id. Don't search the provider's idempotency
+    /// keys, because they often expire within a day. If you can't find out what happened, change nothing.
     ///
-    /// The command takes the lock of each request, so it needs the same settings as your service. It leaves running
-    /// requests and stored responses unchanged.
+    /// The command takes the lock of each request, so that it leaves running requests unchanged. That works only under the
+    /// key prefix of your service, so it refuses a prefix that the lock servers don't know. It never changes a stored response
+    /// or an alias, and deletes no expired records.
     ///
-    /// The exit code is 0 if all requests were settled, 65 if an id is not that of an unfinished request, and otherwise
-    /// 75 if a request is still locked.
+    /// Each result is printed at once. After Ctrl-C, TERM or HUP, the command finishes the current request, reports what it
+    /// has done, and ends by that signal.
+    #[command(after_long_help = settle::RESULTS)]
     Settle(Settle),
 }
 
 impl Records {
     pub(crate) async fn execute(&self, servers: &Servers) -> Result<u8, Failure> {
         // Boxed, because the futures are large.
-        match Box::pin(self.store.open(servers)).await? {
-            (Store::Redis(store), name) => Box::pin(self.act(store, &name, servers)).await,
-            #[cfg(feature = "sql")]
-            (Store::Sql(store), name) => Box::pin(self.act(store, &name, servers)).await,
-        }
-    }
-
-    /// `name` describes the store.
-    async fn act(
-        &self,
-        store: impl RecordStore + Clone,
-        name: &str,
-        servers: &Servers,
-    ) -> Result<u8, Failure> {
+        let store = Box::pin(self.store.open(servers)).await?;
         match &self.action {
             Action::List { older_than, limit, format } => {
-                view::list(&store, name, older_than.unwrap_or_default(), *limit, format).await
+                view::list(&store, older_than.unwrap_or_default(), *limit, format).await
             }
-            Action::Show { id, format } => view::show(&store, name, id).await?.print(format),
-            Action::Settle(settle) => settle.execute(store, name, servers).await,
+            Action::Show { id, format } => view::show(&store, *id, format).await,
+            Action::Settle(settle) => match &store.records {
+                Backend::Redis(records) => {
+                    Box::pin(settle.execute(records.clone(), &store, servers)).await
+                }
+                #[cfg(feature = "sql")]
+                Backend::Sql(records) => {
+                    Box::pin(settle.execute(records.clone(), &store, servers)).await
+                }
+            },
         }
     }
 }

@@ -39,8 +39,8 @@ pub(super) fn advice(server: &ServerReport, may_be_new: bool) -> Option<String> 
     let advice = match &server.answer {
         ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld => return None,
         ServerAnswer::Quarantined { ready_in } if ready_in.is_zero() => {
-            "Start the other servers, because this server is restored from a majority of them. If keys are moving \
-             to other groups, start a process that has REDLOCK_PREVIOUS."
+            "Start the other servers. Before this server votes again, it has to learn from a majority of them which fencing \
+             tokens were given out. If keys are moving to other groups, start a process that has REDLOCK_PREVIOUS."
         }
         ServerAnswer::Quarantined { .. } => {
             let wait = "The server votes again once a service or job has been connected to it for that time. If none is \

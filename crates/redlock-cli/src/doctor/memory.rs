@@ -15,12 +15,12 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
     };
     let effect = match memory.keeps_entries {
         false => return used,
-        true if protects_locks(memory) => "which protect locks against evictions",
-        true => "which its policy can evict too",
+        true if protects_locks(memory) => "They protect locks against evictions",
+        true => "Its `allkeys-*` policy can evict them too",
     };
     format!(
-        "{used}. It keeps entries, {effect}. They cost CPU time; to end them, restart it with `maxmemory-policy \
-         noeviction`."
+        "{used}. The server keeps entries, which are copies of its locks in a key without a TTL. {effect}. Entries cost CPU \
+         time. To turn them off, restart it with `maxmemory-policy noeviction`."
     )
 }
 
@@ -37,12 +37,12 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
              used as a cache."
         }
         MemoryFacts { evicts_all_keys: true, .. } => {
-            "New locks pause for one max_ttl at its first eviction, and whenever it evicts the keys of this library. \
+            "After its first eviction, and whenever it evicts the keys of this library, it grants no locks for --max-ttl. \
              Scheduled jobs then skip their runs. Set `maxmemory-policy volatile-lru`, which never evicts those keys."
         }
         MemoryFacts { keeps_entries: true, .. } => return None,
         _ => {
-            "New locks pause for one max_ttl at its first eviction, and are protected against evictions afterwards."
+            "After its first eviction, it grants no locks for --max-ttl. From then on, its locks are protected against evictions."
         }
     };
     Some(format!("Its memory is {percent}% full. {effect}"))
@@ -73,8 +73,8 @@ pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
     if has_evicted && facts.memory.is_some_and(|memory| memory.evicted_keys == Some(0)) {
         return Some(
             "It may have evicted locks before its last restart or CONFIG RESETSTAT, which erase the count of evicted \
-             keys. A connected service or job ends the quarantine. With `maxmemory-policy noeviction`, later restarts \
-             of a durable server need none."
+             keys. A connected service or job ends the quarantine. With `maxmemory-policy noeviction`, a durable server \
+             needs no quarantine after later restarts."
                 .into(),
         );
     }

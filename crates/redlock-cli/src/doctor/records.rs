@@ -5,9 +5,9 @@ use std::time::Duration;
 use redlock_core::{Config, ServerFacts};
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use tower_redlock::idempotency::RedisRecords;
+use tower_redlock::idempotency::{Listing, RedisRecords};
 
-use crate::records::{age, unfinished};
+use crate::records::{age, without_aliases};
 
 /// The name of the size of the index of attempts among the details of a server. That size includes aliases.
 pub(super) const INDEX_SIZE: &str = "unfinished records";
@@ -15,7 +15,7 @@ pub(super) const INDEX_SIZE: &str = "unfinished records";
 /// Younger requests may still be running, or be about to get their retry.
 const OLD: Duration = Duration::from_secs(15 * 60);
 
-const MOST_COUNTED: usize = 10_000;
+pub(super) const MOST_COUNTED: usize = 10_000;
 
 /// The deadline for each of the two questions.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
@@ -24,7 +24,33 @@ const ANSWER_WAIT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unfinished {
     all: usize,
-    old: usize,
+    pub(super) old: usize,
+    damaged: usize,
+}
+
+impl Unfinished {
+    pub(super) fn of(listing: &Listing) -> Self {
+        let old = listing.attempts.iter().filter(|(_, attempt)| age(attempt) > OLD).count();
+        Self { all: listing.attempts.len(), old, damaged: listing.damaged.len() }
+    }
+
+    pub(super) fn count(self) -> String {
+        let Self { all, old, damaged } = self;
+        let more = if all + damaged >= MOST_COUNTED { " or more" } else { "" };
+        match all {
+            0 => "none".into(),
+            _ => format!("{all}{more}, of which {old} began more than 15 minutes ago"),
+        }
+    }
+
+    pub(super) fn warning_of_damage(self) -> Option<String> {
+        let records = match self.damaged {
+            0 => return None,
+            1 => "1 record is".into(),
+            count => format!("{count} records are"),
+        };
+        Some(format!("{records} damaged. `redlock records list` has the details."))
+    }
 }
 
 /// Adds the warnings of the store to the facts of a server that has records. Returns `None` if the store can't list them.
@@ -35,19 +61,19 @@ pub(super) async fn examine(
 ) -> Option<Unfinished> {
     let store = RedisRecords::on_lock_server(config, server).filter(|_| facts.has_records)?;
     facts.warnings.extend(timeout(ANSWER_WAIT, store.diagnose()).await.ok()?);
-    let requests = timeout(ANSWER_WAIT, unfinished(&store, MOST_COUNTED)).await.ok()?.ok()?;
-    let old = requests.iter().filter(|(_, attempt)| age(attempt) > OLD).count();
-    Some(Unfinished { all: requests.len(), old })
+    let listing = timeout(ANSWER_WAIT, store.listing(MOST_COUNTED)).await.ok()?.ok()?;
+    let unfinished = Unfinished::of(&without_aliases(listing));
+    facts
+        .warnings
+        .extend(unfinished.warning_of_damage().map(|warning| ("damaged_records", warning)));
+    Some(unfinished)
 }
 
 /// The line about unfinished requests, if there may be any.
 pub(super) fn line(unfinished: Option<Unfinished>, facts: &ServerFacts) -> Option<String> {
     let count = match unfinished {
         Some(Unfinished { all: 0, .. }) => return None,
-        Some(Unfinished { all, old }) => {
-            let more = if all == MOST_COUNTED { " or more" } else { "" };
-            format!("{all}{more}, of which {old} began more than 15 minutes ago")
-        }
+        Some(unfinished) => unfinished.count(),
         None => match &*facts.details.iter().find(|(name, _)| *name == INDEX_SIZE)?.1 {
             "0" => return None,
             size if size.parse::<u64>().is_ok() => format!("at most {size}"),

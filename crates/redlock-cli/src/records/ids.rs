@@ -1,62 +1,110 @@
-//! The ids of records, from arguments or from standard input.
+//! The ids and references of requests, from arguments or from standard input.
+//!
+//! Errors never quote the input, which may be a misplaced URL with a password.
 
-use std::collections::HashSet;
 use std::io::{IsTerminal, Read, stdin};
 
 use tokio::task::spawn_blocking;
-use tower_redlock::idempotency::{InvalidRecordId, RecordId};
 
+use super::reference::Name;
 use crate::failure::{Failure, OS_ERROR, USAGE};
 
 /// Enough for 100,000 lines of `redlock records list`.
-const MOST_BYTES: u64 = 16 << 20;
+const MOST_BYTES: u64 = 20 << 20;
 
-/// Accepts quotes, as in JSON and in an `Idempotency-Key`.
-pub(super) fn parse(text: &str) -> Result<RecordId, InvalidRecordId> {
-    text.trim().trim_matches('"').parse()
-}
-
-/// Returns each id once. Without arguments, or with `-`, they come from standard input.
-pub(super) async fn read(arguments: &[String]) -> Result<Vec<RecordId>, Failure> {
-    let mut ids = match arguments {
+/// Without arguments, or with `-`, the names come from standard input.
+pub(super) async fn read(arguments: &[String]) -> Result<Vec<Name>, Failure> {
+    match arguments {
         [] if stdin().is_terminal() => {
             return Err(Failure::new(USAGE, "name the ids, or pipe them in, one on each line"));
         }
-        [] => of_lines(&input().await?),
-        [only] if only == "-" => of_lines(&input().await?),
-        // Errors don't quote their text, which may be a misplaced URL with a password.
+        [] => of_file(&input().await?),
+        [only] if only == "-" => of_file(&input().await?),
         _ => (1..)
             .zip(arguments)
-            .map(|(at, id)| parse(id).map_err(|error| format!("id {at}: {error}")))
+            .map(|(at, id)| Name::parse(id).map_err(|error| format!("id {at}: {error}")))
             .collect(),
     }
-    .map_err(|error| Failure::new(USAGE, format!("nothing was settled: {error}")))?;
-    let mut seen = HashSet::new();
-    ids.retain(|id| seen.insert(*id));
-    Ok(ids)
+    .map_err(|error| Failure::new(USAGE, format!("nothing was settled: {error}")))
 }
 
-async fn input() -> Result<String, Failure> {
+async fn input() -> Result<Vec<u8>, Failure> {
     let reading = spawn_blocking(|| {
         let mut bytes = Vec::new();
         stdin().take(MOST_BYTES + 1).read_to_end(&mut bytes).map(|_| bytes)
     });
     let bytes = reading.await.map_err(|error| Failure::new(OS_ERROR, error.to_string()))??;
     if bytes.len() as u64 > MOST_BYTES {
-        return Err(Failure::new(USAGE, "standard input has more than 16 MB: split the ids"));
+        return Err(Failure::new(USAGE, "standard input has more than 20 MB: split the ids"));
     }
-    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').into())
+    Ok(bytes)
 }
 
 /// Reads the first word of each line, so that lines of `redlock records list` work too.
-fn of_lines(text: &str) -> Result<Vec<RecordId>, String> {
-    let of_line = |(at, line): (usize, &str)| {
-        let mut words = line.split_whitespace().map(parse);
-        let first = words.next()?.map_err(|error| format!("line {at} begins with an {error}"));
-        let several = || Err(format!("line {at} has several ids: write one on each line"));
-        Some(if words.any(|word| word.is_ok()) { several() } else { first })
-    };
-    (1..).zip(text.lines()).filter_map(of_line).collect()
+///
+/// A line of CSV is refused and not split, because another column may say that this request had the opposite outcome.
+fn of_file(bytes: &[u8]) -> Result<Vec<Name>, String> {
+    let text = String::from_utf8_lossy(bytes);
+    let text = text.trim_start_matches('\u{feff}');
+    let mut names = Vec::new();
+    for (at, line) in (1..).zip(text.lines()) {
+        let mut words = line.split_whitespace().map(Name::parse);
+        let Some(first) = words.next() else { continue };
+        let first = first.map_err(|_| match fault_of_format(bytes, line) {
+            Some(fault) => format!("standard input {fault}"),
+            None => format!("line {at} {}", fault_of_line(line, names.is_empty() && has_id(text))),
+        })?;
+        // After an id, 32 digits may be anything, such as the provider's own id of the charge.
+        let is_another = |word| matches!(word, Name::Id(_)) || matches!(first, Name::Reference(_));
+        if words.flatten().any(is_another) {
+            let fix = match line.trim().contains('\r') {
+                true => "separate them by line feeds, and not by carriage returns alone",
+                false => "write one on each line",
+            };
+            return Err(format!("line {at} has several ids: {fix}"));
+        }
+        names.push(first);
+    }
+    Ok(names)
+}
+
+/// Explains a refused line by the format of the whole input.
+fn fault_of_format(bytes: &[u8], line: &str) -> Option<&'static str> {
+    Some(match bytes {
+        [0xff, 0xfe, ..]
+        | [0xfe, 0xff, ..]
+        | [1..=127, 0, 1..=127, 0, ..]
+        | [0, 1..=127, 0, 1..=127, ..] => {
+            "is encoded in UTF-16: save it as UTF-8, or convert it with `iconv -f UTF-16 -t UTF-8`"
+        }
+        _ if line.contains('\0') || bytes.starts_with(b"PK\x03\x04") => {
+            "is not plain text, and may be a spreadsheet or an archive: save the ids as text in UTF-8"
+        }
+        _ if line.trim_start().starts_with(['{', '[']) => {
+            "looks like JSON: pass one id on each line, as `redlock records list` prints them without --json"
+        }
+        _ => return None,
+    })
+}
+
+/// Explains a line that does not begin with an id. `is_before_ids` if it is the first line of a file that has ids.
+fn fault_of_line(line: &str, is_before_ids: bool) -> String {
+    let first = line.split_whitespace().next().unwrap_or_default().trim_matches('"');
+    let is_separator = |one: char| one.is_whitespace() || [',', ';', '|'].contains(&one);
+    let columns: Vec<_> = line.split(is_separator).filter(|one| !one.is_empty()).collect();
+    if first.len() >= 8 && first.bytes().all(|digit| digit.is_ascii_hexdigit()) && !has_id(line) {
+        format!("has {} digits, but an id has 64, and a reference has 32", first.len())
+    } else if columns.len() > 1 && columns.iter().any(|column| Name::parse(column).is_ok()) {
+        "has several columns: select the rows that have this outcome, and pass only their column of ids".into()
+    } else if is_before_ids && !has_id(line) {
+        "looks like a header: remove it".into()
+    } else {
+        "has to begin with an id of 64 hexadecimal digits or a reference of 32, followed by a space or by nothing".into()
+    }
+}
+
+fn has_id(text: &str) -> bool {
+    text.split(|one: char| !one.is_ascii_hexdigit()).any(|digits| Name::parse(digits).is_ok())
 }
 
 #[cfg(test)]
@@ -67,9 +115,17 @@ mod tests {
     fn a_line_has_one_id_in_any_usual_spelling() {
         let id = "0a".repeat(32);
         let text = format!("{id}\r\n\n  \"{id}\"\n{}\t2026-01-01T00:00:00Z  5m", id.to_uppercase());
-        assert_eq!(of_lines(&text).unwrap(), [id.parse().unwrap(); 3]);
-        for line in [format!("{id} {id}"), format!("{id},{id}"), id[1..].into(), "id".into()] {
-            let error = of_lines(&format!("{id}\n{line}")).unwrap_err();
+        assert_eq!(of_file(text.as_bytes()).unwrap(), [Name::Id(id.parse().unwrap()); 3]);
+        let signed = format!("+{}", &id[..31]);
+        for line in [
+            format!("{id} {id}"),
+            format!("{id},{id}"),
+            id[1..].into(),
+            "id".into(),
+            signed,
+            ",".into(),
+        ] {
+            let error = of_file(format!("{id}\n{line}").as_bytes()).unwrap_err();
             assert!(error.starts_with("line 2 "), "{error}");
         }
     }

@@ -1,44 +1,79 @@
 //! `redlock records settle`: stores the outcome of interrupted requests, each under its lock.
 
+use std::collections::HashSet;
 use std::error::Error;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use http::StatusCode;
+use humantime::{format_duration, parse_duration};
 use redlock_core::{Config, LockError, Redlock, Safety};
 use serde_json::{Value, json};
 use tower_redlock::idempotency::{
-    IdempotencyLayer, LockedAttempt, RecordId, RecordStore, Recovery, WriteResult,
+    Attempt, Entry, IdempotencyLayer, LockedAttempt, RecordId, RecordStore, Recovery, WriteResult,
 };
 
-use super::store::in_time;
+use super::interruption::Interruption;
+use super::reference::{Name, Named, Resolver};
+use super::store::Store;
 use super::{ids, view};
 use crate::confirm::confirm;
 use crate::failure::{Failure, LOCKED, NO_REQUEST, UNAVAILABLE, USAGE};
 use crate::prefix::{self, Prefix};
-use crate::report::{Format, Report, print_message};
+use crate::report::{Format, Report, print, print_message, printable};
 use crate::retry::{is_passing, retry_until};
 use crate::servers::Servers;
 use crate::with;
 
+pub(super) const RESULTS: &str = "\
+Exit codes, and the `result` of an id with --json:
+  0   settled    All requests were settled.
+  64             An argument or a line is invalid, the key prefix is unknown, or the confirmation is missing.
+                 Nothing was settled.
+  65  finished   The request has a stored response.
+      alias      The id only leads to another request, which the output names.
+      missing    The store has no record with this id.
+      unmatched  No unfinished request begins with this reference. The request may have finished.
+      ambiguous  Several unfinished requests begin with this reference.
+  69  failed     The store or the lock servers have failed, and the command has stopped.
+      skipped    The command has stopped before this id, because of a failure or a signal.
+  75  locked     The request is running, or its process ended less than one TTL ago.
+      recent     The latest attempt is younger than --older-than.
+  After a result of 65 or 75, the command continues with the other ids. If both occur, it exits with 65.
+  Repeat the command only with the ids that it has not settled, because the others may have been retried since.";
+
+/// Without `--older-than`, the removal of a younger attempt gives a warning.
+const YOUNG: Duration = Duration::from_secs(15 * 60);
+
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("outcome").args(["done", "not_done"]).required(true))]
 pub(super) struct Settle {
-    /// The ids of the records [default: the first word of each line of standard input]
+    /// The ids of the records, or their first 32 digits [default: the first word of each line of standard input]
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// The work was done: retries are not handled, and get a 410 that names --status
+    /// The work was done: retries are not handled, and get a 410 that names --status. This can't be undone
     #[arg(long)]
     done: bool,
     /// The status that the response should have had
     #[arg(long, default_value = "201", value_parser = status, conflicts_with = "not_done")]
     status: StatusCode,
-    /// The work was not done: the next retry is handled
+    /// The work was not done: the next retry is handled, so a wrong answer charges twice
     ///
-    /// A killed process may have sent a call to the provider that has not arrived yet. The age of a record does not rule
-    /// that out, because it is the age of the first attempt. So the command asks you to confirm it.
+    /// A retry may have called the provider since your search, and a killed process may have sent a call that has not
+    /// arrived yet. Add --older-than to rule both out. Without it, the command asks you to confirm that you have ruled them
+    /// out, and warns of each request whose latest attempt was younger than 15 minutes.
     #[arg(long)]
     not_done: bool,
-    /// Confirm without a question that no call to the provider is still on its way
+    /// With --not-done, settle only requests whose latest attempt began at least this long ago, and ask no question
+    ///
+    /// The time has to reach back to before your search at the provider. If that search began 20 minutes ago, and a charge
+    /// can take 15 minutes to appear in it, pass 35m or more. Raise the time if you repeat the command later.
+    ///
+    /// Other requests stay unfinished, and get the result `recent`. If the time of the latest attempt is unknown, the
+    /// command assumes the latest time that is possible.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "done")]
+    older_than: Option<Duration>,
+    /// Confirm without a question that no call to the provider is missing from your search, or still on its way
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -53,102 +88,206 @@ struct Outcome {
     code: u8,
 }
 
+impl Outcome {
+    fn unchanged(code: u8, (result, text): (&'static str, String)) -> Self {
+        Self { result, text: format!("{text} (unchanged)"), code }
+    }
+}
+
+/// How far the command has got.
+#[derive(Default)]
+struct Progress {
+    results: Vec<&'static str>,
+    codes: HashSet<u8>,
+    /// Why it has stopped.
+    failure: Option<Failure>,
+}
+
 impl Settle {
+    /// `records` are those of `store`.
     pub(super) async fn execute(
         &self,
-        store: impl RecordStore + Clone,
-        name: &str,
+        records: impl RecordStore,
+        store: &Store,
         servers: &Servers,
     ) -> Result<u8, Failure> {
         let config = servers.config(None)?;
-        let ids = ids::read(&self.ids).await?;
+        let names = ids::read(&self.ids).await?;
         check_prefix(&config, servers).await?;
-        if self.not_done && !self.yes && !ids.is_empty() {
+        if self.not_done && !self.yes && self.older_than.is_none() && !names.is_empty() {
             confirm_not_done().await?;
         }
-        let locks = prefix::name(config.key_prefix());
-        let settle_all = async |redlock: &Redlock| {
-            let recovery = IdempotencyLayer::new(redlock.clone(), store.clone()).recovery();
-            let mut outcomes = Vec::new();
-            for id in &ids {
-                match self.settle(id, &recovery, &store, name).await {
-                    Ok(outcome) => outcomes.push(outcome),
-                    // The others would wait for the same error.
-                    Err(failure) => return Ok((outcomes, Some((*id, failure)))),
-                }
-            }
-            Ok((outcomes, None))
-        };
-        let (outcomes, failed) = with(config, settle_all).await?;
+        let (resolver, mut seen) = (Resolver::of(&names, store).await?, HashSet::new());
+        let requests = names.into_iter().map(|name| resolver.resolve(name));
+        let requests: Vec<_> = requests.filter(|named| seen.insert(named.clearest())).collect();
 
-        let settled = outcomes.iter().filter(|outcome| outcome.code == 0).count();
-        let has = |code: &u8| outcomes.iter().any(|outcome| outcome.code == *code);
-        let code = [NO_REQUEST, LOCKED].into_iter().find(has).unwrap_or(0);
-        let text = outcomes.iter().map(|outcome| &*outcome.text).collect::<Vec<_>>().join("\n");
-        let results = outcomes.iter().map(|outcome| outcome.result);
-        let results = results.chain(["failed"]).chain(std::iter::repeat("skipped"));
-        let request =
-            |(id, result): (&RecordId, _)| json!({ "id": id.to_string(), "result": result });
-        let requests: Vec<Value> = ids.iter().zip(results).map(request).collect();
-        let json = json!({ "settled": settled, "requests": requests });
-        Report { code, text, json }.print(&self.format)?;
-        if !self.format.json {
+        let locks = prefix::name(config.key_prefix());
+        let interruption = Interruption::catch()?;
+        let settle_all = async |redlock: &Redlock| {
+            let recovery = IdempotencyLayer::new(redlock.clone(), records).recovery();
+            Ok(self.settle_all(&requests, &recovery, store, &interruption).await)
+        };
+        let Progress { results, codes, failure } = with(config, settle_all).await?;
+
+        let settled = results.iter().filter(|result| **result == "settled").count();
+        let printed = if self.format.json {
+            let json = json!({ "settled": settled, "requests": json_of(&requests, &results) });
+            Report { code: 0, text: String::new(), json }.print(&self.format).err()
+        } else {
+            let all = requests.len();
             print_message(&format!(
-                "settled {settled} of {} in {name}; the locks have {locks}",
-                ids.len()
+                "settled {settled} of {all} in {store}; the locks have {locks}"
             ));
+            None
+        };
+        view::tell_if_nothing_was_found(&results, store).await;
+        match (interruption.signal(), failure.or(printed)) {
+            (Some(signal), failure) => {
+                let next = requests.get(results.len()).map(Named::clearest);
+                let stopped = next.map(|next| format!("stopped by a signal before {next}"));
+                let mut ended = Failure::of_signal(signal);
+                ended.message =
+                    failure.map(|failure| failure.message).or(stopped).unwrap_or_default();
+                Err(ended)
+            }
+            (None, Some(failure)) => Err(failure),
+            (None, None) => {
+                Ok([NO_REQUEST, LOCKED].into_iter().find(|code| codes.contains(code)).unwrap_or(0))
+            }
         }
-        failed.map_or(Ok(code), |(id, failure)| {
-            Err(Failure::new(failure.code, format!("stopped at {id}: {}", failure.message)))
-        })
     }
 
-    async fn settle<T: RecordStore>(
+    /// Settles one request after the other, and prints each result at once, because the process may be killed.
+    async fn settle_all(
+        &self,
+        requests: &[Named],
+        recovery: &Recovery<impl RecordStore>,
+        store: &Store,
+        interruption: &Interruption,
+    ) -> Progress {
+        let mut progress = Progress::default();
+        for named in requests.iter().take_while(|_| interruption.signal().is_none()) {
+            let outcome = match named.id(store) {
+                Ok(id) => self.settle(&id, recovery, store).await,
+                Err(state) => Ok(Outcome::unchanged(NO_REQUEST, state)),
+            };
+            progress.results.push(outcome.as_ref().map_or("failed", |outcome| outcome.result));
+            progress.codes.extend(outcome.as_ref().map(|outcome| outcome.code));
+            // The others would wait for the same error, or would be settled without a report.
+            if let Err(mut failure) = outcome.and_then(|outcome| self.print(&outcome)) {
+                failure.message = format!("stopped at {}: {}", named.clearest(), failure.message);
+                progress.failure = Some(failure);
+                break;
+            }
+        }
+        progress
+    }
+
+    fn print(&self, outcome: &Outcome) -> Result<(), Failure> {
+        if self.format.json {
+            return Ok(());
+        }
+        print(|out| writeln!(out, "{}", printable(&outcome.text)))
+            .inspect_err(|_| print_message(&outcome.text))
+    }
+
+    async fn settle(
         &self,
         id: &RecordId,
-        recovery: &Recovery<T>,
-        store: &T,
-        name: &str,
+        recovery: &Recovery<impl RecordStore>,
+        store: &Store,
     ) -> Result<Outcome, Failure> {
+        // The lock would give a recent attempt a new fencing token, so its own process could no longer store its response.
+        // An attempt without a time needs the lock, which stores a time from which the attempt can age.
+        if self.older_than.is_some()
+            && let Some(attempt) = attempt_of(id, store).await?
+            && attempt.latest_at.is_some()
+            && let Some(recent) = self.if_recent(id, &attempt)
+        {
+            return Ok(recent);
+        }
         let is_final = |locked: &Result<_, Box<dyn Error + Send + Sync>>| {
             let error = locked.as_ref().err().and_then(|error| error.downcast_ref::<LockError>());
             !error.is_some_and(is_passing)
         };
         let locked = retry_until(async || recovery.lock(id).await, is_final).await;
-        if let Some(attempt) = locked.map_err(failure)?
-            && let Some(outcome) = self.store_outcome(attempt).await?
+        if let Some(locked) = locked.map_err(failure)?
+            && let Some(outcome) = self.store_outcome(locked, store).await?
         {
             return Ok(outcome);
         }
-        let entry = in_time(name, store.find(id)).await?;
-        Ok(match view::describe(id, entry.as_ref(), name) {
-            ("unfinished", _) => Outcome {
-                result: "locked",
-                text: format!(
-                    "{id} is locked: it is running, or its process has only just ended (unchanged)"
-                ),
-                code: LOCKED,
-            },
-            (result, text) => {
-                Outcome { result, text: format!("{text} (unchanged)"), code: NO_REQUEST }
+        Ok(match view::describe(id, store.find(id).await?.as_ref(), store) {
+            ("unfinished", _) => {
+                let text =
+                    format!("{id} is locked: it is running, or its process has only just ended");
+                Outcome::unchanged(LOCKED, ("locked", text))
             }
+            state => Outcome::unchanged(NO_REQUEST, state),
         })
     }
 
-    /// Returns `None` if the lock was lost, and a request has changed the entry.
+    /// Returns `None` if the lock was lost, and a request has changed the record.
     async fn store_outcome(
         &self,
-        attempt: LockedAttempt<impl RecordStore>,
+        locked: LockedAttempt<impl RecordStore>,
+        store: &Store,
     ) -> Result<Option<Outcome>, Failure> {
-        let id = attempt.record().id();
-        let (written, text) = match self.done {
-            true => (attempt.complete_without_body(self.status).await, "done: retries get a 410"),
-            false => (attempt.abort().await, "not done: the next retry is handled"),
+        let id = locked.record().id();
+        let settled = |written, text| {
+            let text = format!("{id} is settled as {text}");
+            (written == WriteResult::Stored).then_some(Outcome { result: "settled", text, code: 0 })
         };
+        if self.done {
+            let written = locked.complete_without_body(self.status).await.map_err(failure)?;
+            return Ok(settled(written, "done: retries get a 410"));
+        }
+        // Only under the lock is this certain to be the latest attempt.
+        let Some(attempt) = attempt_of(&id, store).await? else { return Ok(None) };
+        if let Some(recent) = self.if_recent(&id, &attempt) {
+            return Ok(Some(recent));
+        }
+        let idle = attempt.idle_for();
         let outcome =
-            Outcome { result: "settled", text: format!("{id} is settled as {text}"), code: 0 };
-        Ok((written.map_err(failure)? == WriteResult::Stored).then_some(outcome))
+            settled(locked.abort().await.map_err(failure)?, "not done: the next retry is handled");
+        if outcome.is_some() && self.older_than.is_none() && idle < YOUNG {
+            print_message(&format!(
+                "warning: the latest attempt of {id} may have begun only {} ago, and is removed now. Search for its charge \
+                 again. --older-than leaves such attempts unchanged",
+                format_duration(idle)
+            ));
+        }
+        Ok(outcome)
     }
+
+    fn if_recent(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
+        let idle = attempt.idle_for();
+        // Times are stored in whole seconds, so the attempt may be almost a second younger.
+        (idle.saturating_sub(Duration::from_secs(1)) < self.older_than?).then(|| {
+            let idle = format_duration(idle);
+            let text = format!("{id} is recent: its latest attempt may have begun only {idle} ago");
+            Outcome::unchanged(LOCKED, ("recent", text))
+        })
+    }
+}
+
+/// Returns the attempt of an unfinished request.
+async fn attempt_of(id: &RecordId, store: &Store) -> Result<Option<Attempt>, Failure> {
+    Ok(match store.find(id).await? {
+        Some(Entry::Unfinished(attempt)) if attempt.alias_of().is_none() => Some(attempt),
+        _ => None,
+    })
+}
+
+fn json_of(requests: &[Named], results: &[&str]) -> Vec<Value> {
+    let request = |(at, named): (usize, &Named)| {
+        let result = results.get(at).unwrap_or(&"skipped");
+        let mut request = json!({ "id": named.clearest().to_string(), "result": result });
+        if let Name::Reference(_) = named.name {
+            request["reference"] = json!(named.name.to_string());
+        }
+        request
+    };
+    requests.iter().enumerate().map(request).collect()
 }
 
 /// Under another prefix than that of the service, the lock of a running request would be free. This check writes nothing, so
@@ -160,8 +299,8 @@ async fn check_prefix(config: &Config, servers: &Servers) -> Result<(), Failure>
         // One stray command without a prefix makes that known too.
         Some(true) if !prefix.others.is_empty() && !servers.has_key_prefix_option() => (
             USAGE,
-            "the lock servers also have other key prefixes. Pass that of your service as --key-prefix, or \
-             --key-prefix '' if it has none",
+            "this command has no key prefix, but the lock servers know some. Pass the prefix of your service as \
+             --key-prefix, or --key-prefix '' if it has none",
         ),
         Some(true) => return Ok(()),
         Some(false) => (
@@ -175,7 +314,7 @@ async fn check_prefix(config: &Config, servers: &Servers) -> Result<(), Failure>
         None if servers.has_key_prefix_option() => return Ok(()),
         None => (
             USAGE,
-            "in the plain mode, the lock servers can't confirm the key prefix. Pass that of your service as \
+            "in the plain mode, the lock servers can't confirm the key prefix. Pass the prefix of your service as \
              --key-prefix, or --key-prefix '' if it has none",
         ),
     };
@@ -183,11 +322,13 @@ async fn check_prefix(config: &Config, servers: &Servers) -> Result<(), Failure>
 }
 
 async fn confirm_not_done() -> Result<(), Failure> {
-    let question = "The next retry will do the work again. A call that an attempt has sent to the provider may still \
-                    arrive, and the age of a record is only that of its first attempt.\nHave you ruled that out?";
+    let question = "The next retry will do the work again. A retry may have called the provider since your search, and an \
+                    earlier call may still be on its way.\nHave you ruled both out?";
     match confirm(question).await {
         true => Ok(()),
-        false => Err(Failure::new(USAGE, "nothing was settled: answer y, or add --yes")),
+        false => {
+            Err(Failure::new(USAGE, "nothing was settled: answer y, or add --older-than or --yes"))
+        }
     }
 }
 
@@ -201,7 +342,7 @@ fn failure(error: Box<dyn Error + Send + Sync>) -> Failure {
 fn status(text: &str) -> Result<StatusCode, &'static str> {
     match text.parse::<StatusCode>() {
         Ok(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => Err(
-            "this status means that no work was done, so a retry with a new token may be handled: choose another one",
+            "a stored 401 or 403 means that no work was done, so a retry with new credentials may be handled: choose another status",
         ),
         Ok(status) if (200..600).contains(&status.as_u16()) => Ok(status),
         _ => Err("expected an HTTP status from 200 to 599"),

@@ -1,29 +1,32 @@
 //! Opens the store of the records. It never creates a file or a table, and never deletes expired records.
 
 use std::env;
-use std::fmt::Display;
+use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
 use clap::Args;
 use redlock_core::Config;
 use tokio::time::timeout;
-use tower_redlock::idempotency::RedisRecords;
 #[cfg(feature = "sql")]
 use tower_redlock::idempotency::SqlRecords;
+use tower_redlock::idempotency::{
+    DamagedRecord, Entry, Listing, RecordId, RecordStore, RedisRecords,
+};
 
 use crate::failure::{Failure, UNAVAILABLE, USAGE};
-use crate::prefix;
+use crate::prefix::{self, Prefix};
 use crate::servers::Servers;
 
 /// Its name does not begin with `REDLOCK_`, because services refuse such a variable unless they know it.
-const VARIABLE: &str = "IDEMPOTENCY_STORE";
+pub(crate) const VARIABLE: &str = "IDEMPOTENCY_STORE";
 
 /// The deadline for a connection, and for each read.
 const STORE_WAIT: Duration = Duration::from_secs(10);
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Store of the records")]
-pub(super) struct StoreOptions {
+pub(crate) struct StoreOptions {
     /// URL of the store: postgres://…, sqlite://… or redis://… [default: $IDEMPOTENCY_STORE, or the lock server]
     ///
     /// If the URL contains a password, use the variable instead, because other users of the machine can read
@@ -35,58 +38,167 @@ pub(super) struct StoreOptions {
     store_prefix: Option<String>,
 }
 
+/// An open store. It is displayed as its kind and its place, without secrets.
 #[derive(Debug)]
-pub(super) enum Store {
+pub(crate) struct Store {
+    pub(crate) records: Backend,
+    name: String,
+    /// The settings of the locks, if the records have their key prefix.
+    locks: Option<Config>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Backend {
     Redis(RedisRecords),
     #[cfg(feature = "sql")]
     Sql(SqlRecords),
 }
 
 impl StoreOptions {
-    /// Returns the store, and a description without secrets.
-    pub(super) async fn open(&self, servers: &Servers) -> Result<(Store, String), Failure> {
+    /// Returns the URL of the option or the variable. It is empty if the records are on the lock server.
+    pub(crate) fn url(&self) -> String {
         let variable = || Some(env::var_os(VARIABLE)?.to_string_lossy().into_owned());
         let url = self.store.clone().or_else(variable).unwrap_or_default();
-        let url = url.trim().trim_matches(['"', '\'']);
+        url.trim().trim_matches(['"', '\'']).into()
+    }
+
+    pub(crate) async fn open(&self, servers: &Servers) -> Result<Store, Failure> {
+        let url = self.url();
         let (scheme, rest) = url.split_once(':').unwrap_or_default();
         let scheme = scheme.to_ascii_lowercase();
         let is_redis =
             scheme.starts_with("redis") || scheme.starts_with("valkey") || scheme == "unix";
         let database = match &*scheme {
-            _ if url.is_empty() || is_redis => return self.open_redis(url, servers).await,
+            _ if url.is_empty() || is_redis => return self.open_redis(&url, servers).await,
             "postgres" | "postgresql" => "PostgreSQL",
             "sqlite" => "SQLite",
             _ => {
-                let fix = "the URL has to begin with postgres://, sqlite:// or redis://";
-                return Err(Failure::new(USAGE, format!("--store or {VARIABLE}: {fix}")));
+                let source = if self.store.is_some() { "--store" } else { VARIABLE };
+                let fix = "has to begin with postgres://, sqlite:// or redis://";
+                return Err(Failure::new(USAGE, format!("the URL in {source} {fix}")));
             }
         };
         if self.store_prefix.is_some() {
             let fix = format!("records in {database} have no prefix: remove this option");
             return Err(Failure::new(USAGE, format!("--store-prefix: {fix}")));
         }
-        Ok((open_sql(&format!("{scheme}:{rest}"), database).await?, database.into()))
+        let records = open_sql(&format!("{scheme}:{rest}"), database).await?;
+        Ok(Store { records, name: name_at(database, &url), locks: None })
     }
 
     /// An empty URL means the server of the locks.
-    async fn open_redis(&self, url: &str, servers: &Servers) -> Result<(Store, String), Failure> {
-        let prefix = match &self.store_prefix {
-            Some(prefix) => prefix.clone(),
-            None => String::from_utf8_lossy(servers.config(None)?.key_prefix()).into(),
+    async fn open_redis(&self, url: &str, servers: &Servers) -> Result<Store, Failure> {
+        let (prefix, locks) = match &self.store_prefix {
+            Some(prefix) => (prefix.clone(), None),
+            None => {
+                let locks = servers.config(None)?;
+                (String::from_utf8_lossy(locks.key_prefix()).into(), Some(locks))
+            }
         };
         let (records, server) = match url {
-            "" => (on_lock_server(&servers.config(None)?)?, "the Redis of the locks"),
-            url => (in_time("Redis", RedisRecords::connect(url)).await?, "Redis"),
+            "" => on_lock_server(&servers.config(None)?)?,
+            url => (
+                in_time("Redis", STORE_WAIT, RedisRecords::connect(url)).await?,
+                name_at("Redis", url),
+            ),
         };
         let name = format!("{server} ({})", prefix::name(prefix.as_bytes()));
-        Ok((Store::Redis(records.key_prefix(prefix).keep_expired()), name))
+        Ok(Store {
+            records: Backend::Redis(records.key_prefix(prefix).keep_expired()),
+            name,
+            locks,
+        })
     }
 }
 
-fn on_lock_server(config: &Config) -> Result<RedisRecords, Failure> {
+impl Store {
+    /// Returns up to `limit` unfinished requests, the oldest first. Aliases come last in a store, so they hide none.
+    pub(crate) async fn list(&self, limit: usize) -> Result<Listing, Failure> {
+        // Each 10,000 requests count as one read, up to a minute in all.
+        let wait = STORE_WAIT * (limit / 10_000).clamp(1, 6) as u32;
+        // Boxed, because the futures are large.
+        let listing = match &self.records {
+            Backend::Redis(records) => {
+                in_time(&self.name, wait, Box::pin(records.listing(limit))).await
+            }
+            #[cfg(feature = "sql")]
+            Backend::Sql(records) => {
+                in_time(&self.name, wait, Box::pin(records.listing(limit))).await
+            }
+        };
+        listing.map(without_aliases)
+    }
+
+    pub(super) async fn find(&self, id: &RecordId) -> Result<Option<Entry>, Failure> {
+        match &self.records {
+            Backend::Redis(records) => {
+                in_time(&self.name, STORE_WAIT, Box::pin(records.find(id))).await
+            }
+            #[cfg(feature = "sql")]
+            Backend::Sql(records) => {
+                in_time(&self.name, STORE_WAIT, Box::pin(records.find(id))).await
+            }
+        }
+    }
+
+    /// Returns a sentence about where else the records of the service may be.
+    pub(super) async fn other_places(&self) -> String {
+        let of_records = async {
+            match &self.records {
+                Backend::Redis(records) => Some(records.other_key_prefixes().await),
+                #[cfg(feature = "sql")]
+                Backend::Sql(_) => None,
+            }
+        };
+        // This search also covers the other shards of a cluster.
+        let of_locks = async { Some(Box::pin(Prefix::look_up(self.locks.as_ref()?)).await.others) };
+        let (of_records, of_locks) = tokio::join!(of_records, of_locks);
+        let Some(of_records) = of_records else {
+            return "If your service keeps its records elsewhere, set --store".into();
+        };
+        let mut others = of_locks.unwrap_or_default();
+        others.extend(of_records.into_iter().map(String::into_bytes));
+        match &*prefix::list(&others) {
+            "" => "If your service keeps its records elsewhere, set --store, REDLOCK_KEY_PREFIX or --store-prefix".into(),
+            others => format!(
+                "Other key prefixes in use: {others}. Set REDLOCK_KEY_PREFIX as in your service, and --store-prefix if its \
+                 records have a prefix of their own"
+            ),
+        }
+    }
+}
+
+impl fmt::Display for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+pub(crate) fn without_aliases(mut listing: Listing) -> Listing {
+    listing.attempts.retain(|(_, attempt)| attempt.alias_of().is_none());
+    listing
+}
+
+/// Names a store by the part of its URL between the login and the parameters. Only call this for a URL that has worked,
+/// because a mistyped one may have its password anywhere.
+fn name_at(kind: &str, url: &str) -> String {
+    let rest = url.split_once(':').unwrap_or_default().1;
+    let rest = rest.strip_prefix("//").unwrap_or(rest);
+    let (address, parameters) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
+    match address.rsplit('@').next() {
+        // With an `@` in the parameters, the address may be the beginning of a password.
+        Some(place) if !place.is_empty() && !parameters.contains('@') => {
+            format!("{kind} at {place}")
+        }
+        _ => kind.into(),
+    }
+}
+
+fn on_lock_server(config: &Config) -> Result<(RedisRecords, String), Failure> {
     let groups = config.groups().chain(config.previous());
     let records = match groups.flat_map(|(_, servers)| servers).collect::<Vec<_>>()[..] {
-        [server] => RedisRecords::on_lock_server(config, server),
+        [server] => RedisRecords::on_lock_server(config, server)
+            .map(|records| (records, format!("the Redis of the locks at {server}"))),
         _ => None,
     };
     let fix = format!(
@@ -96,7 +208,7 @@ fn on_lock_server(config: &Config) -> Result<RedisRecords, Failure> {
 }
 
 #[cfg(feature = "sql")]
-async fn open_sql(url: &str, database: &str) -> Result<Store, Failure> {
+async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
     let url = match url.split_once('?').unwrap_or((url, "")) {
         // Otherwise a mistyped path would become a new file.
         (path, query) if path.starts_with("sqlite:") => {
@@ -109,27 +221,52 @@ async fn open_sql(url: &str, database: &str) -> Result<Store, Failure> {
         }
         _ => url.into(),
     };
-    Ok(Store::Sql(in_time(database, SqlRecords::connect(&url)).await?.keep_expired()))
+    Ok(Backend::Sql(in_time(database, STORE_WAIT, SqlRecords::connect(&url)).await?.keep_expired()))
 }
 
 #[cfg(not(feature = "sql"))]
-async fn open_sql(_: &str, database: &str) -> Result<Store, Failure> {
+async fn open_sql(_: &str, database: &str) -> Result<Backend, Failure> {
     let fix = "install it with the feature `sql`, which is on by default";
     Err(Failure::new(USAGE, format!("this `redlock` was built without {database}: {fix}")))
 }
 
 /// Runs a call of the store with this name.
-pub(super) async fn in_time<T>(
+async fn in_time<T>(
     name: &str,
-    call: impl Future<Output = Result<T, impl Display>>,
+    wait: Duration,
+    call: impl Future<Output = Result<T, impl Into<Box<dyn Error + Send + Sync>>>>,
 ) -> Result<T, Failure> {
-    let cause = match timeout(STORE_WAIT, call).await {
+    let cause = match timeout(wait, call).await {
         Ok(Ok(answer)) => return Ok(answer),
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {STORE_WAIT:?}"),
+        Ok(Err(error)) => match error.into().downcast::<DamagedRecord>() {
+            Ok(damaged) => return Err(Failure::new(UNAVAILABLE, damaged.to_string())),
+            Err(error) => error.to_string(),
+        },
+        Err(_) => format!("no answer within {wait:?}"),
     };
     let fix = format!(
-        "Check that the store runs, and that --store or {VARIABLE} has the URL that your service uses"
+        "Check that the store runs, and that {VARIABLE}, or --store of `redlock records`, has the URL that your service uses"
     );
     Err(Failure::new(UNAVAILABLE, format!("can't read the records in {name}: {cause}\n{fix}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_store_has_no_part_of_a_password() {
+        for (url, name) in [
+            ("postgres://app:secret@db:5432/shop?sslmode=require", "X at db:5432/shop"),
+            ("postgres://app:se@cr/et@db/shop", "X at db/shop"),
+            ("postgres://db/shop?password=secret", "X at db/shop"),
+            ("postgres://db/shop?password=se@cret", "X"),
+            ("redis://app:123?secret@db", "X"),
+            ("redis://app:123#secret@db", "X"),
+            ("postgres://?password=secret", "X"),
+            ("sqlite:records.db", "X at records.db"),
+        ] {
+            assert_eq!(name_at("X", url), name);
+        }
+    }
 }

@@ -1,88 +1,108 @@
 //! `redlock records list` and `redlock records show`. Neither takes a lock.
 
-use std::error::Error;
 use std::time::{Duration, SystemTime};
 
 use humantime::{format_duration, format_rfc3339_seconds};
 use serde_json::{Value, json};
-use tower_redlock::idempotency::{Attempt, Entry, RecordId, RecordStore};
+use tower_redlock::idempotency::{Attempt, DamagedRecord, Entry, Listing, RecordId};
 
-use super::store::in_time;
-use crate::failure::{Failure, NO_REQUEST};
+use super::reference::{Name, Resolver, UNMATCHED};
+use super::store::Store;
+use crate::failure::{Failure, NO_REQUEST, UNAVAILABLE};
 use crate::report::{Format, Report, print_message};
 
 /// The last second that RFC 3339 can express.
 const END_OF_9999: u64 = 253_402_300_799;
 
-/// Returns up to `limit` unfinished requests, the oldest first. Aliases come last in a store, so they hide none.
-pub(crate) async fn unfinished(
-    store: &impl RecordStore,
-    limit: usize,
-) -> Result<Vec<(RecordId, Attempt)>, Box<dyn Error + Send + Sync>> {
-    let mut attempts = store.unfinished(limit).await?;
-    attempts.retain(|(_, attempt)| attempt.alias_of().is_none());
-    Ok(attempts)
-}
+/// The state of an id that has no record.
+const MISSING: &str = "missing";
 
 /// The time since the first attempt of a request.
 pub(crate) fn age(attempt: &Attempt) -> Duration {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    Duration::from_secs(now.saturating_sub(attempt.started_at))
+    since(attempt.started_at)
 }
 
 /// Standard output has only the requests, so that it can be piped into `settle`.
 pub(super) async fn list(
-    store: &impl RecordStore,
-    name: &str,
+    store: &Store,
     older_than: Duration,
     limit: usize,
     format: &Format,
 ) -> Result<u8, Failure> {
-    let mut requests = in_time(name, unfinished(store, limit.saturating_add(1))).await?;
+    let Listing { attempts: mut requests, damaged, .. } =
+        store.list(limit.saturating_add(1)).await?;
     let all = requests.len();
     requests.retain(|(_, attempt)| age(attempt) >= older_than);
-    let is_complete = requests.len() <= limit;
+    let has_more = requests.len() + damaged.len() > limit;
     requests.truncate(limit);
     let line = |(id, attempt): &(RecordId, Attempt)| {
-        format!("{id}  {}  {} ago", time(attempt.started_at), format_duration(age(attempt)))
+        let (first, age) = (time(attempt.started_at), format_duration(age(attempt)));
+        format!("{id}  {first}  {age} ago  {}", latest(attempt))
     };
     let text = requests.iter().map(line).collect::<Vec<_>>().join("\n");
     let listed: Vec<_> = requests.iter().map(|(id, attempt)| json_of(id, attempt)).collect();
-    let json = json!({ "requests": listed, "complete": is_complete });
-    let code = Report { code: 0, text, json }.print(format)?;
-    if !format.json {
+    let damage = |record: &DamagedRecord| json!({ "id": record.id, "cause": record.to_string() });
+    let json = json!({
+        "requests": listed,
+        "damaged": damaged.iter().map(damage).collect::<Vec<_>>(),
+        "complete": !has_more && damaged.is_empty(),
+    });
+    let code = if damaged.is_empty() { 0 } else { UNAVAILABLE };
+    Report { code, text, json }.print(format)?;
+    for record in &damaged {
+        print_message(&record.to_string());
+    }
+    if !format.json || requests.is_empty() {
         let count = match requests.len() {
             1 => "1 unfinished request".into(),
             count => format!("{count} unfinished requests"),
         };
         let more = match all {
-            0 => ". If your service keeps its records elsewhere, set --store",
-            _ if !is_complete => ", and more beyond --limit",
-            _ if all > requests.len() => ", and more recent ones",
-            _ => "",
+            _ if has_more => ", and more beyond --limit".into(),
+            _ if !damaged.is_empty() => ", without the damaged records".into(),
+            0 => format!(". {}", store.other_places().await),
+            _ if all > requests.len() => {
+                ", and more that began later than --older-than allows".into()
+            }
+            _ => String::new(),
         };
-        print_message(&format!("{count} in {name}{more}"));
+        print_message(&format!("{count} in {store}{more}"));
     }
     Ok(code)
 }
 
-pub(super) async fn show(
-    store: &impl RecordStore,
-    name: &str,
-    id: &RecordId,
-) -> Result<Report, Failure> {
-    let entry = in_time(name, store.find(id)).await?;
-    let (state, mut text) = describe(id, entry.as_ref(), name);
+pub(super) async fn show(store: &Store, name: Name, format: &Format) -> Result<u8, Failure> {
+    let (state, mut report) = match Resolver::of(&[name], store).await?.resolve(name).id(store) {
+        Ok(id) => report(&id, store.find(&id).await?.as_ref(), store),
+        Err((state, text)) => {
+            (state, Report { code: NO_REQUEST, text, json: json!({ "id": name.to_string() }) })
+        }
+    };
+    report.json["state"] = json!(state);
+    let code = report.print(format)?;
+    tell_if_nothing_was_found(&[state], store).await;
+    Ok(code)
+}
+
+/// Says on standard error where the command has looked, if these states show that it may be the wrong place.
+pub(super) async fn tell_if_nothing_was_found(states: &[&str], store: &Store) {
+    if !states.is_empty() && states.iter().all(|state| [MISSING, UNMATCHED].contains(state)) {
+        print_message(&format!("looked in {store}. {}", store.other_places().await));
+    }
+}
+
+fn report(id: &RecordId, entry: Option<&Entry>, store: &Store) -> (&'static str, Report) {
+    let (state, mut text) = describe(id, entry, store);
     let mut json = json!({ "id": id.to_string() });
-    match &entry {
+    match entry {
         Some(Entry::Unfinished(attempt)) => match attempt.alias_of() {
             Some(request) => json["alias_of"] = json!(request.to_string()),
             None => {
                 json = json_of(id, attempt);
                 text += &format!(
-                    "\n  first attempt: {}, {} ago\n  expires: {}",
-                    time(attempt.started_at),
-                    format_duration(age(attempt)),
+                    "\n  first attempt: {}\n  {}\n  expires: {}",
+                    time_and_age(attempt.started_at),
+                    latest(attempt),
                     time(attempt.expires_at)
                 );
             }
@@ -95,14 +115,17 @@ pub(super) async fn show(
         }
         _ => {}
     }
-    json["state"] = json!(state);
-    Ok(Report { code: if entry.is_some() { 0 } else { NO_REQUEST }, text, json })
+    (state, Report { code: if entry.is_some() { 0 } else { NO_REQUEST }, text, json })
 }
 
-/// Returns the state of an entry for scripts, and a sentence for people.
-pub(super) fn describe(id: &RecordId, entry: Option<&Entry>, name: &str) -> (&'static str, String) {
+/// Returns the state of a record for scripts, and a sentence for people.
+pub(super) fn describe(
+    id: &RecordId,
+    entry: Option<&Entry>,
+    store: &Store,
+) -> (&'static str, String) {
     let (state, text) = match entry {
-        None => ("missing", format!("has no record in {name}")),
+        None => (MISSING, format!("has no record in {store}")),
         Some(Entry::Unfinished(attempt)) => match attempt.alias_of() {
             Some(request) => {
                 ("alias", format!("is only an alias: its request has the id {request}"))
@@ -123,7 +146,25 @@ pub(super) fn describe(id: &RecordId, entry: Option<&Entry>, name: &str) -> (&'s
 }
 
 fn json_of(id: &RecordId, attempt: &Attempt) -> Value {
-    json!({ "id": id.to_string(), "started_at": attempt.started_at, "expires_at": attempt.expires_at })
+    json!({
+        "id": id.to_string(),
+        "started_at": attempt.started_at,
+        "latest_at": attempt.latest_at,
+        "expires_at": attempt.expires_at,
+    })
+}
+
+fn latest(attempt: &Attempt) -> String {
+    format!("latest attempt: {}", attempt.latest_at.map_or_else(|| "unknown".into(), time_and_age))
+}
+
+fn time_and_age(unix_seconds: u64) -> String {
+    format!("{}, {} ago", time(unix_seconds), format_duration(since(unix_seconds)))
+}
+
+fn since(unix_seconds: u64) -> Duration {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    Duration::from_secs(now.saturating_sub(unix_seconds))
 }
 
 fn time(unix_seconds: u64) -> String {

@@ -1,12 +1,13 @@
 //! The signals that are passed on to the command.
 
-use std::fs;
 use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 
 use rustix::process::{Signal, kill_current_process_group};
 use tokio::signal::unix::{self, SignalKind};
+
+use crate::ignored::is_ignored;
 
 const PASSED_ON: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
@@ -18,9 +19,7 @@ pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     /// Receives signals from now on, except those that the caller of `redlock` ignores, as `nohup` does.
     pub(crate) fn listen() -> io::Result<Self> {
-        let ignored = ignored();
-        let signals = PASSED_ON.into_iter();
-        let signals = signals.filter(|signal| ignored >> (signal.as_raw() - 1) & 1 == 0);
+        let signals = PASSED_ON.into_iter().filter(|signal| is_ignored(*signal) != Some(true));
         let listen =
             |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         signals.map(listen).collect::<io::Result<_>>().map(Self)
@@ -54,11 +53,4 @@ pub(crate) fn suspensions() -> io::Result<unix::Signal> {
 /// programs of a pipeline, for which the command may wait.
 pub(crate) fn resume_group() {
     let _sent = kill_current_process_group(Signal::CONT);
-}
-
-/// The signals that this process ignores, as a bit mask. Zero on systems without `/proc`.
-fn ignored() -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
 }

@@ -16,8 +16,8 @@ async fn service(url: &str, prefix: &str) -> Redlock {
 async fn a_command_with_an_unused_prefix_names_the_others_on_standard_error() {
     let fleet = Fleet::start(1).await;
     let _service = service(&fleet[0].url(), "depot:").await;
-    let notice = "redlock: this command has no key prefix, and the servers have no trace of a process with that \
-                  setting. They have \"depot:\"\n";
+    let notice = "redlock: this command has no key prefix, but the servers know of no process that runs without one. \
+                  Other processes have used \"depot:\"\n";
     for command in [&["inspect", "job"][..], &["ls"], &["doctor"]] {
         eventually(HANG, "the notice", async || {
             let told = ended(with_servers(&fleet, command)).await;
@@ -45,7 +45,7 @@ async fn prefixes_are_found_on_other_shards() {
         [service(&url, "{b}:").await, service(&url, "{c}:").await, service(&url, "{a}:").await];
     eventually(HANG, "all prefixes", async || {
         let text = ended(with_servers(&fleet, &["doctor", "--servers", &url])).await.stderr;
-        if text.contains("They have \"{a}:\", \"{b}:\", \"{c}:\"") { Ok(()) } else { Err(text) }
+        if text.contains("have used \"{a}:\", \"{b}:\", \"{c}:\"") { Ok(()) } else { Err(text) }
     })
     .await;
 }
@@ -83,7 +83,7 @@ async fn the_output_has_only_the_answer_if_another_application_shares_the_server
         .await;
         assert_eq!(
             told,
-            "redlock: this command has no key prefix. The servers also have \"depot:\"\n"
+            "redlock: this command has no key prefix. Other processes have used \"depot:\"\n"
         );
     }
 }

@@ -1,10 +1,16 @@
 //! `redlock records` on the records of a service.
 
+mod doctor;
+mod interruptions;
+mod listings;
+mod recent_attempts;
+mod references;
+
 use std::env::{current_exe, var};
 use std::future::pending;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Router;
 use axum::body::Body;
@@ -29,13 +35,47 @@ const PREFIX: &str = "shop:";
 
 const IN_FLIGHT: usize = 200;
 
+const HOUR: u64 = 60 * 60;
+
+/// The shortest time for which a service keeps an attempt.
+const MONTH: u64 = 30 * 24 * HOUR;
+
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+/// The only attempt of a request, which began that many seconds ago.
+fn attempt(age: u64) -> Attempt {
+    let start = now() - age;
+    Attempt::new(Fingerprint::from_bytes([7; 32]), start, start + MONTH).with_latest_at(Some(start))
+}
+
+/// Stores an attempt as a crash leaves it, and returns its id. Each number gives another reference.
+async fn plant(store: &impl RecordStore, number: usize, attempt: Attempt) -> String {
+    let id = format!("{number:a>32}{}", "e".repeat(32));
+    store.begin(&id.parse().unwrap(), attempt, Existing::Replace, None).await.unwrap();
+    id
+}
+
+async fn table(url: &str) -> SqlRecords {
+    let store = eventually(HANG, "the database", async || SqlRecords::connect(url).await).await;
+    store.create_table().await.unwrap();
+    store
+}
+
+/// The `result` of each id in the JSON of `settle`.
+fn results(settled: &Ended) -> Vec<String> {
+    let requests = settled.json()["requests"].as_array().unwrap().clone();
+    requests.iter().map(|one| one["result"].as_str().unwrap().into()).collect()
+}
+
 /// Runs `redlock records` with the prefix of the service, unless the arguments have another one.
-async fn records(fleet: &Fleet, store: &str, arguments: &[&str], input: &str) -> Ended {
+async fn records(fleet: &Fleet, store: &str, arguments: &[&str], input: impl AsRef<[u8]>) -> Ended {
     let mut command = with_servers(fleet, &[&["records"], arguments].concat());
     command.env("REDLOCK_KEY_PREFIX", PREFIX).env("IDEMPOTENCY_STORE", store);
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     // The program may end without reading.
-    let _written = child.stdin.take().unwrap().write_all(input.as_bytes()).await;
+    let _written = child.stdin.take().unwrap().write_all(input.as_ref()).await;
     let output = timeout(3 * HANG, child.wait_with_output()).await.unwrap().unwrap();
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
@@ -68,10 +108,7 @@ async fn bank(locks: &str, store: &str, hangs: bool) -> (Router, mpsc::Receiver<
         let store = RedisRecords::from_redlock(&redlock).unwrap();
         handler.layer(IdempotencyLayer::new(redlock, store).caller(ann))
     } else {
-        let store =
-            eventually(HANG, "the database", async || SqlRecords::connect(store).await).await;
-        store.create_table().await.unwrap();
-        handler.layer(IdempotencyLayer::new(redlock, store).caller(ann))
+        handler.layer(IdempotencyLayer::new(redlock, table(store).await).caller(ann))
     };
     (Router::new().route("/", handler), handled)
 }
@@ -376,7 +413,7 @@ async fn a_wrong_store_is_an_error_and_is_not_created() {
         (&format!("{missing}?mode=rwc"), 69, "can't read the records in SQLite"),
         (&format!("mysql://app:{SECRET}@127.0.0.1/shop"), 64, "has to begin with"),
         ("", 64, "several lock servers"),
-        (&fleet[1].url(), 0, "0 unfinished requests in Redis (key prefix \"shop:\")"),
+        (&fleet[1].url(), 0, "0 unfinished requests in Redis at 127.0.0.1:"),
     ] {
         let told = records(&fleet, store, &["list"], "").await;
         assert!(told.code == Some(code) && told.stderr.contains(text), "{told:?}");

@@ -1,0 +1,86 @@
+//! The store of records that `IDEMPOTENCY_STORE` names. Locks work without it, so it gives only warnings.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::records::{self, MOST_COUNTED, Unfinished};
+use crate::failure::Failure;
+use crate::records::{Backend, StoreOptions, VARIABLE};
+use crate::servers::Servers;
+
+/// The deadline for the connection and all questions together.
+const STORE_WAIT: Duration = Duration::from_secs(2);
+
+/// What is known of the store at the deadline.
+#[derive(Debug, Default)]
+pub(crate) struct NamedStore {
+    name: Option<String>,
+    unfinished: Option<Unfinished>,
+    warnings: Vec<String>,
+}
+
+/// Returns `None` if the variable names no store.
+pub(crate) async fn examine_store(servers: &Servers) -> Option<NamedStore> {
+    let (options, mut found) = (StoreOptions::default(), NamedStore::default());
+    if options.url().is_empty() {
+        return None;
+    }
+    let cause = match timeout(STORE_WAIT, Box::pin(found.read(&options, servers))).await {
+        Ok(read) => read.err().map(|failure| failure.message.replace('\n', ". ")),
+        Err(_) => Some(format!(
+            "no answer within {STORE_WAIT:?}. Check that the store runs, and that {VARIABLE} has the URL that your service uses"
+        )),
+    };
+    found.warnings.extend(cause);
+    Some(found)
+}
+
+impl NamedStore {
+    async fn read(&mut self, options: &StoreOptions, servers: &Servers) -> Result<(), Failure> {
+        let store = options.open(servers).await?;
+        self.name = Some(store.to_string());
+        match &store.records {
+            Backend::Redis(records) => {
+                self.warnings
+                    .extend(records.diagnose().await.into_iter().map(|(_, warning)| warning));
+            }
+            #[cfg(feature = "sql")]
+            Backend::Sql(_) => {}
+        }
+        let unfinished = Unfinished::of(&store.list(MOST_COUNTED).await?);
+        self.unfinished = Some(unfinished);
+        self.warnings.extend(warning_of_overdue(unfinished.old));
+        self.warnings.extend(unfinished.warning_of_damage());
+        Ok(())
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut text = format!("{VARIABLE}: {}\n", self.name.as_deref().unwrap_or("not connected"));
+        text.extend(
+            self.unfinished.map(|found| format!("  Unfinished requests: {}.\n", found.count())),
+        );
+        text.extend(self.warnings.iter().map(|warning| format!("  Warning: {warning}\n")));
+        text
+    }
+
+    pub(super) fn json(&self) -> Value {
+        json!({
+            "name": self.name,
+            "unfinished_requests": self.unfinished.map(records::json),
+            "warnings": self.warnings,
+        })
+    }
+}
+
+fn warning_of_overdue(count: usize) -> Option<String> {
+    let (requests, them) = match count {
+        0 => return None,
+        1 => ("1 request".into(), "it"),
+        _ => (format!("{count} requests"), "them"),
+    };
+    Some(format!(
+        "{requests} began more than 15 minutes ago, and nobody has finished {them}. `redlock records list` shows {them}."
+    ))
+}

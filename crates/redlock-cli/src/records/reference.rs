@@ -1,0 +1,110 @@
+//! The request that an id or a reference names. A reference is the first half of an id, which a payment provider has.
+
+use std::collections::HashMap;
+use std::fmt;
+
+use tower_redlock::idempotency::RecordId;
+
+use super::store::Store;
+use crate::failure::Failure;
+
+const DIGITS: usize = 32;
+
+/// What an operator calls a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Name {
+    Id(RecordId),
+    Reference(u128),
+}
+
+impl Name {
+    /// Accepts quotes, as in JSON and in an `Idempotency-Key`.
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        let text = text.trim().trim_matches('"');
+        let reference = || reference_of(text).filter(|_| text.len() == DIGITS).map(Self::Reference);
+        let name = text.parse().ok().map(Self::Id).or_else(reference);
+        name.ok_or("expected an id of 64 hexadecimal digits, or a reference of 32")
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Id(id) => id.fmt(f),
+            Self::Reference(reference) => write!(f, "{reference:032x}"),
+        }
+    }
+}
+
+/// A name, and the requests that it may mean.
+#[derive(Debug)]
+pub(super) struct Named {
+    pub(super) name: Name,
+    ids: Vec<RecordId>,
+}
+
+impl Named {
+    /// Returns the id of the request. Without exactly one, it returns a state for scripts and a sentence for people.
+    pub(super) fn id(&self, store: &Store) -> Result<RecordId, (&'static str, String)> {
+        let name = self.name;
+        match &*self.ids {
+            [id] => Ok(*id),
+            // A store finds a finished request only by its whole id.
+            [] => Err((
+                UNMATCHED,
+                format!(
+                    "{name} matches no unfinished request in {store}: the request may have finished"
+                ),
+            )),
+            ids => {
+                let ids = ids.iter().map(RecordId::to_string).collect::<Vec<_>>().join(", ");
+                Err((
+                    "ambiguous",
+                    format!("{name} matches several unfinished requests: use one of the ids {ids}"),
+                ))
+            }
+        }
+    }
+
+    /// The id if it is known, and otherwise the reference.
+    pub(super) fn clearest(&self) -> Name {
+        if let [id] = *self.ids { Name::Id(id) } else { self.name }
+    }
+}
+
+/// The state of a reference that no unfinished request begins with.
+pub(super) const UNMATCHED: &str = "unmatched";
+
+/// The ids of all unfinished requests, by their references.
+pub(super) struct Resolver(HashMap<u128, Vec<RecordId>>);
+
+impl Resolver {
+    /// Reads the store only if one of the names is a reference.
+    pub(super) async fn of(names: &[Name], store: &Store) -> Result<Self, Failure> {
+        let mut by_reference = HashMap::<_, Vec<_>>::new();
+        if names.iter().any(|name| matches!(name, Name::Reference(_))) {
+            let listing = store.list(usize::MAX).await?;
+            let damaged = listing.damaged.iter().filter_map(|record| record.id.parse().ok());
+            for id in listing.attempts.iter().map(|(id, _)| *id).chain(damaged) {
+                if let Some(reference) = reference_of(&id.to_string()) {
+                    by_reference.entry(reference).or_default().push(id);
+                }
+            }
+        }
+        Ok(Self(by_reference))
+    }
+
+    pub(super) fn resolve(&self, name: Name) -> Named {
+        let ids = match name {
+            Name::Id(id) => vec![id],
+            Name::Reference(reference) => self.0.get(&reference).cloned().unwrap_or_default(),
+        };
+        Named { name, ids }
+    }
+}
+
+fn reference_of(text: &str) -> Option<u128> {
+    // `from_str_radix` would accept a sign.
+    let is_hexadecimal = |digits: &&str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    u128::from_str_radix(text.get(..DIGITS).filter(is_hexadecimal)?, 16).ok()
+}

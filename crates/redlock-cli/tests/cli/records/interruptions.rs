@@ -1,0 +1,132 @@
+//! `settle` names what it has settled, however it ends.
+
+use std::fs::{self, File};
+use std::os::unix::process::ExitStatusExt;
+use std::process::Stdio;
+
+use futures_util::future::join_all;
+use redlock_core::Safety;
+use redlock_tests::{HANG, eventually};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
+use tower_redlock::idempotency::RecordStore;
+
+use super::{HOUR, PREFIX, Shop, attempt, plant, results};
+use crate::{Ended, code, in_terminal, started_by, with_servers};
+
+const REQUESTS: usize = 1000;
+
+const SETTLE: [&str; 6] = ["records", "settle", "--not-done", "--yes", "--key-prefix", PREFIX];
+
+/// A run of `settle` that got a signal after its third request.
+struct Signalled {
+    ended: Ended,
+    by_signal: Option<i32>,
+    ids: Vec<String>,
+    /// How many requests the store has lost.
+    settled: usize,
+}
+
+async fn signalled(signals_at_start: &str, signal: Signal, options: &[&str]) -> Signalled {
+    let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
+    let mut ids = Vec::new();
+    for first in (0..REQUESTS).step_by(100) {
+        let page = (first..first + 100).map(|number| plant(&shop.store, number, attempt(HOUR)));
+        ids.extend(join_all(page).await);
+    }
+    let input = folder.path().join("ids");
+    fs::write(&input, ids.join("\n")).unwrap();
+    let arguments = [&SETTLE, options].concat();
+    let mut settle = started_by(&["env", signals_at_start], &shop.fleet, &arguments);
+    let child = settle.stdin(File::open(input).unwrap()).spawn().unwrap();
+    let third = ids[2].parse().unwrap();
+    let is_gone = async || shop.store.find(&third).await.unwrap().is_none();
+    eventually(HANG, "the third request", is_gone).await;
+    // The signal arrives while the program waits for the server.
+    shop.fleet[0].pause();
+    kill_process(Pid::from_raw(child.id().unwrap().try_into().unwrap()).unwrap(), signal).unwrap();
+    shop.fleet[0].resume();
+    let output = timeout(3 * HANG, child.wait_with_output()).await.unwrap().unwrap();
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+    let settled = REQUESTS - shop.store.unfinished(REQUESTS).await.unwrap().len();
+    let ended = Ended { code: code(output.status), stdout, stderr };
+    Signalled { ended, by_signal: output.status.signal(), ids, settled }
+}
+
+const DEFAULTS: &str = "--default-signal=INT,HUP";
+
+#[tokio::test]
+async fn an_interrupted_settle_has_named_exactly_the_requests_that_it_has_settled() {
+    let Signalled { ended, by_signal, ids, settled } = signalled(DEFAULTS, Signal::INT, &[]).await;
+    assert!(by_signal == Some(Signal::INT.as_raw()) && settled < REQUESTS, "{settled}: {ended:?}");
+    let named: Vec<_> = ended.stdout.lines().map(|line| &line[..64]).collect();
+    assert_eq!(named, ids[..settled]);
+    assert!(ended.stderr.contains(&format!("settled {settled} of {REQUESTS}")), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_killed_settle_has_named_all_requests_but_the_last() {
+    let Signalled { ended, settled, .. } = signalled(DEFAULTS, Signal::KILL, &[]).await;
+    let named = ended.stdout.lines().count();
+    assert!(settled - named <= 1, "{named} of {settled}");
+}
+
+#[tokio::test]
+async fn an_interrupted_settle_prints_its_json_and_ends_by_the_signal() {
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
+        let Signalled { ended, by_signal, settled, .. } =
+            signalled(DEFAULTS, signal, &["--json"]).await;
+        assert!(by_signal == Some(signal.as_raw()) && settled < REQUESTS, "{settled}: {ended:?}");
+        assert_eq!((ended.stdout.lines().count(), &ended.json()["settled"]), (1, &settled.into()));
+        let expected = [vec!["settled"; settled], vec!["skipped"; REQUESTS - settled]];
+        assert_eq!(results(&ended), expected.concat());
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn settle_goes_on_after_a_signal_that_its_caller_ignores() {
+    for (ignored, signal) in
+        [("--ignore-signal=HUP", Signal::HUP), ("--ignore-signal=INT", Signal::INT)]
+    {
+        let Signalled { ended, settled, .. } = signalled(ignored, signal, &["--json"]).await;
+        assert_eq!((ended.code, settled), (Some(0), REQUESTS), "{}", ended.stderr);
+    }
+}
+
+#[tokio::test]
+async fn ctrl_c_ends_the_question_of_settle() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let id = plant(&shop.store, 1, attempt(HOUR)).await;
+    let shell = format!("exec $PROGRAM records settle --not-done {id} --key-prefix {PREFIX}");
+    let mut asked = in_terminal(&shop.fleet, &shell).spawn().unwrap();
+    let mut lines = BufReader::new(asked.stdout.take().unwrap()).lines();
+    while !timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap().contains("[y/N]") {}
+    let mut keyboard = asked.stdin.take().unwrap();
+    keyboard.write_all(b"\x03").await.unwrap();
+    assert_eq!(code(timeout(HANG, asked.wait()).await.unwrap().unwrap()), Some(130));
+    assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 1);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn settle_stops_on_a_full_disk_and_not_when_its_reader_has_seen_enough() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let ids = join_all((0..3).map(|number| plant(&shop.store, number, attempt(HOUR)))).await;
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    let full = File::create("/dev/full").unwrap();
+    for (output, ids, exit, left) in
+        [(Stdio::from(full), &ids[..], 71, 2), (closed.into(), &ids[1..], 0, 0)]
+    {
+        let child = with_servers(&shop.fleet, &SETTLE).args(ids).stdout(output).spawn().unwrap();
+        let told = timeout(HANG, child.wait_with_output()).await.unwrap().unwrap();
+        let unfinished = shop.store.unfinished(9).await.unwrap().len();
+        assert_eq!((told.status.code(), unfinished), (Some(exit), left), "{told:?}");
+        let is_named =
+            String::from_utf8_lossy(&told.stderr).contains(&format!("{} is settled", ids[0]));
+        assert_eq!(is_named, exit != 0, "{told:?}");
+    }
+}

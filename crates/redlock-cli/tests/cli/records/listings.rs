@@ -1,0 +1,130 @@
+//! Empty and incomplete answers.
+
+use redlock_core::Safety;
+use redlock_tests::{Fleet, HANG, Postgres, RedisServer, eventually};
+use tower_redlock::idempotency::{RecordStore, RedisRecords};
+
+use super::{HOUR, Shop, attempt, plant, records, table};
+use crate::{SECRET, ended, with_servers};
+
+#[tokio::test]
+async fn an_empty_answer_names_the_prefix_that_was_used_and_the_others() {
+    for (safety, mode) in [(Safety::Guarded, "guarded"), (Safety::Plain, "plain")] {
+        let shop = Shop::start(safety).await;
+        let id = plant(&shop.store, 1, attempt(HOUR)).await;
+        let commands =
+            [&["list"][..], &["list", "--json"], &["show", &id], &["show", "--json", &id[..32]]];
+        for command in commands {
+            let arguments = [&["records", "--safety", mode], command].concat();
+            eventually(HANG, "the other prefix", async || {
+                let told = ended(with_servers(&shop.fleet, &arguments)).await;
+                assert!(!told.stdout.contains("shop:"), "{told:?}");
+                let named = ["127.0.0.1", "(no key prefix)", "\"shop:\""];
+                if named.iter().all(|one| told.stderr.contains(one)) {
+                    Ok(())
+                } else {
+                    Err(told.stderr)
+                }
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_empty_answer_names_the_prefixes_of_records_on_a_server_without_locks() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let server =
+        RedisServer::options().acl(&format!("user app on >{SECRET} ~* +@all")).start().await;
+    let url = server.url().replace("://", &format!("://app:{SECRET}@"));
+    let store = RedisRecords::connect(&url).await.unwrap().key_prefix("{records}:");
+    let id = plant(&store, 1, attempt(HOUR)).await;
+    for command in [&["list"][..], &["settle", "--done", &id]] {
+        eventually(HANG, "the other prefix", async || {
+            let told = records(&shop.fleet, &url, command, "").await.stderr;
+            let named = [&*format!(":{}", server.port()), "\"{records}:\"", "--store-prefix"];
+            if named.iter().all(|one| told.contains(one)) { Ok(()) } else { Err(told) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn an_empty_answer_names_its_database() {
+    let (fleet, folder) = (Fleet::start(1).await, tempfile::tempdir().unwrap());
+    let file = format!("{}/records.db", folder.path().display());
+    table(&format!("sqlite://{file}")).await;
+    let told = records(&fleet, &format!("sqlite://{file}"), &["list", "--json"], "").await;
+    assert!(told.code == Some(0) && told.stderr.contains(&format!("SQLite at {file}")), "{told:?}");
+    assert_eq!(told.json()["complete"], true);
+}
+
+#[tokio::test]
+async fn only_an_empty_answer_searches_the_keys_and_it_needs_no_permission_for_that() {
+    let shop = Shop::start(Safety::Guarded).await;
+    shop.fleet[0].run(&["ACL", "SETUSER", "app", "on", ">word", "~*", "+@all", "-scan"]).await;
+    let restricted = shop.fleet[0].url().replace("://", "://app:word@");
+    let empty = records(&shop.fleet, &restricted, &["list"], "").await;
+    assert_eq!((empty.code, &*empty.stdout), (Some(0), ""), "{empty:?}");
+    plant(&shop.store, 1, attempt(HOUR)).await;
+    shop.fleet[0].config_resetstat().await;
+    let listed = shop.run(&["list", "--json"]).await;
+    assert_eq!((listed.code, &*listed.stderr), (Some(0), ""), "{listed:?}");
+    assert!(!shop.fleet[0].command_stats().await.contains_key("scan"));
+}
+
+/// `sound` are the only requests that can be read.
+async fn lists_all_but(shop: &Shop, store: &str, sound: &[String], damaged: &[String]) {
+    let told = records(&shop.fleet, store, &["list"], "").await;
+    let listed: Vec<_> = told.stdout.lines().map(|line| line[..64].to_owned()).collect();
+    assert_eq!((told.code, &*listed), (Some(69), sound), "{told:?}");
+    assert!(damaged.iter().all(|id| told.stderr.contains(id)), "{told:?}");
+    let told = records(&shop.fleet, store, &["list", "--json"], "").await;
+    let (json, counts) = (told.json(), [sound.len(), damaged.len()]);
+    assert!(told.code == Some(69) && json["complete"] == false, "{told:?}");
+    assert_eq!(["requests", "damaged"].map(|name| json[name].as_array().unwrap().len()), counts);
+    // A damaged record is never taken for a missing or a finished one.
+    for id in [&damaged[0], &damaged[0][..32]] {
+        let told = records(&shop.fleet, store, &["show", id], "").await;
+        assert!(told.code == Some(69) && told.stderr.contains(&damaged[0]), "{told:?}");
+        assert!(!told.stderr.contains("Check that the store runs"), "{told:?}");
+    }
+    let told = records(&shop.fleet, store, &["settle", "--done", &sound[0][..32]], "").await;
+    assert_eq!(told.code, Some(0), "{told:?}");
+}
+
+#[tokio::test]
+async fn list_names_damaged_records_in_redis_and_prints_the_others() {
+    let (shop, mut ids) = (Shop::start(Safety::Guarded).await, Vec::new());
+    for number in 0..6 {
+        ids.push(plant(&shop.store, number, attempt(HOUR)).await);
+    }
+    let (server, key) = (&shop.fleet[0], |name: &str| format!("shop:{{redlock}}:records:{name}"));
+    server.run(&["HSET", &key(&ids[0]), "fingerprint", "short"]).await;
+    server.run(&["HDEL", &key(&ids[1]), "started_at"]).await;
+    server.run(&["HSET", &key(&ids[2]), "version", "2"]).await;
+    server.run(&["SET", &key(&ids[3]), "no hash"]).await;
+    server.run(&["ZADD", &key("unfinished"), "1", "no-id"]).await;
+    lists_all_but(&shop, "", &ids[4..], &[&ids[..4], &["no-id".into()]].concat()).await;
+    assert!(shop.store.unfinished(9).await.is_err(), "a service never gets a part as the whole");
+}
+
+#[tokio::test]
+async fn list_names_damaged_records_in_postgresql_and_prints_the_others() {
+    let (shop, database) = (Shop::start(Safety::Guarded).await, Postgres::start());
+    let (url, mut ids) = (database.url("postgres"), Vec::new());
+    let store = table(&url).await;
+    for number in 0..5 {
+        ids.push(plant(&store, number, attempt(HOUR)).await);
+    }
+    for (id, change) in
+        ids.iter().zip(["fingerprint = 'short'", "unfinished_since = -1", "id = 'no-id'"])
+    {
+        let _changed =
+            database.run(&format!("UPDATE idempotency_records SET {change} WHERE id = '{id}'"));
+    }
+    lists_all_but(&shop, &url, &ids[3..], &[&ids[..2], &["no-id".into()]].concat()).await;
+    assert!(store.unfinished(9).await.is_err(), "a service never gets a part as the whole");
+    assert!(store.find(&ids[0].parse().unwrap()).await.is_err());
+    assert!(!store.loses_prepared_statements().await.unwrap());
+}

@@ -1,0 +1,97 @@
+//! References of 32 digits, and files of ids.
+
+use redlock_core::Safety;
+use tower_redlock::idempotency::{Existing, RecordStore};
+
+use super::{HOUR, Shop, attempt, plant, records, results, table};
+use crate::SECRET;
+
+#[tokio::test]
+async fn a_reference_names_the_only_unfinished_request_that_begins_with_it() {
+    let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
+    let url = format!("sqlite://{}/records.db", folder.path().display());
+    let id = plant(&shop.store, 1, attempt(HOUR)).await;
+    plant(&table(&url).await, 1, attempt(HOUR)).await;
+    for store in ["", &url] {
+        let shown = records(&shop.fleet, store, &["show", "--json", &id[..32]], "").await;
+        assert_eq!((shown.code, &shown.json()["id"]), (Some(0), &(*id).into()), "{shown:?}");
+        // One request is settled once, however it is spelled.
+        let lines = format!("\"{}\"\r\n{id}\n{}", id[..32].to_uppercase(), &id[..32]);
+        let settled = records(&shop.fleet, store, &["settle", "--done", "--json"], lines).await;
+        assert_eq!(settled.code, Some(0), "{settled:?}");
+        assert_eq!(results(&settled), ["settled"]);
+        assert_eq!(settled.json()["requests"][0]["id"], id);
+    }
+}
+
+#[tokio::test]
+async fn a_reference_is_found_behind_more_requests_than_list_prints() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let older = "for n = 1, 10001 do local id = string.format('%064x', n) \
+        redis.call('HSET', ARGV[1] .. id, 'version', 1, 'state', 'attempt', 'token', 0, 'started_at', 1, \
+        'fingerprint', string.rep('f', 32), 'expires_at', '99999999999') \
+        redis.call('ZADD', ARGV[1] .. 'unfinished', 1, id) end";
+    shop.fleet[0].run(&["EVAL", older, "0", "shop:{redlock}:records:"]).await;
+    let id = plant(&shop.store, 1, attempt(HOUR)).await;
+    let shown = shop.run(&["show", &id[..32]]).await;
+    assert!(shown.code == Some(0) && shown.stdout.starts_with(&id), "{shown:?}");
+}
+
+#[tokio::test]
+async fn a_reference_without_exactly_one_match_gives_65_and_stops_no_other_id() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let paid = shop.handle(&shop.app(shop.layer()), "paid", 201).await;
+    let (twin, other) =
+        (plant(&shop.store, 1, attempt(HOUR)).await, plant(&shop.store, 2, attempt(HOUR)).await);
+    let second_twin = format!("{}{}", &twin[..32], "0".repeat(32)).parse().unwrap();
+    shop.store.begin(&second_twin, attempt(HOUR), Existing::Keep, None).await.unwrap();
+    for command in [&["show"][..], &["settle", "--done"]] {
+        let told = shop.run(&[command, &[&paid[..32]]].concat()).await;
+        assert!(told.code == Some(65) && told.stdout.contains("may have finished"), "{told:?}");
+        assert!(!(told.stdout + &told.stderr).contains("no record"));
+    }
+    let told = shop.run(&["settle", "--done", "--json", &paid[..32], &twin[..32], &other]).await;
+    assert_eq!(told.code, Some(65), "{told:?}");
+    assert_eq!(results(&told), ["unmatched", "ambiguous", "settled"]);
+    assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_refused_file_gets_its_cause_and_settles_nothing() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let id = plant(&shop.store, 1, attempt(HOUR)).await;
+    let (before, reference) = (shop.stored().await, &id[..32]);
+    let utf_16 = |text: String| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let files: [(Vec<u8>, &str); 13] = [
+        (utf_16(format!("\u{feff}{id}\r\n")), "UTF-16"),
+        (utf_16(format!("{id}\r\n")), "UTF-16"),
+        (b"PK\x03\x04\x14\0\0\0".into(), "spreadsheet"),
+        (format!("\nrecord_id\n{id}\n").into(), "line 2 looks like a header"),
+        (format!("{id},not charged\n").into(), "columns"),
+        (format!("{id}\n\"{reference}\";\"not charged\"\n").into(), "line 2 has several columns"),
+        (format!("{SECRET}\t{id}\n").into(), "columns"),
+        (format!("{{\"requests\":[{{\"id\":\"{id}\"}}]}}").into(), "JSON"),
+        (format!("{id}\r{id}\r").into(), "carriage returns"),
+        (format!("{id}\n{}\n", &id[..40]).into(), "line 2 has 40 digits"),
+        (format!("{reference} {reference}\n").into(), "several ids"),
+        (format!("{reference} {id}\n").into(), "several ids"),
+        (format!("{id}\nredis://:{SECRET}@host").into(), "line 2 "),
+    ];
+    for (file, cause) in files {
+        let told = records(&shop.fleet, "", &["settle", "--done"], file).await;
+        assert!(told.code == Some(64) && told.stderr.contains(cause), "{cause}: {told:?}");
+    }
+    assert_eq!(shop.stored().await, before);
+}
+
+#[tokio::test]
+async fn the_words_after_an_id_may_have_any_encoding_or_look_like_a_reference() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let charge = format!(" {}", "c".repeat(32));
+    for (number, rest) in [charge.as_bytes(), b"\tM\xfcller, 5;00\0\r\n"].into_iter().enumerate() {
+        let id = plant(&shop.store, number, attempt(HOUR)).await;
+        let file = ["\u{feff}".as_bytes(), id.as_bytes(), rest].concat();
+        let told = records(&shop.fleet, "", &["settle", "--done"], file).await;
+        assert!(told.code == Some(0) && told.stdout.starts_with(&id), "{told:?}");
+    }
+}
