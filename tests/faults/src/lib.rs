@@ -2,7 +2,8 @@
 //!
 //! No two clients may hold a key at the same time ([`check`]), later locks have greater fencing tokens
 //! ([`check_tokens`]), and no key is left behind at the end. Web services have to make every charge once, and their
-//! locks end with the requests. They have to come back after [overload](Overload). A long run measures that nothing grows.
+//! locks end with the requests. The answer to a payment has to say whether its card was charged. Services have
+//! to come back after [overload](Overload). A long run measures that nothing grows.
 //!
 //! Mutual exclusion is guaranteed while fewer than a majority of the servers lose their data within one
 //! TTL. `spacing` enforces that: after a loss, the next server loses its data only after this time. Without
@@ -57,7 +58,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 pub use charges::Charges;
-use charges::{Callers, Ledger, service};
+use charges::{Callers, Ledger, Payers, Provider, service};
 use counter_losses::CounterLosses;
 pub use growth::Sample;
 use injector::Scene;
@@ -103,9 +104,11 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let histories = archive::histories(folder);
     let monitors = options.monitor.then(|| archive::monitor(&fleet, folder));
     setup::provision(options, &fleet).await;
+    let mut provider = None;
     if options.client == Client::Http {
         // SQLite refuses clients that set up a new file at the same time.
         Ledger::open(folder).await.expect("the ledger can be opened").close().await;
+        provider = Some(Provider::open(folder).await.expect("the provider can be opened"));
     }
     let load = Processes::start(options, |client| network.urls(client), program, folder).await;
 
@@ -120,6 +123,9 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         witnesses.spawn(async move { scene.counter_losses.watch(&scene.fleet, server).await });
     }
     let callers = (options.client == Client::Http).then(|| Callers::start(&scene, options));
+    // An idempotency layer always locks.
+    let provider = provider.filter(|_| options.lock == Switch::On);
+    let mut payers = provider.map(|provider| Payers::start(provider, &scene.load.ports, options));
     let resharded = async {
         match options.reshard {
             true => Some(resharding::reshard(&scene, options).await.as_secs_f64()),
@@ -129,11 +135,13 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let sample = async || Sample::of_servers(&scene.fleet).await;
     let lasts = Duration::from_secs(options.seconds);
     let cache = OptionFuture::from(options.full_cache.as_ref().map(|_| scene.keep_full(lasts)));
-    let (injected, evicted_locks, resharded, samples, ()) = tokio::join!(
+    let deployed = options.beside.as_ref().map(|_| scene.load.deploy_in_turn(lasts));
+    let (injected, evicted_locks, resharded, samples, _, ()) = tokio::join!(
         injector::inject(&scene, Plan::of(options)),
         cache,
         resharded,
         growth::measure(options, sample),
+        OptionFuture::from(deployed),
         // The last fault may end sooner.
         sleep(lasts),
     );
@@ -143,6 +151,7 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         resharding::finish(&scene, options).await;
     }
     callers.iter().for_each(Callers::stop_checking_locks);
+    OptionFuture::from(payers.as_mut().map(Payers::give_up)).await;
     let mut finished = scene.load.finish().await;
     if let Some(evicted_locks) = evicted_locks {
         finished.tally.add(report::EVICTED, evicted_locks as usize);
@@ -163,7 +172,9 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let orphans = orphans::find(&scene.fleet, &exempt).await;
     let mut charges = None;
     if let Some(callers) = callers {
-        charges = Some(callers.settle(folder).await);
+        OptionFuture::from(payers.as_mut().map(Payers::pass_a_day)).await;
+        let charges = charges.insert(callers.settle(folder).await);
+        OptionFuture::from(payers.map(|payers| payers.settle(charges))).await;
         let settled = scene.load.finish().await;
         finished.tally.merge(&settled.tally);
         finished.failed += settled.failed;
@@ -249,10 +260,7 @@ pub async fn run_client(job: &str) {
     });
     let mut tally = match job.options.client {
         Client::Locks => locks::lock(&redlock, &job, &stop).await,
-        Client::Http => {
-            service::serve(&redlock, &job, stop.subscribe()).await;
-            Tally::default()
-        }
+        Client::Http => service::serve(&redlock, &job, stop.subscribe()).await,
     };
     let closed = redlock.close(Duration::from_secs(10)).await;
     tally.add(report::UNRELEASED, closed.unreleased);

@@ -107,6 +107,11 @@ pub struct Options {
     /// the clocks of the clients are right.
     #[arg(long, value_parser = parse_duration, help_heading = "Faults")]
     pub max_clock_skew: Option<Duration>,
+    /// With `--client http`: replace the services in turn by processes of this program, and back. It is this harness, built
+    /// with the libraries of an earlier version. The payments keep to what all versions support: no argument of the handler
+    /// fails, references have 64 digits, and the earlier version aborts no request.
+    #[arg(long, value_name = "PROGRAM", hide = true, requires = "client", conflicts_with_all = ["growth", "reshard"])]
+    pub beside: Option<PathBuf>,
     /// The seed of the planned faults. Their effect still depends on the machine.
     #[arg(long, default_value_t = fastrand::u64(..1 << 53), help_heading = "Faults")]
     pub seed: u64,
@@ -168,7 +173,9 @@ pub enum Client {
     /// Locks and unlocks in all ways, and records the time in which it relies on each lock.
     Locks,
     /// A web service that charges accounts under a lock. Callers abort requests, handlers panic, and services are
-    /// killed. Every charge has to be made once, and a lock has to end with its request.
+    /// killed. Every charge has to be made once, and a lock has to end with its request. The service also takes payments
+    /// through an idempotency layer, with declined cards, a failing argument of the handler, and clients that give up. No
+    /// card may be charged twice, and each final answer has to say whether the card was charged.
     Http,
 }
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::growth::Sample;
 use super::locks::ABANDONED;
@@ -22,6 +22,9 @@ use super::{CLIENT, Options};
 
 /// The time limit for a client to start or to end.
 const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The time between two steps of a rolling deployment.
+const DEPLOYED: Duration = Duration::from_secs(7);
 
 /// The line that a client prints after the servers have answered it.
 pub(crate) const READY: &str = "ready";
@@ -41,6 +44,8 @@ pub(crate) struct Job {
     pub(crate) seed: u64,
     /// The port of a web service.
     pub(crate) port: u16,
+    /// Whether it runs the program of [`Options::beside`].
+    pub(crate) is_earlier: bool,
     /// The folder of the run.
     pub(crate) folder: PathBuf,
 }
@@ -117,6 +122,7 @@ impl Processes {
                 },
                 seed: random.u64(..1 << 53),
                 port: free_port().expect("a free port"),
+                is_earlier: options.beside.is_some(),
                 folder: folder.to_owned(),
             };
             let process = Process::start(program, &job);
@@ -145,6 +151,23 @@ impl Processes {
         slot.process.child.kill().await.expect("SIGKILL reaches the client");
         self.killed.lock().await.push(slot.job.name.clone());
         slot.start_another(client, &self.program);
+    }
+
+    /// For this time, replaces one client after the other by the other version. About half of them are killed.
+    pub(crate) async fn deploy_in_turn(&self, lasts: Duration) {
+        let end = Instant::now() + lasts;
+        for client in (0..self.slots.len()).cycle() {
+            if Instant::now() + DEPLOYED >= end {
+                break;
+            }
+            sleep(DEPLOYED).await;
+            self.slots[client].lock().await.job.is_earlier ^= true;
+            match fastrand::bool() {
+                true => self.replace(client).await,
+                false => self.change(client, |_| ()).await,
+            }
+            self.ended.lock().await.tally.count("deployments");
+        }
     }
 
     /// Replaces one client after the other by a client whose configuration has this epoch.
@@ -231,6 +254,7 @@ impl ClientSlot {
 
 impl Process {
     fn start(program: &Path, job: &Job) -> Self {
+        let program = job.options.beside.as_deref().filter(|_| job.is_earlier).unwrap_or(program);
         let job = serde_json::to_string(job).expect("JSON");
         let mut child = Command::new(program)
             .args([CLIENT, &job])

@@ -194,7 +194,7 @@ pub(crate) const RECORD_BYTES: &str = "bytes of the record afterwards";
 pub(crate) const UNRELEASED: &str = "unreleased";
 
 /// A problem with the first ones of all that were found.
-fn all<T: Debug>(what: &str, found: &[T]) -> Option<String> {
+pub(crate) fn all<T: Debug>(what: &str, found: &[T]) -> Option<String> {
     let first = &found[..found.len().min(SHOWN)];
     (!found.is_empty()).then(|| format!("{} {what}: {first:?}", found.len()))
 }

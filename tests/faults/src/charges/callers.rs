@@ -55,7 +55,9 @@ pub struct Charges {
     pub never_made: usize,
     /// Requests by their behavior, answers, and checked locks.
     pub tally: Tally,
-    /// Locks that outlived their request, and charges without an answer.
+    /// The payments through the idempotency layer, their answers, and the wrong ones by kind.
+    pub payments: Tally,
+    /// Locks that outlived their request, charges without an answer, and wrong payments.
     pub violations: Vec<String>,
 }
 
@@ -66,7 +68,8 @@ impl Callers {
             scene: Arc::clone(scene),
             accounts: options.keys,
             requested: AtomicUsize::new(0),
-            checks_locks: true.into(),
+            // A deployment kills services, whose locks outlive their requests.
+            checks_locks: options.beside.is_none().into(),
             is_over: false.into(),
             seen: Mutex::default(),
         });
@@ -104,7 +107,8 @@ impl Callers {
         let requested = self.calling.requested.load(Ordering::Relaxed);
         let (tally, violations) = std::mem::take(&mut *self.calling.seen.lock());
         let (made, made_twice) = (made as usize, made_twice as usize);
-        Charges { requested, made_twice, never_made: requested - made, tally, violations }
+        let (never_made, payments) = (requested - made, Tally::default());
+        Charges { requested, made_twice, never_made, tally, payments, violations }
     }
 }
 

@@ -19,18 +19,7 @@ const TABLES: [&str; 3] = [
 impl Ledger {
     /// Opens the ledger in the folder of a run. All services share it.
     pub(crate) async fn open(folder: &Path) -> sqlx::Result<Self> {
-        let options = SqliteConnectOptions::new()
-            .filename(folder.join("ledger.db"))
-            .create_if_missing(true)
-            .journal_mode(SqliteJournalMode::Wal)
-            // The machine does not lose power during a test.
-            .synchronous(SqliteSynchronous::Off)
-            .busy_timeout(Duration::from_secs(30));
-        let pool = SqlitePoolOptions::new().max_connections(1).connect_with(options).await?;
-        for table in TABLES {
-            query(table).execute(&pool).await?;
-        }
-        Ok(Self(pool))
+        open_file(&folder.join("ledger.db"), &TABLES).await.map(Self)
     }
 
     /// Locks out earlier holders of the lock on the account, before anything is read under it. Returns
@@ -76,4 +65,20 @@ impl Ledger {
     pub(crate) async fn close(&self) {
         self.0.close().await;
     }
+}
+
+/// Opens a database that several processes write, and creates its tables.
+pub(super) async fn open_file(file: &Path, tables: &[&'static str]) -> sqlx::Result<SqlitePool> {
+    let options = SqliteConnectOptions::new()
+        .filename(file)
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal)
+        // The machine does not lose power during a test.
+        .synchronous(SqliteSynchronous::Off)
+        .busy_timeout(Duration::from_secs(30));
+    let pool = SqlitePoolOptions::new().max_connections(1).connect_with(options).await?;
+    for table in tables {
+        query(*table).execute(&pool).await?;
+    }
+    Ok(pool)
 }

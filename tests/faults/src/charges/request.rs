@@ -93,7 +93,7 @@ async fn http1(port: u16, charge: &Charge, behavior: Behavior) -> io::Result<Opt
     status_of(&answer).map(Some).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-fn status_of(answer: &[u8]) -> Option<u16> {
+pub(super) fn status_of(answer: &[u8]) -> Option<u16> {
     let line = answer.strip_prefix(b"HTTP/1.1 ")?.get(..3)?;
     std::str::from_utf8(line).ok()?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! The service under test: it charges accounts under a lock.
+//! The service under test: it charges accounts under a lock, and takes payments.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,10 @@ use tower_http::catch_panic::CatchPanicLayer;
 use tower_redlock::{Disconnect, LockScope, RedlockLayer};
 
 use super::ledger::Ledger;
+use super::payments::Shop;
 use crate::Switch;
 use crate::processes::{Job, READY};
+use crate::report::Tally;
 
 /// The duration of a charge at the payment provider.
 const CHARGING: Duration = Duration::from_millis(2);
@@ -33,8 +35,8 @@ struct App {
     ttl: Duration,
 }
 
-/// Serves requests until `stop` is set, and ends the running ones.
-pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receiver<bool>) {
+/// Serves requests until `stop` is set, and ends the running ones. Returns what the recovery of payments has done.
+pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receiver<bool>) -> Tally {
     // Handlers panic on purpose.
     std::panic::set_hook(Box::new(|_| ()));
     let ledger = Ledger::open(&job.folder).await.expect("the ledger can be opened");
@@ -47,8 +49,10 @@ pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receive
         Switch::On => post(charge).layer(locked),
         Switch::Off => post(charge),
     };
+    let (shop, pay) = Shop::open(redlock, job).await;
     let router = Router::new()
         .route("/charges", charge)
+        .route("/payments", pay)
         .route("/running/{account}", get(running))
         .layer(CatchPanicLayer::new())
         .with_state(app);
@@ -61,6 +65,7 @@ pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receive
     served.expect("the service runs");
     detached.finished().await;
     ledger.close().await;
+    shop.close().await
 }
 
 fn lock_key(parts: &Parts) -> Result<String, Answer> {

@@ -1,0 +1,212 @@
+//! Clients that pay, and the comparison of their answers with the provider's charges.
+//!
+//! A client repeats its request until it gets a replay, so it learns the stored answer. Some clients give up before, and
+//! leave their requests to the recovery. They return after the run, when the provider has forgotten its keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tower_redlock::idempotency::RecordStore as _;
+
+use super::provider::Provider;
+use super::{MIN_AGE, Mishap, Order, TRY, Try, unix_millis};
+use crate::Options;
+use crate::charges::Charges;
+use crate::charges::request::status_of;
+use crate::report::{Tally, all};
+
+/// The time between two new payments.
+const EVERY: Duration = Duration::from_millis(50);
+
+/// The most payments that are under way during the run.
+const MOST_OPEN: usize = 64;
+
+/// The number of clients that return at the same time.
+const RETURNING: usize = 8;
+
+/// The time limit for a payment, including all repetitions.
+const SETTLED: Duration = Duration::from_secs(60);
+
+/// The time limit for the recovery to end a request. It has a pass each minute, and a fault may spoil one.
+const RECOVERED: Duration = Duration::from_secs(5 * 60);
+
+/// The clients of all services.
+#[derive(Debug)]
+pub(crate) struct Payers {
+    paying: Arc<Paying>,
+    provider: Provider,
+    arrivals: JoinSet<()>,
+    /// Requests that the recovery should have ended.
+    overdue: Vec<String>,
+}
+
+#[derive(Debug)]
+struct Paying {
+    ports: Vec<u16>,
+    has_failing_argument: bool,
+    /// The index is the order.
+    payments: Mutex<Vec<Payment>>,
+    tally: Mutex<Tally>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Payment {
+    /// The statuses that a client takes as final: those of decisions, and of replays.
+    answers: BTreeSet<u16>,
+    is_replayed: bool,
+}
+
+impl Payers {
+    /// Starts to pay at the services with these ports.
+    pub(crate) fn start(provider: Provider, ports: &[u16], options: &Options) -> Self {
+        let paying = Arc::new(Paying {
+            ports: ports.to_vec(),
+            has_failing_argument: options.beside.is_none(),
+            payments: Mutex::default(),
+            tally: Mutex::default(),
+        });
+        let mut arrivals = JoinSet::new();
+        arrivals.spawn(Arc::clone(&paying).arrive());
+        Self { paying, provider, arrivals, overdue: Vec::new() }
+    }
+
+    /// Makes all clients give up. Call it before the services end.
+    pub(crate) async fn give_up(&mut self) {
+        self.arrivals.shutdown().await;
+    }
+
+    /// Call it while no service runs, because no handler lasts for a day.
+    pub(crate) async fn pass_a_day(&mut self) {
+        let unfinished = self.provider.records().unfinished(1_000).await.expect("the records");
+        let due = (unix_millis() / 1_000) as u64 - RECOVERED.as_secs();
+        let overdue = unfinished.iter().filter(|(_, attempt)| attempt.started_at < due);
+        self.overdue = overdue.map(|(id, _)| id.to_string()).collect();
+        self.provider.pass_a_day().await.expect("the provider can be written");
+    }
+
+    /// Lets the clients that gave up return, and adds the outcome of all payments to `charges`.
+    pub(crate) async fn settle(self, charges: &mut Charges) {
+        let orders = || (0..).zip(self.paying.payments.lock().clone());
+        let open = orders().filter(|(_, payment)| !payment.is_replayed);
+        let come_back = async |(order, _)| {
+            self.paying.tally.lock().count("clients that gave up and returned");
+            let _late = timeout(SETTLED, self.paying.pay(order, usize::MAX, || None)).await;
+        };
+        stream::iter(open).for_each_concurrent(RETURNING, come_back).await;
+        let paid = self.provider.paid().await.expect("the provider can be read");
+        self.provider.close().await;
+
+        charges.payments = self.paying.tally.lock().clone();
+        charges.payments.add("requested", orders().count());
+        charges.payments.add("paid", paid.len());
+        let mut check = |what, is_wrong: fn(&Payment, u32) -> bool| {
+            let times = |order| paid.get(order).copied().unwrap_or(0);
+            let payments: Vec<_> = orders().collect();
+            let wrong = payments.iter().filter(|(order, payment)| is_wrong(payment, times(order)));
+            let wrong: Vec<_> = wrong.collect();
+            charges.payments.add(what, wrong.len());
+            charges.violations.extend(all(what, &wrong));
+        };
+        check("second charges", |_, times| times > 1);
+        check("hidden charges", |payment, times| {
+            times > 0 && payment.answers.iter().any(|status| *status != 201)
+        });
+        check("false charges", |payment, times| times == 0 && payment.answers.contains(&201));
+        check("payments without a stored answer", |payment, _| !payment.is_replayed);
+        charges.violations.extend(all("requests that no recovery has ended", &self.overdue));
+    }
+}
+
+impl Paying {
+    async fn arrive(self: Arc<Self>) {
+        let mut open = JoinSet::new();
+        for order in 0.. {
+            self.payments.lock().push(Payment::default());
+            let paying = Arc::clone(&self);
+            open.spawn(timeout(SETTLED, async move { paying.visit(order).await }));
+            sleep(EVERY).await;
+            while open.try_join_next().is_some() {}
+            if open.len() >= MOST_OPEN {
+                open.join_next().await;
+            }
+        }
+    }
+
+    async fn visit(&self, order: Order) {
+        match fastrand::u8(..10) {
+            0 => {
+                // The first attempt is old enough for the recovery while the search can't find the latest one.
+                self.pay(order, 1, || Some(Mishap::CallLost)).await;
+                sleep(MIN_AGE).await;
+                self.pay(order, 1, || Some(Mishap::AnswerLost)).await;
+            }
+            1 if self.has_failing_argument => {
+                // By chance this sequence would be too rare for a short run.
+                self.pay(order, 1, || Some(Mishap::AnswerLost)).await;
+                self.pay(order, 1, failing_argument).await;
+            }
+            2..4 => self.pay(order, fastrand::usize(1..=2), || self.mishap()).await,
+            _ => self.pay(order, usize::MAX, || self.mishap()).await,
+        }
+    }
+
+    fn mishap(&self) -> Option<Mishap> {
+        Some(match fastrand::u8(..20) {
+            0..2 if self.has_failing_argument => failing_argument()?,
+            2..5 => Mishap::CallLost,
+            5..8 => Mishap::AnswerLost,
+            8 => Mishap::Panic,
+            9 => Mishap::HangUp,
+            _ => return None,
+        })
+    }
+
+    /// Sends the request until it is replayed, at most `tries` times.
+    async fn pay(&self, order: Order, tries: usize, mishap: impl Fn() -> Option<Mishap>) {
+        for _ in 0..tries {
+            if let Some((status, is_replayed)) = self.send(order, mishap()).await {
+                let kind = if is_replayed { "replay" } else { "answer" };
+                self.tally.lock().count(&format!("{kind} {status}"));
+                let payment = &mut self.payments.lock()[order as usize];
+                payment
+                    .answers
+                    .extend((is_replayed || matches!(status, 201 | 402)).then_some(status));
+                if is_replayed {
+                    payment.is_replayed = true;
+                    return;
+                }
+            }
+            sleep(Duration::from_millis(fastrand::u64(5..100))).await;
+        }
+    }
+
+    /// Returns the status of the response, and whether it is a replay.
+    async fn send(&self, order: Order, mishap: Option<Mishap>) -> Option<(u16, bool)> {
+        let port = *fastrand::choice(&self.ports)?;
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).await.ok()?;
+        let this = serde_json::to_string(&Try { mishap, sent_at: unix_millis() }).expect("JSON");
+        let request = format!(
+            "POST /payments HTTP/1.1\r\nhost: shop\r\nidempotency-key: order-{order}\r\n{TRY}: {this}\r\n\
+             content-length: 10\r\nconnection: close\r\n\r\n{order:010}"
+        );
+        stream.write_all(request.as_bytes()).await.ok()?;
+        if mishap == Some(Mishap::HangUp) {
+            sleep(Duration::from_micros(fastrand::u64(..6_000))).await;
+            return None;
+        }
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.ok()?;
+        Some((status_of(response.as_bytes())?, response.contains("\r\nidempotent-replayed:")))
+    }
+}
+
+fn failing_argument() -> Option<Mishap> {
+    fastrand::choice([401, 429, 500, 503]).map(Mishap::ArgumentFails)
+}

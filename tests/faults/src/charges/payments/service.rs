@@ -1,0 +1,133 @@
+//! The route for payments, with the handler and the recovery task that the manual recommends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::BoxError;
+use axum::extract::{FromRequestParts, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::routing::{MethodRouter, post};
+use parking_lot::Mutex;
+use redlock_core::Redlock;
+use tokio::task::JoinSet;
+use tower_redlock::idempotency::{
+    IdempotencyLayer, PendingRecord, RecordId, Recovery, SqlRecords, Unfinished,
+};
+use tower_redlock::layer::Detached;
+
+use super::provider::{Decision, Provider};
+use super::{MIN_AGE, Mishap, Order, TRY, Try};
+use crate::processes::Job;
+use crate::report::Tally;
+
+/// The part of a service that takes payments.
+#[derive(Debug)]
+pub(in crate::charges) struct Shop {
+    app: App,
+    detached: Detached,
+    recovery: JoinSet<()>,
+}
+
+#[derive(Clone, Debug)]
+struct App {
+    provider: Provider,
+    /// The length of a reference.
+    digits: usize,
+    /// Whether the recovery aborts requests that the provider does not know.
+    aborts: bool,
+    recovered: Arc<Mutex<Tally>>,
+}
+
+impl Shop {
+    /// Starts the recovery, and returns the route.
+    pub(in crate::charges) async fn open<S>(
+        redlock: &Redlock,
+        job: &Job,
+    ) -> (Self, MethodRouter<S>) {
+        let provider = Provider::open(&job.folder).await.expect("the provider can be opened");
+        let once = IdempotencyLayer::new(redlock.clone(), provider.records())
+            .caller(|_: &Parts| "shop")
+            .on_unfinished(Unfinished::PassToHandler)
+            .keep_for(Duration::MAX);
+        let digits = if job.options.beside.is_some() { 64 } else { 32 };
+        let app = App { provider, digits, aborts: !job.is_earlier, recovered: Arc::default() };
+        let (mut recovery, task) = (JoinSet::new(), app.clone());
+        recovery.spawn(once.recovery().run(MIN_AGE, move |all, id| recover(task.clone(), all, id)));
+        let shop = Self { app: app.clone(), detached: once.detached(), recovery };
+        (shop, post(pay).route_layer(once).with_state(app))
+    }
+
+    /// Ends the running payments and the recovery. Returns what the recovery has done.
+    pub(in crate::charges) async fn close(mut self) -> Tally {
+        self.recovery.shutdown().await;
+        self.detached.finished().await;
+        self.app.provider.close().await;
+        self.app.recovered.lock().clone()
+    }
+}
+
+impl App {
+    fn reference(&self, id: RecordId) -> String {
+        id.to_string()[..self.digits].to_owned()
+    }
+
+    async fn charge(&self, reference: &str, order: Order, this: Try) -> Option<Decision> {
+        if this.mishap == Some(Mishap::CallLost) {
+            return None;
+        }
+        let decision = self.provider.charge(reference, order, this.sent_at).await.ok();
+        assert!(this.mishap != Some(Mishap::Panic), "a handler that panics after it charged");
+        decision.filter(|_| this.mishap != Some(Mishap::AnswerLost))
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Try {
+    type Rejection = StatusCode;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, StatusCode> {
+        let this: Self = serde_json::from_slice(parts.headers[TRY].as_bytes()).expect("JSON");
+        match this.mishap {
+            Some(Mishap::ArgumentFails(code)) => Err(StatusCode::from_u16(code).expect("a status")),
+            _ => Ok(this),
+        }
+    }
+}
+
+async fn pay(
+    State(app): State<App>,
+    this: Try,
+    record: PendingRecord,
+    order: String,
+) -> Result<StatusCode, StatusCode> {
+    let order = order.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+    let reference = app.reference(record.id());
+    let work = record.begin_work();
+    let earlier = match record.unfinished_since() {
+        Some(_) => app.provider.find(&reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?,
+        None => None,
+    };
+    let decision = match earlier {
+        Some(decision) => decision,
+        None => app.charge(&reference, order, this).await.ok_or(StatusCode::BAD_GATEWAY)?,
+    };
+    Ok(work.finish(answer(decision)))
+}
+
+async fn recover(app: App, recovery: Recovery<SqlRecords>, id: RecordId) -> Result<(), BoxError> {
+    let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+    let (step, result) = match app.provider.find(&app.reference(id)).await? {
+        Some(decision) => ("complete", request.complete_with(answer(decision)).await?),
+        None if app.aborts => ("abort", request.abort().await?),
+        None => return Ok(()),
+    };
+    app.recovered.lock().count(&format!("recovery: {step} {result:?}"));
+    Ok(())
+}
+
+fn answer(decision: Decision) -> StatusCode {
+    match decision {
+        Decision::Paid => StatusCode::CREATED,
+        Decision::Declined => StatusCode::PAYMENT_REQUIRED,
+    }
+}
