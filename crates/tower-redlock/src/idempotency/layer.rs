@@ -571,9 +571,10 @@ impl<T> IdempotencyLayer<T> {
     /// Selects the responses that are stored. If a response is not stored, a repeated request is handled
     /// again. Default: all responses of the handler.
     ///
-    /// The setting does not erase work: after [`begin_work`](super::PendingRecord::begin_work), or in the retry of an
-    /// interrupted request, an excluded response leaves the request unfinished. [What is stored](super#what-is-stored) has
-    /// the whole rule, and the responses that are never stored.
+    /// After [`begin_work`](super::PendingRecord::begin_work), or in the retry of an interrupted request, an excluded response
+    /// leaves the request unfinished. The exception is a 3xx or 4xx that a first attempt passes through `finish`: its retry is a
+    /// new request. That lets a client try another card, so **never exclude a 3xx or 4xx that follows a charge.**
+    /// [What is stored](super#what-is-stored) has the whole rule.
     ///
     /// A status rarely shows whether any work was done. So if the handler knows that it did no work, let it
     /// [discard](super::PendingRecord::discard) the response. Use this setting for responses that come from other

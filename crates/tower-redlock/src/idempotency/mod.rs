@@ -72,10 +72,11 @@
 //! | is any other error | store | keep |
 //!
 //! A 408 counts as a 5xx. So do the gRPC codes `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`,
-//! `UNAVAILABLE` and `DATA_LOSS`; the other error codes count as a 4xx. If an `IdempotencyLayer` below has kept its attempt, the
-//! layer around it keeps its own too, unless it excludes the response.
+//! `UNAVAILABLE` and `DATA_LOSS`; the other error codes count as a 4xx. If an `IdempotencyLayer` below has kept its attempt, or
+//! its response was replaced by a 5xx, the layer around it keeps its own attempt too, unless it excludes the response.
 //!
-//! The layer can't see who has built a response. So it believes a middleware that turns a finished 201 into a 4xx.
+//! The layer can't see who has built a response. So it believes a middleware that turns a finished 201 into a 4xx, and an
+//! error type of the application that turns a lock which was refused after `finish` into one.
 //!
 //! # Stores
 //!

@@ -280,7 +280,8 @@ impl WorkGuard {
     /// value that the handler returns.
     ///
     /// The layer stores a success, and a refusal such as the 402 for a declined card. A 5xx or a 408 may come from a step
-    /// that has failed afterwards, so it [leaves the request unfinished](crate::idempotency#what-is-stored).
+    /// that has failed afterwards, so under [`Unfinished::PassToHandler`] it
+    /// [leaves the request unfinished](crate::idempotency#what-is-stored).
     #[must_use = "the handler has to return this response"]
     pub fn finish<R>(self, response: R) -> R {
         self.0.iter().for_each(Work::finish);

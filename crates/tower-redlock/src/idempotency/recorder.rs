@@ -23,7 +23,7 @@ use super::store::{Attempt, Begun, Entry, RecordStore, WriteResult};
 use super::warnings::log_stored_failure;
 use super::writes::{abort, begin_in_time, end};
 use crate::lock::LockScope;
-use crate::rejection::Rejection;
+use crate::rejection::{Rejection, RejectionKind};
 use crate::store_call::in_time;
 use crate::work::verdict::{Answer, Facts, Verdict};
 use crate::work::{Mark, Work};
@@ -195,7 +195,7 @@ impl Recording {
         let (route, has_route) = route(request.extensions());
         // The attempt stays after an error or a panic, because part of the work may be done.
         let mut response = work.watch(inner.call(request), Rejection::is_in).await?;
-        let mark = Mark::take(&mut response);
+        let mut mark = Mark::take(&mut response);
         let (mut parts, body) = response.into_parts();
         let mut body = BufferedBody::unread(body);
         if work.has_waited_before_its_lock() {
@@ -204,6 +204,9 @@ impl Recording {
         if parts.headers.contains_key(EXPIRES_IN) {
             // The handler reports to a layer below, which has found this response final.
             work.set_aware();
+        } else if work.is_recorded_below() && answer(&parts, None) == Answer::Failure {
+            // A timeout or a commit between the two layers has replaced the response of the layer below.
+            mark = mark.or(Some(Mark::KeptBelow));
         }
         let mut facts = Facts {
             stores_attempts: settings.on_unfinished != Unfinished::Rerun,
@@ -211,7 +214,7 @@ impl Recording {
             is_retry: record.earlier.is_some(),
             progress: work.progress(),
             mark,
-            answer: Answer::of(parts.status, &parts.headers, None),
+            answer: answer(&parts, None),
             // The application's function gets only responses that it can decide on.
             excluded: matches!(mark, None | Some(Mark::KeptBelow))
                 .then(|| settings.excluded(&parts, has_route, identity.owner))
@@ -221,7 +224,7 @@ impl Recording {
             body.read_for(settings.max_response_body, settings.max_response_wait).await;
             // A stream of tonic ends with its status.
             (facts.mark, facts.progress) = (body.take_mark(), work.progress());
-            facts.answer = Answer::of(parts.status, &parts.headers, body.trailers());
+            facts.answer = answer(&parts, body.trailers());
         }
         match facts.verdict() {
             #[cfg(feature = "sql")]
@@ -239,6 +242,7 @@ impl Recording {
             }
             Verdict::Remove => {
                 abort(store, &record, scope).await;
+                work.set_removed();
                 self.may_have_worked = false;
             }
         }
@@ -280,6 +284,13 @@ impl Recording {
             None => {}
         }
         Response::from_parts(parts, body)
+    }
+}
+
+fn answer(response: &response::Parts, trailers: Option<&HeaderMap>) -> Answer {
+    match response.extensions.get::<RejectionKind>() {
+        Some(kind) if kind.is_refused_lock() => Answer::RefusedLock,
+        _ => Answer::of(response.status, &response.headers, trailers),
     }
 }
 

@@ -16,7 +16,7 @@ use super::identity::record_id::RecordId;
 use super::pending::PendingRecord;
 use super::settings::{Settings, Unfinished};
 use super::store::record::unix_seconds;
-use super::store::{Attempt, Entry, Existing, RecordStore, WriteResult};
+use super::store::{Attempt, Entry, Existing, KEEP_UNFINISHED, RecordStore, WriteResult};
 use super::warnings::NEEDS_TOKEN;
 use crate::BoxError;
 use crate::cause::root_cause;
@@ -30,7 +30,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 const FIRST_LIMIT: usize = 10_000;
 
 /// Finds interrupted requests and stores their outcome, so that their clients get a response.
-/// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`.
+/// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`. Call it on the layer that handles the
+/// requests, because the recovery uses the settings of that layer.
 ///
 /// A recovery task looks up what each interrupted request has done:
 ///
@@ -43,7 +44,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// # use tower::ServiceExt;
 /// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, RecordId};
 /// # async fn is_in_our_payments(_: RecordId) -> std::io::Result<bool> { Ok(true) }
-/// # async fn find_charge(_: RecordId) -> std::io::Result<Option<u64>> { Ok(Some(42)) }
+/// # enum Decision { Paid(u64), Declined }
+/// # async fn find_charge(_: RecordId) -> std::io::Result<Option<Decision>> { Ok(Some(Decision::Paid(42))) }
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
@@ -56,7 +58,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// tokio::spawn(once.recovery().run(min_age, |recovery, id| async move {
 ///     if is_in_our_payments(id).await? && let Some(request) = recovery.lock(&id).await? {
 ///         match find_charge(id).await? {
-///             Some(charge) => request.complete_with((StatusCode::CREATED, Json(charge))).await?,
+///             Some(Decision::Paid(receipt)) => request.complete_with((StatusCode::CREATED, Json(receipt))).await?,
+///             Some(Decision::Declined) => request.complete_with(StatusCode::PAYMENT_REQUIRED).await?,
 ///             None => request.abort().await?,
 ///         };
 ///     }
@@ -98,9 +101,11 @@ impl<T> Recovery<T> {
 
     /// Returns whether a search finds the work of each attempt.
     fn may_abort(&self, attempt: &Attempt) -> bool {
-        // This policy refuses retries, so the first attempt is the latest.
-        let is_only =
-            attempt.latest_at.is_none() && self.settings.on_unfinished == Unfinished::Refuse;
+        let Settings { on_unfinished, keep_for, .. } = *self.settings;
+        // The expiry tells nothing about the latest attempt then. But this policy refuses retries, so the first is the only one.
+        let is_only = attempt.latest_at.is_none()
+            && keep_for > KEEP_UNFINISHED
+            && on_unfinished == Unfinished::Refuse;
         is_only || self.is_old_enough(attempt.idle_since())
     }
 }
@@ -357,7 +362,7 @@ impl<T: RecordStore> LockedAttempt<T> {
     }
 
     /// Like [`complete`](Self::complete), if the work was done and only its status is known. Retries are not handled, and
-    /// get a 410 that names this status.
+    /// get a 410 that names this status. The deliveries of a webhook get the status itself.
     ///
     /// # Errors
     ///

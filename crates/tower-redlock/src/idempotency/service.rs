@@ -115,7 +115,7 @@ where
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
             let keys = entries.lock_keys();
-            let work = Work::new(settings.responder.refuses_with_503());
+            let work = Work::new(settings.responder.refuses_with_503(), parts.extensions.get());
             parts.extensions.insert(work.clone());
             // `Recorder` sets the final id.
             parts.extensions.insert(identity.id);

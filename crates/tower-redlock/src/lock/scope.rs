@@ -143,7 +143,7 @@ impl LockScope {
     /// [`begin_work`](crate::idempotency::PendingRecord::begin_work) first, or mark the rejection with
     /// [`Rejection::after_work`].
     ///
-    /// The rejection of any later call is stored as the response. The handler may [convert a
+    /// The rejection of any later call is stored as the response, unless the request was interrupted before. The handler may [convert a
     /// rejection](Rejection#errors-of-the-application) to its own error type.
     ///
     /// # Several keys

@@ -117,6 +117,12 @@ pub enum RejectionKind {
 }
 
 impl RejectionKind {
+    /// Returns whether a lock that was asked for was not granted.
+    pub(crate) fn is_refused_lock(self) -> bool {
+        use RejectionKind::{Closing, Locked, Occupied, Quarantined, TooManyRequests, Unavailable};
+        matches!(self, Locked | TooManyRequests | Unavailable | Quarantined | Occupied | Closing)
+    }
+
     /// The last part of the problem type.
     pub(super) const fn fragment(self) -> &'static str {
         match self {

@@ -23,6 +23,8 @@ use crate::grpc;
 #[derive(Clone)]
 pub(crate) struct Work {
     known: Arc<Mutex<Known>>,
+    /// What an `IdempotencyLayer` around this one knows. The handler reports only to the nearest layer.
+    outer: Option<Arc<Mutex<Known>>>,
     /// The client takes each 4xx as final, also a 4xx of a layer below.
     pub(crate) needs_503: bool,
 }
@@ -53,6 +55,8 @@ impl Progress {
 struct Known {
     /// The handler has asked for an earlier attempt.
     is_aware: bool,
+    /// An `IdempotencyLayer` below has taken the request on, and has not removed its attempt.
+    is_recorded_below: bool,
     /// The handler has said that its work has begun, so no refusal means that nothing was done.
     has_begun: bool,
     /// The number of times that the handler has begun its work and not finished it.
@@ -70,8 +74,19 @@ struct Known {
 }
 
 impl Work {
-    pub(crate) fn new(needs_503: bool) -> Self {
-        Self { known: Arc::default(), needs_503 }
+    pub(crate) fn new(needs_503: bool, outer: Option<&Self>) -> Self {
+        let outer = outer.map(|outer| Arc::clone(&outer.known));
+        outer.iter().for_each(|outer| outer.lock().is_recorded_below = true);
+        Self { known: Arc::default(), outer, needs_503 }
+    }
+
+    /// Records that the layer has removed the attempt of this request.
+    pub(crate) fn set_removed(&self) {
+        self.outer.iter().for_each(|outer| outer.lock().is_recorded_below = false);
+    }
+
+    pub(crate) fn is_recorded_below(&self) -> bool {
+        self.known.lock().is_recorded_below
     }
 
     pub(crate) fn begin(&self) {
@@ -179,7 +194,7 @@ impl Work {
             drop(known);
             tracing::warn!(
                 status = status.as_u16(),
-                "a handler continued after its lock was refused and then failed, so the error is stored and replayed to retries; if the handler did no work, return the error with `PendingRecord::discard`"
+                "a handler continued after its lock was refused and then failed, so the error may be stored and replayed to retries; if the handler did no work, return the error with `PendingRecord::discard`"
             );
             return Ok(response);
         } else {

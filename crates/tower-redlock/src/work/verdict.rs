@@ -30,6 +30,8 @@ pub(crate) enum Answer {
     Refusal,
     /// A 5xx or a timeout, which says nothing about the work.
     Failure,
+    /// The rejection of a lock. Whatever its status is, it is no decision on the work.
+    RefusedLock,
 }
 
 impl Answer {
@@ -131,10 +133,11 @@ impl Facts {
         match (self.progress, self.mark, self.answer) {
             (Progress::Begun, None, Answer::Success) => Some(Mistake::SuccessWithoutFinish),
             (Progress::Finished, None, Answer::Failure) => Some(Mistake::FailureAfterFinish),
-            (Progress::Finished, None, _) => Some(Mistake::ExcludedAfterFinish),
-            (Progress::Finished, Some(Mark::NothingDone), _) => {
+            (Progress::Finished, None, Answer::RefusedLock)
+            | (Progress::Finished, Some(Mark::NothingDone), _) => {
                 Some(Mistake::RefusedLockAfterFinish)
             }
+            (Progress::Finished, None, _) => Some(Mistake::ExcludedAfterFinish),
             _ => None,
         }
     }

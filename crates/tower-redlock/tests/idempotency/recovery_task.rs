@@ -165,16 +165,25 @@ async fn a_request_is_not_aborted_while_the_call_of_a_retry_may_be_on_its_way() 
 #[tokio::test(start_paused = true)]
 async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
     let id: RecordId = "ab".repeat(32).parse().unwrap();
-    for (policy, expires_at, expected) in [
-        (Unfinished::PassToHandler, now() - HOUR + MONTH, WriteResult::Stored),
-        (Unfinished::PassToHandler, now() - 60 + MONTH, WriteResult::Superseded),
-        (Unfinished::PassToHandler, u64::MAX, WriteResult::Superseded),
-        (Unfinished::Refuse, u64::MAX, WriteResult::Stored),
+    let (usual, ever) = (Duration::from_secs(MONTH), Duration::MAX);
+    for (policy, keep_for, expires_at, expected) in [
+        (Unfinished::PassToHandler, usual, now() - HOUR + MONTH, WriteResult::Stored),
+        (Unfinished::PassToHandler, usual, now() - 60 + MONTH, WriteResult::Superseded),
+        (Unfinished::PassToHandler, ever, u64::MAX, WriteResult::Superseded),
+        (Unfinished::Refuse, usual, now() - HOUR + MONTH, WriteResult::Stored),
+        (Unfinished::Refuse, ever, u64::MAX, WriteResult::Stored),
+        // A layer with other settings has stored these.
+        (Unfinished::Refuse, usual, now() - 60 + MONTH, WriteResult::Superseded),
+        (Unfinished::Refuse, usual, u64::MAX, WriteResult::Superseded),
     ] {
         let store = Store::default();
         let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), now() - HOUR, expires_at);
         store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
-        assert_eq!(abort_all(&once(&store).on_unfinished(policy)).await, [expected], "{policy:?}");
+        assert_eq!(
+            abort_all(&once(&store).on_unfinished(policy).keep_for(keep_for)).await,
+            [expected],
+            "{policy:?}"
+        );
         for (_, left) in store.unfinished(1).await.unwrap() {
             let ages_from_now_on = left.latest_at.is_some_and(|time| time <= now());
             assert!(ages_from_now_on && left.idle_for() < 15 * MINUTE, "{left:?}");

@@ -69,6 +69,7 @@ async fn handler(record: PendingRecord, scope: LockScope, headers: HeaderMap) ->
             "discard" => response = record.discard(response),
             "leave" => response = record.leave_unfinished(response),
             "lock" => response = scope.lock("busy").await.map(drop).into_response(),
+            "other" => scope.lock("free").await.map(drop).unwrap(),
             "commit" => {}
             _ => panic!("no step `{step}`"),
         }
@@ -177,6 +178,17 @@ async fn work_that_the_handler_has_not_finished_is_kept() {
             case.check(&steps, &["201", "402", "503"], Kept).await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_lock_that_is_refused_is_no_decision_of_the_handler() {
+    for case in [first(Refuse), first(PassToHandler), RETRY] {
+        for case in [case, case.excluding()] {
+            case.check(&["other begin finish lock"], &["201"], Kept).await;
+        }
+    }
+    RETRY.check(&["other lock", "ask other lock"], &["201"], Kept).await;
+    first(PassToHandler).check(&["other lock"], &["201"], Stored).await;
 }
 
 /// Released programs let a client try another card in this way.
@@ -289,6 +301,27 @@ async fn an_outer_layer_stores_no_unknown_outcome() {
             assert_eq!(call(&app, "begin finish", decision).await.status().as_str(), decision);
             assert_eq!((unfinished(&outer).await, unfinished(&inner).await), (0, 0), "{steps}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outer_layer_does_not_store_a_failure_that_has_replaced_a_receipt() {
+    let outer = layer(PassToHandler).service("outer");
+    let app = Router::new().route("/", post(handler)).route_layer(layer(PassToHandler));
+    let app = app.route_layer(from_fn(middleware)).route_layer(outer.clone());
+    assert_eq!(call(&app, "begin finish commit", "201").await.status(), 500);
+    assert_eq!(unfinished(&outer).await, 1);
+    assert_eq!(call(&app, "", "200").await.status(), 201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outer_layer_stores_a_failure_without_work() {
+    for inner in [layer(Refuse), layer(Refuse).record_if(|_| false)] {
+        let outer = layer(Refuse).service("outer");
+        let app = routes().route_layer(inner).route_layer(outer.clone());
+        assert_eq!(call(&app, "", "500").await.status(), 500);
+        assert_eq!(unfinished(&outer).await, 0);
+        assert_eq!(call(&app, "", "200").await.status(), 500);
     }
 }
 
