@@ -121,7 +121,8 @@ pub trait Orders: Clone + Send + Sync + 'static {
 pub trait Provider: Clone + Send + Sync + 'static {
     /// Charges the card. Send the reference both as the idempotency key and as your reference of the charge.
     ///
-    /// An invalid token is `Declined`. As an error, it would keep the payment open, and no other card could pay.
+    /// Each refusal after which this payment can never be charged is `Declined`, also that of an invalid token. As an error,
+    /// it would keep the payment open, and no other card could pay.
     fn charge(
         &self,
         payment: &Payment,

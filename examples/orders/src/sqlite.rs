@@ -13,7 +13,9 @@ const CREATE_TABLE: &str = "
         is_paid   BOOLEAN NOT NULL DEFAULT FALSE,
         -- The payment that is open or has paid. Both are NULL at first, and after a decline.
         reference TEXT,
-        card      TEXT
+        card      TEXT,
+        -- An order that was paid in another way needs both too, or the next click would take it for its own payment.
+        CHECK (NOT is_paid OR (reference IS NOT NULL AND card IS NOT NULL))
     )";
 
 const OPEN_PAYMENT: &str = "

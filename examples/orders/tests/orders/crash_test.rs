@@ -37,22 +37,21 @@
 //! }
 //! ```
 //!
-//! Not covered: your real database and provider, wrong amounts, failures of the records or the locks, and the expiry of
-//! records, which follows the real clock. A crash is a panic during a call, so destructors run, and statics and spawned
-//! tasks survive it.
+//! Not covered: your real database and provider, handlers that call `save_in`, wrong amounts, and failures of the records or
+//! the locks. A crash is a panic during a call, so destructors run, and statics and spawned tasks survive it.
 
 #![allow(dead_code, reason = "a project may need only a part of this file")]
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use axum::http::{Request, StatusCode};
 use axum::{Router, body::to_bytes};
 use redlock_core::Redlock;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::idempotency::{EXPIRES_IN, MemoryRecords};
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// The provider forgets an idempotency key after this time.
@@ -87,13 +86,18 @@ pub trait Service {
 #[track_caller]
 pub fn retries<S: Service>(service: impl Fn() -> S) {
     each_run(2, async || {
-        let buyer = Buyer::new(service());
+        let mut buyer = Buyer::new(service());
         let click = Click { key: 1, card: choose(&["good-card", "bad-card"]) };
         let answer = buyer.retry(click).await?;
         buyer.check(&[answer]).await?;
 
         click.note("That answer is lost on its way, and the buyer waits for 2 days.");
         sleep(48 * HOUR).await;
+        // Records expire by the real clock, so the test has to forget them.
+        if buyer.kept_for.get().is_some_and(|time| time < 48 * HOUR) {
+            click.note("The stored response has expired. `keep_for` sets how long it is kept.");
+            buyer.records = MemoryRecords::new();
+        }
         buyer.check(&[buyer.retry(click).await?]).await
     });
 }
@@ -277,11 +281,14 @@ struct Buyer<S> {
     service: S,
     redlock: Redlock,
     records: MemoryRecords,
+    /// How long the service keeps its latest response.
+    kept_for: Cell<Option<Duration>>,
 }
 
 impl<S: Service> Buyer<S> {
     fn new(service: S) -> Self {
-        Self { service, redlock: Redlock::in_memory(), records: MemoryRecords::new() }
+        let (redlock, records) = (Redlock::in_memory(), MemoryRecords::new());
+        Self { service, redlock, records, kept_for: Cell::new(None) }
     }
 
     /// Sends a request once. Returns `None` if the service crashes.
@@ -292,7 +299,8 @@ impl<S: Service> Buyer<S> {
 
         RUN.with_borrow_mut(|run| run.latest_click = click);
         click.note(format!("The buyer sends {} with Idempotency-Key {}.", click.card, click.key));
-        let response = match tokio::spawn(router.oneshot(request)).await {
+        let handled = timeout(2 * HOUR, tokio::spawn(router.oneshot(request))).await;
+        let response = match handled.map_err(|_| "The service has not answered for 2 hours.")? {
             Ok(Ok(response)) => response,
             Err(error) => {
                 if !error.into_panic().is::<Crash>() {
@@ -304,6 +312,9 @@ impl<S: Service> Buyer<S> {
         };
         let (head, body) = response.into_parts();
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
+        let seconds =
+            head.headers.get(EXPIRES_IN).and_then(|time| time.to_str().ok()?.parse().ok());
+        self.kept_for.set(seconds.map(Duration::from_secs));
         let is_stored = head.headers.contains_key("idempotent-replayed");
         let what = if is_stored { "the stored response " } else { "" };
         let body = String::from_utf8_lossy(&body);

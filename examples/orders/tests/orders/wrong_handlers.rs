@@ -1,6 +1,7 @@
 //! The crash test can fail: it catches each of these mistakes, and names the harm.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use axum::handler::Handler;
 use axum::http::{Request, StatusCode, request::Parts};
@@ -13,18 +14,19 @@ use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord,
 use crate::crash_test::{self, Decision, NoAnswer, Service, call, retries, second_clicks};
 use crate::crashes::{FakeProvider, Shop};
 
-/// A route behind a layer that is set up correctly.
-struct Route(axum::routing::MethodRouter);
+/// A route, and the `keep_for` of its layer.
+struct Route(axum::routing::MethodRouter, Duration);
 
 fn route<T: 'static>(handler: impl Handler<T, ()>) -> impl Fn() -> Route {
-    move || Route(post(handler.clone()))
+    move || Route(post(handler.clone()), Duration::MAX)
 }
 
 impl Service for Route {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
         let once = IdempotencyLayer::new(redlock, records)
             .caller(|_: &Parts| "alice")
-            .on_unfinished(Unfinished::PassToHandler);
+            .on_unfinished(Unfinished::PassToHandler)
+            .keep_for(self.1);
         Router::new().route("/", self.0.clone().route_layer(once))
     }
 
@@ -80,6 +82,21 @@ fn the_handler_without_a_mistake_survives_retries() {
 #[should_panic(expected = "The buyer was charged 2 times")]
 fn a_handler_that_knows_no_order_charges_a_second_click() {
     second_clicks(route(right));
+}
+
+#[test]
+#[should_panic(expected = "The stored response has expired")]
+fn a_response_that_is_kept_for_a_day_lets_a_late_retry_charge_again() {
+    retries(|| Route(post(right), Duration::from_secs(24 * 3600)));
+}
+
+#[test]
+#[should_panic(expected = "has not answered for 2 hours")]
+fn a_handler_that_hangs_after_an_error_does_not_pass() {
+    retries(route(async |record: PendingRecord| match right(record).await {
+        Ok(status) => status,
+        Err(NoAnswer) => std::future::pending().await,
+    }));
 }
 
 #[test]
