@@ -97,16 +97,16 @@ impl Warnings {
             return;
         }
         let reason = match mistake {
-            Mistake::SuccessWithoutFinish => {
+            Mistake::NotFinished => {
                 "the handler has called `begin_work`, and has not finished: pass the response through `WorkGuard::finish`"
             }
-            Mistake::FailureAfterFinish => {
+            Mistake::Failure => {
                 "it is a server error or a timeout after `finish`: look for a step that has failed afterwards, such as a commit, or give a final refusal a 4xx"
             }
-            Mistake::ExcludedAfterFinish => {
+            Mistake::Excluded => {
                 "`record_if` or the layer excludes it, although the handler has called `finish`: give a final response a status that is stored"
             }
-            Mistake::RefusedLockAfterFinish => {
+            Mistake::RefusedLock => {
                 "a lock was refused after `begin_work`: take the lock before the work begins"
             }
         };

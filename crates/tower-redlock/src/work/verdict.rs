@@ -64,10 +64,14 @@ pub(crate) enum Excluded {
 /// A response that the handler has probably meant to be final, and whose request stays unfinished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Mistake {
-    SuccessWithoutFinish,
-    FailureAfterFinish,
-    ExcludedAfterFinish,
-    RefusedLockAfterFinish,
+    /// A success after `begin_work` lacks `finish`.
+    NotFinished,
+    /// A 5xx or a timeout follows `finish`.
+    Failure,
+    /// The layer does not want to store the response after `finish`.
+    Excluded,
+    /// The rejection of a lock follows `finish`.
+    RefusedLock,
 }
 
 /// Everything that the verdict depends on.
@@ -131,13 +135,11 @@ impl Facts {
             return None;
         }
         match (self.progress, self.mark, self.answer) {
-            (Progress::Begun, None, Answer::Success) => Some(Mistake::SuccessWithoutFinish),
-            (Progress::Finished, None, Answer::Failure) => Some(Mistake::FailureAfterFinish),
+            (Progress::Begun, None, Answer::Success) => Some(Mistake::NotFinished),
+            (Progress::Finished, None, Answer::Failure) => Some(Mistake::Failure),
             (Progress::Finished, None, Answer::RefusedLock)
-            | (Progress::Finished, Some(Mark::NothingDone), _) => {
-                Some(Mistake::RefusedLockAfterFinish)
-            }
-            (Progress::Finished, None, _) => Some(Mistake::ExcludedAfterFinish),
+            | (Progress::Finished, Some(Mark::NothingDone), _) => Some(Mistake::RefusedLock),
+            (Progress::Finished, None, _) => Some(Mistake::Excluded),
             _ => None,
         }
     }

@@ -289,7 +289,8 @@ impl Attempt {
     pub(super) fn idle_since(&self) -> u64 {
         // Each attempt of each version moves the expiry at least this far ahead.
         let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
-        self.latest_at.unwrap_or(by_expiry.min(unix_seconds(Duration::ZERO))).max(self.started_at)
+        let bound = by_expiry.min(unix_seconds(Duration::ZERO));
+        self.latest_at.unwrap_or(bound).max(self.started_at)
     }
 }
 
