@@ -74,7 +74,8 @@ enum Action {
     /// or an alias, and deletes no expired records.
     ///
     /// Each result is printed at once. After Ctrl-C, TERM or HUP, the command finishes the current request, reports what it
-    /// has done, and ends by that signal.
+    /// has done, and ends by that signal. A second Ctrl-C ends it at once. Only Linux tells which signals the caller ignores,
+    /// so on other systems the command always catches INT and TERM, and never HUP.
     #[command(after_long_help = settle::RESULTS)]
     Settle(Settle),
 }

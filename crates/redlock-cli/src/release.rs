@@ -50,11 +50,16 @@ impl Release {
                 let copies = copies_of_long_holds(key, redlock.config()).await;
                 // The holder may still run, if the other servers have just lost their data.
                 if let Some(copy) = copies.iter().next() {
-                    let (key, holder) = (printable(key), printable(copy.label()));
+                    let (name, holder) = (printable(key), printable(copy.label()));
                     self.confirm(&format!(
-                        "{key} is free, but a minority of the servers still keeps it for {holder}"
+                        "{name} is free, but a minority of the servers still keeps it for {holder}"
                     ))
                     .await?;
+                    // The copy may have been the first vote for a new lock.
+                    if inspect(key, redlock).await?.held {
+                        let text = format!("nothing was released: {name} has just been locked");
+                        return Err(Failure::new(LOCKED, text));
+                    }
                 }
                 copies
             }

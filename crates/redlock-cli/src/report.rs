@@ -1,7 +1,10 @@
 //! The output of commands that report: text, or JSON with `--json`.
 
 use std::fmt::Write as _;
+use std::fs::File;
 use std::io::{self, ErrorKind, Write, stderr, stdout};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::time::Duration;
 
 use clap::Args;
@@ -48,6 +51,11 @@ pub(crate) fn print(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> Res
         }
         _ => Ok(()),
     }
+}
+
+pub(crate) fn prints_into_a_pipe() -> bool {
+    let output = stdout().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata());
+    output.is_ok_and(|output| output.file_type().is_fifo())
 }
 
 /// Like [`printable`], but keeps line breaks. Messages quote settings and servers, which may have any characters.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::process::Signal;
-use signal_hook::flag::register_usize;
+use signal_hook::flag::{register, register_conditional_default, register_usize};
 
 use crate::ignored::is_ignored;
 
@@ -21,6 +21,12 @@ impl Interruption {
             if !is_ignored(signal).unwrap_or(signal == Signal::HUP) {
                 let number = signal.as_raw();
                 register_usize(number, Arc::clone(&received), number.unsigned_abs() as usize)?;
+                // A second Ctrl-C ends a command whose output is stuck. TERM often comes twice, as from `timeout`.
+                if signal == Signal::INT {
+                    let is_second = Arc::default();
+                    register_conditional_default(number, Arc::clone(&is_second))?;
+                    register(number, is_second)?;
+                }
             }
         }
         Ok(Self(received))

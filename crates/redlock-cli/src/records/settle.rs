@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::error::Error;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 use http::StatusCode;
@@ -20,7 +20,7 @@ use super::{ids, view};
 use crate::confirm::confirm;
 use crate::failure::{Failure, LOCKED, NO_REQUEST, UNAVAILABLE, USAGE};
 use crate::prefix::{self, Prefix};
-use crate::report::{Format, Report, print, print_message, printable};
+use crate::report::{Format, Report, print, print_message, printable, prints_into_a_pipe};
 use crate::retry::{is_passing, retry_until};
 use crate::servers::Servers;
 use crate::with;
@@ -71,13 +71,16 @@ pub(super) struct Settle {
     ///
     /// Other requests stay unfinished, and get the result `recent`. If the time of the latest attempt is unknown, the
     /// command assumes the latest time that is possible.
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "done")]
+    #[arg(long, value_name = "TIME", value_parser = age, conflicts_with = "done")]
     older_than: Option<Duration>,
     /// Confirm without a question that no call to the provider is missing from your search, or still on its way
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
     format: Format,
+    /// `--older-than` counts from here, however long the command runs.
+    #[arg(skip = Instant::now())]
+    started: Instant,
 }
 
 /// What has happened to one id.
@@ -143,6 +146,14 @@ impl Settle {
         view::tell_if_nothing_was_found(&results, store).await;
         match (interruption.signal(), failure.or(printed)) {
             (Some(signal), failure) => {
+                // Ctrl-C also ends the reader of a pipe, such as `tee` or `jq`, which may not have shown the results.
+                if prints_into_a_pipe() {
+                    let settled =
+                        requests.iter().zip(&results).filter(|(_, result)| **result == "settled");
+                    settled.for_each(|(named, _)| {
+                        print_message(&format!("{} is settled", named.clearest()))
+                    });
+                }
                 let next = requests.get(results.len()).map(Named::clearest);
                 let stopped = next.map(|next| format!("stopped by a signal before {next}"));
                 let mut ended = Failure::of_signal(signal);
@@ -262,7 +273,8 @@ impl Settle {
     fn if_recent(&self, id: &RecordId, attempt: &Attempt) -> Option<Outcome> {
         let idle = attempt.idle_for();
         // Times are stored in whole seconds, so the attempt may be almost a second younger.
-        (idle.saturating_sub(Duration::from_secs(1)) < self.older_than?).then(|| {
+        let margin = Duration::from_secs(1) + self.started.elapsed();
+        (idle.saturating_sub(margin) < self.older_than?).then(|| {
             let idle = format_duration(idle);
             let text = format!("{id} is recent: its latest attempt may have begun only {idle} ago");
             Outcome::unchanged(LOCKED, ("recent", text))
@@ -336,6 +348,16 @@ fn failure(error: Box<dyn Error + Send + Sync>) -> Failure {
     match error.downcast::<LockError>() {
         Ok(error) => Failure::from(*error),
         Err(error) => Failure::new(UNAVAILABLE, error.to_string()),
+    }
+}
+
+fn age(text: &str) -> Result<Duration, String> {
+    match parse_duration(text).map_err(|error| error.to_string())? {
+        Duration::ZERO => Err(
+            "this would protect no attempt: give a time that reaches back to before your search"
+                .into(),
+        ),
+        age => Ok(age),
     }
 }
 

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use redlock_tests::{Fleet, HANG, eventually};
 use rustix::process::Signal;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
 
-use super::{Ended, Running, answered, ended, redlock, with_servers};
+use super::{Ended, Running, answered, code, ended, in_terminal, redlock, with_servers};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
@@ -92,6 +94,21 @@ async fn a_repeated_release_removes_the_hold_from_a_server_that_was_down() {
     let repeated = release().await;
     assert_eq!((repeated.code, down.get("report").await), (Some(0), None), "{repeated:?}");
     assert!(repeated.stdout.contains("the copy of its hold is released"), "{repeated:?}");
+}
+
+#[tokio::test]
+async fn a_vote_that_has_become_a_lock_during_the_question_is_not_released() {
+    let fleet = Fleet::start(3).await;
+    fleet[0].set_foreign("report", TOKEN, HOUR).await;
+    let shell = "exec $PROGRAM --safety plain --server-deadline 4s release report --force";
+    let mut asked = in_terminal(&fleet, shell).spawn().unwrap();
+    let mut lines = BufReader::new(asked.stdout.take().unwrap()).lines();
+    while !timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap().contains("[y/N]") {}
+    fleet[1].set_foreign("report", TOKEN, HOUR).await;
+    let mut keyboard = asked.stdin.take().unwrap();
+    keyboard.write_all(b"y\n").await.unwrap();
+    assert_eq!(code(timeout(HANG, asked.wait()).await.unwrap().unwrap()), Some(75));
+    assert_eq!(fleet[0].get("report").await.as_deref(), Some(TOKEN));
 }
 
 #[tokio::test]

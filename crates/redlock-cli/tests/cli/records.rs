@@ -1,6 +1,7 @@
 //! `redlock records` on the records of a service.
 
 mod doctor;
+#[cfg(target_os = "linux")]
 mod interruptions;
 mod listings;
 mod recent_attempts;

@@ -82,10 +82,11 @@ async fn an_interrupted_settle_prints_its_json_and_ends_by_the_signal() {
         assert_eq!((ended.stdout.lines().count(), &ended.json()["settled"]), (1, &settled.into()));
         let expected = [vec!["settled"; settled], vec!["skipped"; REQUESTS - settled]];
         assert_eq!(results(&ended), expected.concat());
+        // The signal may have ended the reader of the pipe too.
+        assert_eq!(ended.stderr.matches(" is settled").count(), settled, "{}", ended.stderr);
     }
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn settle_goes_on_after_a_signal_that_its_caller_ignores() {
     for (ignored, signal) in
@@ -110,7 +111,6 @@ async fn ctrl_c_ends_the_question_of_settle() {
     assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 1);
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn settle_stops_on_a_full_disk_and_not_when_its_reader_has_seen_enough() {
     let shop = Shop::start(Safety::Guarded).await;

@@ -102,3 +102,11 @@ async fn done_settles_a_recent_attempt_without_a_warning_and_takes_no_older_than
     let told = shop.run(&["settle", "--done", "--json", &id]).await;
     assert_eq!((told.code, &*told.stderr), (Some(0), ""), "{told:?}");
 }
+
+#[tokio::test]
+async fn an_older_than_of_zero_is_refused() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let id = plant(&shop.store, 1, attempt(0)).await;
+    assert_eq!(shop.run(&["settle", "--not-done", "--older-than", "0s", &id]).await.code, Some(64));
+    assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 1);
+}
