@@ -115,6 +115,7 @@ async fn count_requests(section: &mut Section) -> Result<()> {
         } else {
             section.expect_exactly("for the record", AtMost(16.1));
             // The machine decides how many locks share a batch, and how many requests share the `INFO` of each second.
+            section.expect_exactly("for the lock", AtMost(4.0));
             section.expect("commands", AtMost(18.0));
         }
     }

@@ -8,6 +8,10 @@ use crate::markdown::root;
 
 /// Takes the place of Cargo, because one machine can't build and run the program for all targets.
 const CARGO: &str = r#"#!/bin/sh
+for argument; do
+  if [ "${previous:-}" = --output-file ]; then echo notices >"$argument"; fi
+  previous=$argument
+done
 [ "$1" = build ] || exit 0
 mkdir -p "$CARGO_TARGET_DIR/$TARGET/release" && cd "$CARGO_TARGET_DIR/$TARGET/release"
 printf '#!/bin/sh\necho Commands:\necho "  run"\n' >redlock && chmod +x redlock
@@ -57,12 +61,15 @@ fn binstall_finds_the_program_in_the_archive_of_each_released_target() {
             Command::new(root().join("scripts/dist"))
                 .args([target, tag])
                 .envs([("PATH", &*path), ("TARGET", target)])
-                .env("CARGO_TARGET_DIR", folder.path()),
+                .env("CARGO_TARGET_DIR", folder.path())
+                // This machine may lack the notice of musl.
+                .env_remove("CI"),
         );
         let archive = folder.path().join("dist").join(archive);
         let files = output(Command::new("tar").arg("-tzf").arg(archive));
         let program = expand("bin-dir");
         assert!(files.lines().any(|file| file == program), "{program} is not among\n{files}");
+        assert!(files.lines().any(|file| file.ends_with("/notices/crates.txt")), "{files}");
     }
 }
 
