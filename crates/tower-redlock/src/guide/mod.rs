@@ -130,7 +130,6 @@ pub mod recipes {}
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode
-/// [upgrading]: crate::guide::redis_records#other-urls
 #[doc = include_str!("redis_records.md")]
 pub mod redis_records {}
 
