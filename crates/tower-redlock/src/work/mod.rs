@@ -23,8 +23,6 @@ use crate::grpc;
 #[derive(Clone)]
 pub(crate) struct Work {
     known: Arc<Mutex<Known>>,
-    /// What an `IdempotencyLayer` around this one knows. The handler reports only to the nearest layer.
-    outer: Option<Arc<Mutex<Known>>>,
     /// The client takes each 4xx as final, also a 4xx of a layer below.
     pub(crate) needs_503: bool,
 }
@@ -53,6 +51,8 @@ impl Progress {
 
 #[derive(Default)]
 struct Known {
+    /// What an `IdempotencyLayer` around this one knows. The handler reports only to the nearest layer.
+    outer: Option<Arc<Mutex<Self>>>,
     /// The handler has asked for an earlier attempt.
     is_aware: bool,
     /// An `IdempotencyLayer` below has taken the request on, and has not removed its attempt.
@@ -77,12 +77,13 @@ impl Work {
     pub(crate) fn new(needs_503: bool, outer: Option<&Self>) -> Self {
         let outer = outer.map(|outer| Arc::clone(&outer.known));
         outer.iter().for_each(|outer| outer.lock().is_recorded_below = true);
-        Self { known: Arc::default(), outer, needs_503 }
+        Self { known: Arc::new(Mutex::new(Known { outer, ..Known::default() })), needs_503 }
     }
 
     /// Records that the layer has removed the attempt of this request.
     pub(crate) fn set_removed(&self) {
-        self.outer.iter().for_each(|outer| outer.lock().is_recorded_below = false);
+        let outer = self.known.lock().outer.take();
+        outer.iter().for_each(|outer| outer.lock().is_recorded_below = false);
     }
 
     pub(crate) fn is_recorded_below(&self) -> bool {
