@@ -23,7 +23,7 @@ use crate::charges::request::status_of;
 use crate::report::{Tally, all};
 
 /// The time between two new payments.
-const EVERY: Duration = Duration::from_millis(50);
+const EVERY: Duration = Duration::from_millis(100);
 
 /// The most payments that are under way during the run.
 const MOST_OPEN: usize = 64;

@@ -11,6 +11,7 @@ use axum::routing::{MethodRouter, post};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tower_redlock::idempotency::{
     IdempotencyLayer, PendingRecord, RecordId, Recovery, SqlRecords, Unfinished,
 };
@@ -115,7 +116,14 @@ async fn pay(
 }
 
 async fn recover(app: App, recovery: Recovery<SqlRecords>, id: RecordId) -> Result<(), BoxError> {
-    let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+    // Faults are so frequent that each pass meets one, and would fail for all its remaining requests.
+    let request = loop {
+        match recovery.lock(&id).await {
+            Ok(Some(request)) => break request,
+            Ok(None) => return Ok(()),
+            Err(_) => sleep(Duration::from_millis(100)).await,
+        }
+    };
     let (step, result) = match app.provider.find(&app.reference(id)).await? {
         Some(decision) => ("complete", request.complete_with(answer(decision)).await?),
         None if app.aborts => ("abort", request.abort().await?),
