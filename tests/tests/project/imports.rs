@@ -12,11 +12,11 @@ type Module<'t> = (&'t str, &'t str);
 const ALL_BELOW: &str = "all below";
 
 /// The modules of `redlock-core/src/node`.
-const NODE: &[Module] =
+const NODE: &[Module<'_>] =
     &[("redis", "lane, round"), ("memory", "lane, round"), ("lane", "round"), ("round", "")];
 
 /// The modules of `redlock-core/src/client`.
-const CLIENT: &[Module] = &[
+const CLIENT: &[Module<'_>] = &[
     ("shared", ALL_BELOW),
     ("to_primary", ALL_BELOW),
     ("primary", ALL_BELOW),
@@ -34,7 +34,7 @@ const CLIENT: &[Module] = &[
 ];
 
 /// The modules of `tower-redlock/src/lock`.
-const LOCK: &[Module] = &[
+const LOCK: &[Module<'_>] = &[
     ("layer", ALL_BELOW),
     ("service", ALL_BELOW),
     ("handle", ALL_BELOW),
@@ -58,7 +58,7 @@ const LOCK: &[Module] = &[
 ];
 
 /// The modules of `tower-redlock/src/idempotency`.
-const IDEMPOTENCY: &[Module] = &[
+const IDEMPOTENCY: &[Module<'_>] = &[
     ("webhooks", ALL_BELOW),
     ("layer", ALL_BELOW),
     ("service", ALL_BELOW),
