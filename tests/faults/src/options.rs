@@ -28,7 +28,8 @@ use super::Kind;
 ///
 /// Queues, tasks and memory: `--growth --seconds 300`.
 ///
-/// `tower-redlock`: `--client http`. With `--lock off` it has to find double charges.
+/// `tower-redlock`: `--client http --seconds 600`. A run of less than five minutes does not check that the recovery ends
+/// each request. With `--lock off` it has to find double charges.
 ///
 /// The stores of records, their queue and `RetryLayer`: `--client http --only overload --seconds 1 --records postgres`, also with
 /// `sqlite` and `redis`, on a quiet machine.
@@ -110,7 +111,7 @@ pub struct Options {
     /// With `--client http`: replace the services in turn by processes of this program, and back. It is this harness, built
     /// with the libraries of an earlier version. The payments keep to what all versions support: no argument of the handler
     /// fails, references have 64 digits, and the earlier version aborts no request.
-    #[arg(long, value_name = "PROGRAM", hide = true, requires = "client", conflicts_with_all = ["growth", "reshard"])]
+    #[arg(long, value_name = "PROGRAM", requires = "client", conflicts_with_all = ["growth", "reshard"])]
     pub beside: Option<PathBuf>,
     /// The seed of the planned faults. Their effect still depends on the machine.
     #[arg(long, default_value_t = fastrand::u64(..1 << 53), help_heading = "Faults")]

@@ -51,7 +51,7 @@ pub(super) struct Settle {
     /// The ids of the records, or their first 32 digits [default: the first word of each line of standard input]
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// The work was done: retries are not handled, and get a 410 that names --status. This can't be undone
+    /// The work was done: retries are not handled, and get a 410 that names --status, or that status if they are webhooks. This can't be undone
     #[arg(long)]
     done: bool,
     /// The status that the response should have had

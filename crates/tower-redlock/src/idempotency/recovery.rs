@@ -23,7 +23,7 @@ use crate::cause::root_cause;
 use crate::lock::{self, Access};
 use crate::store_call::{STORE_WAIT, in_time, within};
 
-/// The pause between two passes of [`Recovery::run`], and its deadline for one request.
+/// The pause between two passes of [`Recovery::run`], and its deadline for a list and for one request.
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The number of requests that a pass of [`Recovery::run`] asks the store for at first.
@@ -160,7 +160,7 @@ impl<T: RecordStore> Recovery<T> {
     /// Asks for longer lists until it has all requests that are old enough. A store has no other way to page, and requests
     /// that nobody settles must not hide newer ones.
     async fn all_unfinished(&self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        let (mut limit, mut listed) = (FIRST_LIMIT, self.unfinished(FIRST_LIMIT).await?);
+        let (mut limit, mut listed) = (FIRST_LIMIT, self.list(FIRST_LIMIT, MINUTE).await?);
         while listed.get(limit - 1).is_some_and(|(_, last)| self.is_old_enough(last.started_at)) {
             limit = limit.saturating_mul(4);
             match self.list(limit, MINUTE).await {

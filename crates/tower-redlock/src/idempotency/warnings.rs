@@ -110,7 +110,7 @@ impl Warnings {
                 "a lock was refused after `begin_work`: take the lock before the work begins"
             }
         };
-        tracing::warn!(route, %id, status = status.as_u16(), "a response is not stored, so its request stays unfinished, because {reason}");
+        tracing::warn!(route, %id, status = status.as_u16(), "a response is not stored, so no retry gets it, because {reason}");
     }
 
     pub(super) fn no_caller(&self) {
