@@ -5,9 +5,11 @@
 //!
 //! 1. Copy this file to `src/crash_test.rs`, and add `#[cfg(test)] mod crash_test;` to `main.rs` or `lib.rs`.
 //! 2. Run `cargo add --dev tokio tower --features tokio/full,tokio/test-util,tower/util`.
-//! 3. In tests, let your handler reach [`charge`] and [`find`] instead of your provider. If it also uses a database,
-//!    write a fake that wraps each statement in [`call`].
-//! 4. Describe your service, and run [`retries`]. If it pays orders, also run [`second_clicks`].
+//! 3. In tests, let your handler call [`charge`] and [`find`] instead of your provider, for example through a
+//!    `#[cfg(test)] mod provider`. If your requests name no card, pass [`card`] to `charge`. If the handler also uses a
+//!    database, write a fake that wraps each statement in [`call`].
+//! 4. Build your router in a function, describe your service as below, and run [`retries`]. If the service pays orders, also
+//!    run [`second_clicks`].
 //!
 //! ```ignore
 //! #[cfg(test)]
@@ -26,7 +28,9 @@
 //!         }
 //!
 //!         fn request(&self, card: &str) -> Request<String> {
-//!             Request::post("/payments").body(card.to_owned()).unwrap()
+//!             // a request that your service accepts, with its credentials and its body
+//!             let request = Request::post("/payments").header("authorization", "Bearer demo");
+//!             request.body(card.to_owned()).unwrap()
 //!         }
 //!     }
 //!
@@ -37,8 +41,10 @@
 //! }
 //! ```
 //!
-//! Not covered: your real database and provider, handlers that call `save_in`, wrong amounts, and failures of the records or
-//! the locks. A crash is a panic during a call, so destructors run, and statics and spawned tasks survive it.
+//! Not covered: your real database and provider, handlers that call `save_in`, wrong amounts, a missing `finish` (the log
+//! warns of that), and failures of the records or the locks. `SystemTime` does not follow the virtual time, so the result of
+//! `unfinished_since` always looks recent. A crash is a panic during a call, so destructors run, and statics and spawned
+//! tasks survive it.
 
 #![allow(dead_code, reason = "a project may need only a part of this file")]
 
