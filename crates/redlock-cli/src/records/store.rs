@@ -221,7 +221,35 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
         }
         _ => url.into(),
     };
-    Ok(Backend::Sql(in_time(database, STORE_WAIT, SqlRecords::connect(&url)).await?.keep_expired()))
+    let connect = async {
+        SqlRecords::connect(&url).await.map_err(|error| match url.starts_with("sqlite:") {
+            true => error.to_string(),
+            false => without_the_url(&error),
+        })
+    };
+    Ok(Backend::Sql(in_time(database, STORE_WAIT, connect).await?.keep_expired()))
+}
+
+/// Says why PostgreSQL gave no connection. The server and the driver quote the user, the database or a parameter, and in a
+/// mistyped URL each of those may contain the password.
+#[cfg(feature = "sql")]
+fn without_the_url(error: &sqlx::Error) -> String {
+    match error {
+        sqlx::Error::Database(refusal) => match refusal.code().as_deref().unwrap_or_default() {
+            "28000" | "28P01" => {
+                "the server has refused the user, the password or this client's address".into()
+            }
+            "3D000" => "the database does not exist".into(),
+            code => format!(
+                "the server has refused the connection with the code {code}; its log has the reason"
+            ),
+        },
+        sqlx::Error::Configuration(_) => {
+            "the URL is invalid: write it as postgres://USER:PASSWORD@HOST:PORT/DATABASE?NAME=VALUE"
+                .into()
+        }
+        other => other.to_string(),
+    }
 }
 
 #[cfg(not(feature = "sql"))]

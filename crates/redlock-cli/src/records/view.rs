@@ -61,9 +61,7 @@ pub(super) async fn list(
             _ if has_more => ", and more beyond --limit".into(),
             _ if !damaged.is_empty() => ", without the damaged records".into(),
             0 => format!(". {}", store.other_places().await),
-            _ if all > requests.len() => {
-                ", and more that began later than --older-than allows".into()
-            }
+            _ if all > requests.len() => ". --older-than has left out younger ones".into(),
             _ => String::new(),
         };
         print_message(&format!("{count} in {store}{more}"));

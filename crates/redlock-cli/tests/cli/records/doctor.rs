@@ -1,7 +1,7 @@
 //! `redlock doctor` and the store that `IDEMPOTENCY_STORE` names.
 
 use redlock_core::Safety;
-use redlock_tests::{HANG, RedisServer, eventually};
+use redlock_tests::{HANG, Postgres, RedisServer, eventually};
 use tokio::net::TcpListener;
 use tower_redlock::idempotency::RedisRecords;
 
@@ -49,6 +49,24 @@ async fn doctor_warns_of_damaged_records_and_of_the_settings_of_a_named_redis() 
     server.run(&["HDEL", &format!("shop:{{redlock}}:records:{id}"), "fingerprint"]).await;
     let told = doctor(&shop, &server.url(), &[], "Warning: 1 record is damaged").await.stdout;
     assert!(told.contains("no append-only file"), "{told}");
+}
+
+#[tokio::test]
+async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
+    let (shop, server) = (Shop::start(Safety::Guarded).await, Postgres::start());
+    let url = server.url("postgres");
+    table(&url).await;
+    let address = url.rsplit_once('@').unwrap().1.split(['/', '?']).next().unwrap();
+    for (store, cause) in [
+        (format!("postgres://postgres;{SECRET}@{address}/postgres"), "refused the user"),
+        (format!("postgres://postgres@{address}/postgres&password={SECRET}"), "does not exist"),
+        (format!("postgres://{address}/postgres?sslmode=disable;password={SECRET}"), "is invalid"),
+    ] {
+        let Ended { stdout, stderr, .. } = doctor(&shop, &store, &[], cause).await;
+        assert!(!stdout.contains(SECRET) && !stderr.contains(SECRET), "{stdout}{stderr}");
+        let listed = super::records(&shop.fleet, &store, &["list"], "").await;
+        assert!(listed.code == Some(69) && listed.stderr.contains(cause), "{listed:?}");
+    }
 }
 
 #[tokio::test]
