@@ -224,7 +224,7 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
     let connect = async {
         SqlRecords::connect(&url).await.map_err(|error| match url.starts_with("sqlite:") {
             true => error.to_string(),
-            false => without_the_url(&error),
+            false => without_the_url(&error, &url),
         })
     };
     Ok(Backend::Sql(in_time(database, STORE_WAIT, connect).await?.keep_expired()))
@@ -233,7 +233,7 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
 /// Says why PostgreSQL gave no connection. The server and the driver quote the user, the database or a parameter, and in a
 /// mistyped URL each of those may contain the password.
 #[cfg(feature = "sql")]
-fn without_the_url(error: &sqlx::Error) -> String {
+fn without_the_url(error: &sqlx::Error, url: &str) -> String {
     match error {
         sqlx::Error::Database(refusal) => match refusal.code().as_deref().unwrap_or_default() {
             "28000" | "28P01" => {
@@ -244,7 +244,7 @@ fn without_the_url(error: &sqlx::Error) -> String {
                 "the server has refused the connection with the code {code}; its log has the reason"
             ),
         },
-        sqlx::Error::Configuration(_) => {
+        _ if url.parse::<sqlx::postgres::PgConnectOptions>().is_err() => {
             "the URL is invalid: write it as postgres://USER:PASSWORD@HOST:PORT/DATABASE?NAME=VALUE"
                 .into()
         }

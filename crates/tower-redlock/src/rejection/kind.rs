@@ -38,8 +38,7 @@ pub enum RejectionKind {
     /// [quarantine](redlock_core::guide::default_mode) and grant no locks. The request was not handled.
     ///
     /// This applies to new servers, and after events such as a restart, a flush or a failover of a majority. The quarantine
-    /// ends by itself, and `Retry-After` is the remaining time plus a random part, so that clients do not all return at
-    /// once.
+    /// ends by itself, and `Retry-After` is the remaining time.
     Quarantined,
     /// `lock-key-occupied` (500). Another program keeps data of another type, such as a list, under the key on the lock
     /// servers. The request was not handled, and a retry fails in the same way. Other keys are not affected.

@@ -56,11 +56,12 @@ async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
     let (shop, server) = (Shop::start(Safety::Guarded).await, Postgres::start());
     let url = server.url("postgres");
     table(&url).await;
-    let address = url.rsplit_once('@').unwrap().1.split(['/', '?']).next().unwrap();
+    let (_, socket) = url.split_once('?').unwrap();
+    let host = socket.split('&').find(|parameter| parameter.starts_with("host=")).unwrap();
     for (store, cause) in [
-        (format!("postgres://postgres;{SECRET}@{address}/postgres"), "refused the user"),
-        (format!("postgres://postgres@{address}/postgres&password={SECRET}"), "does not exist"),
-        (format!("postgres://{address}/postgres?sslmode=disable;password={SECRET}"), "is invalid"),
+        (format!("postgres://postgres;{SECRET}@localhost/postgres?{host}"), "refused the user"),
+        (format!("postgres://postgres@localhost/shop&password={SECRET}?{host}"), "does not exist"),
+        (format!("{url}&sslmode=disable;password={SECRET}"), "is invalid"),
     ] {
         let Ended { stdout, stderr, .. } = doctor(&shop, &store, &[], cause).await;
         assert!(!stdout.contains(SECRET) && !stderr.contains(SECRET), "{stdout}{stderr}");

@@ -123,7 +123,7 @@ async fn the_last_response_is_returned_if_the_next_try_would_be_too_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn default_clients_outlast_a_default_quarantine_and_return_at_different_times() {
+async fn default_clients_outlast_a_default_quarantine_and_return_at_its_end() {
     let cluster = Cluster::new(1);
     let redlock = cluster.redlock();
     redlock.lock("k").await.unwrap().release().await;
@@ -138,7 +138,7 @@ async fn default_clients_outlast_a_default_quarantine_and_return_at_different_ti
     };
     let mut seconds = join_all((0..100).map(pay)).await;
     seconds.sort_unstable();
-    assert!(seconds[0] >= 30 && seconds[99] - seconds[0] >= 10, "{seconds:?}");
+    assert!(seconds[0] >= 30 && seconds[99] <= 32, "{seconds:?}");
 }
 
 #[tokio::test(start_paused = true)]
