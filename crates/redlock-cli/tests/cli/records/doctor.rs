@@ -59,8 +59,8 @@ async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
     let (_, socket) = url.split_once('?').unwrap();
     let host = socket.split('&').find(|parameter| parameter.starts_with("host=")).unwrap();
     for (store, cause) in [
-        (format!("postgres://postgres;{SECRET}@localhost/postgres?{host}"), "refused the user"),
-        (format!("postgres://postgres@localhost/shop&password={SECRET}?{host}"), "does not exist"),
+        (format!("postgres://redlock;{SECRET}@localhost/postgres?{host}"), "refused the user"),
+        (format!("postgres://redlock@localhost/shop&password={SECRET}?{host}"), "does not exist"),
         (format!("{url}&sslmode=disable;password={SECRET}"), "is invalid"),
     ] {
         let Ended { stdout, stderr, .. } = doctor(&shop, &store, &[], cause).await;
