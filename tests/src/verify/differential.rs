@@ -16,7 +16,7 @@ use redlock_core::{Config, ServerAnswer};
 use tokio::time::sleep;
 
 use crate::RedisServer;
-use plan::{Plan, RECORD, Step, clients};
+use plan::{FREE_PAGE, Plan, RECORD, Step, clients};
 
 /// The tolerance for times in whole milliseconds.
 const PRECISION: Duration = Duration::from_millis(2);
@@ -164,6 +164,7 @@ impl Differential {
                 if state.is_some_and(|state| state.keeps_entries) {
                     self.with_entries += batch.len() as u64;
                 }
+                self.hold_the_sweep_back().await;
                 return self.adopt_times(tolerance).await;
             };
             difference.get_or_insert_with(|| {
@@ -174,6 +175,18 @@ impl Differential {
             });
         }
         Err(difference.unwrap_or_default())
+    }
+
+    /// Keeps the server's sweep on pages without the keys of the plan. The sweep follows the real clock and the double has
+    /// none, so on a slow machine only the server would drop the entries that no longer count.
+    async fn hold_the_sweep_back(&mut self) {
+        let swept: Option<String> =
+            cmd("HGET").arg(RECORD).arg("swept").query_async(&mut self.connection).await.unwrap();
+        if let Some(due) = swept.as_deref().and_then(|swept| swept.split(' ').nth(1)) {
+            let mut set = cmd("HSET");
+            set.arg(RECORD).arg("swept").arg(format!("{FREE_PAGE} {due} 0"));
+            set.exec_async(&mut self.connection).await.unwrap();
+        }
     }
 
     /// Copies the starts of the quarantines to the double. Both count whole milliseconds from different

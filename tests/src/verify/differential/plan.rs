@@ -19,6 +19,9 @@ const LONG: Duration = Duration::from_secs(3_600);
 const KEYS: [&str; 6] = ["key 2423", "key 2996", "key 3762", "a\nb", "a%0Ab", "1 c1:1 \0"];
 const TOKENS: usize = 10;
 
+/// A page of the server's sweep that is far from those of the [`KEYS`], which are 4, 34, 41 and 63.
+pub(super) const FREE_PAGE: u8 = 10;
+
 /// Clients that agree with each other, clients that do not, clients with a later epoch, and those of a resharding.
 pub(super) fn clients() -> Vec<Config> {
     let client = || Config::memory().ttl(SHORT).max_ttl(SHORT);
