@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http::Request;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, eventually, provision};
+use redlock_tests::{Fleet, assert_printed, eventually, provision};
 use tokio::net::TcpStream;
 
 use crate::TIMEOUT;
@@ -113,7 +113,7 @@ async fn pay(address: SocketAddr, number: usize) -> u16 {
 fn the_readme_has_the_program_that_is_tested() {
     let program =
         include_str!("readme_service/program.rs").replace("address()", "\"127.0.0.1:3000\"");
-    assert!(include_str!("../../README.md").contains(&program));
+    assert_printed(include_str!("../../README.md"), &program);
 }
 
 #[test]
