@@ -1,9 +1,13 @@
 //! Pays an order once, whatever keys and cards its buyer sends.
 //!
-//! The order holds one open payment. Each request finishes that payment before it may open its own.
+//! The order holds one open payment. Each request finishes that payment before it may open its own, and a job
+//! finishes it if the buyer leaves.
 
+mod job;
 mod sqlite;
+mod statements;
 
+use std::fmt;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
@@ -11,41 +15,41 @@ use axum::http::{StatusCode, request::Parts};
 use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Extension, Router, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, RecordStore, Unfinished};
+use sha2::{Digest, Sha256};
+use tower_redlock::idempotency::{
+    IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished,
+};
 
+pub use job::Job;
 pub use sqlite::SqliteOrders;
+
+/// A request or a step of the job is stopped after this time.
+const TIME_LIMIT: Duration = Duration::from_secs(60);
+
+/// Makes the reference of a payment from its request and its card.
+type Reference = fn(RecordId, &str) -> String;
 
 /// Handles `POST /orders/{id}/pay`. The body is the provider's token for a card.
 async fn pay<O: Orders, P: Provider>(
-    State((orders, provider)): State<(O, P)>,
+    State((orders, provider, reference)): State<(O, P, Reference)>,
     Extension(buyer): Extension<User>,
     Path(id): Path<i64>,
     record: PendingRecord,
     card: String,
 ) -> Result<StatusCode, UnknownOutcome> {
-    // Each retry has the same reference, and a new key has a new one. Many providers refuse all 64 digits.
-    let own = Payment { reference: record.id().to_string()[..32].to_owned(), card };
+    let own = Payment { reference: reference(record.id(), &card), card };
 
-    // From here on, an error is not stored, and the retry runs this handler again.
+    // From here on, an error is not stored, and the retry runs this handler again. An earlier error would be replayed for
+    // ever, so nothing that can fail for a moment belongs above this line, or into an extractor.
     let work = record.begin_work();
     loop {
         let Some(order) = orders.open_payment(id, &buyer, &own).await? else {
             return Ok(work.finish(StatusCode::NOT_FOUND));
         };
         // This is our own payment, or that of an earlier click.
-        let payment = &order.payment;
+        let decision = finish_payment(&orders, &provider, id, &order).await?;
 
-        let decision = if order.is_paid {
-            Decision::Paid
-        } else if let Some(decision) = provider.find(&payment.reference).await? {
-            decision
-        } else {
-            // The search may miss a recent charge. Then the provider still knows its key, and does not repeat it.
-            provider.charge(payment, order.cents).await?
-        };
-        orders.close_payment(id, payment, decision).await?;
-
-        match (decision, *payment == own) {
+        match (decision, order.payment == own) {
             (Decision::Paid, true) => return Ok(work.finish(StatusCode::CREATED)),
             (Decision::Paid, false) => return Ok(work.finish(StatusCode::OK)),
             (Decision::Declined, true) => return Ok(work.finish(StatusCode::PAYMENT_REQUIRED)),
@@ -54,20 +58,71 @@ async fn pay<O: Orders, P: Provider>(
     }
 }
 
-/// Returns the route. Put your authentication around it, which inserts a [`User`] into the extensions.
+/// Gets the provider's decision on the order's payment, and stores it. Clicks and the job may do this at the same time.
+async fn finish_payment(
+    orders: &impl Orders,
+    provider: &impl Provider,
+    id: i64,
+    order: &Order,
+) -> Result<Decision, BoxError> {
+    let payment = &order.payment;
+    let decision = if order.is_paid {
+        Decision::Paid
+    } else if let Some(decision) = provider.find(&payment.reference).await? {
+        decision
+    } else {
+        // The search may miss a recent charge. Then the provider still knows its key, and does not repeat it.
+        provider.charge(payment, order.cents).await?
+    };
+    orders.close_payment(id, payment, decision).await?;
+    Ok(decision)
+}
+
+/// Each retry has the same reference. An interrupted key may return with another card, which must not inherit the decline of
+/// the first card. Many providers refuse more than 32 digits.
+fn reference(id: RecordId, card: &str) -> String {
+    base16ct::lower::encode_string(&Sha256::digest(format!("{id}{card}"))[..16])
+}
+
+/// Returns the route and its job. Put your authentication around the route, which inserts a [`User`] into the extensions, and
+/// spawn [`Job::run`].
+pub fn app_with_job<O: OpenOrders, P: Provider>(
+    redlock: Redlock,
+    records: impl RecordStore,
+    orders: O,
+    provider: P,
+) -> Result<(Router, Job<O, P>), BoxError> {
+    let job = Job::new(redlock.clone(), orders.clone(), provider.clone());
+    // The order remembers an interrupted payment and the job finishes it, so no record has to stay unfinished.
+    Ok((router(redlock, records, Unfinished::Rerun, (orders, provider, reference))?, job))
+}
+
+/// Returns the route without a job. Prefer [`app_with_job`]: here, an interrupted request stays unfinished until its key is
+/// retried or an operator settles it, even if another click has paid the order.
 pub fn app<O: Orders, P: Provider>(
     redlock: Redlock,
     records: impl RecordStore,
     orders: O,
     provider: P,
 ) -> Result<Router, BoxError> {
+    // Under this policy, the layer refuses an interrupted key with another card.
+    let reference: Reference = |id, _card| id.to_string()[..32].to_owned();
+    router(redlock, records, Unfinished::PassToHandler, (orders, provider, reference))
+}
+
+fn router<O: Orders, P: Provider>(
+    redlock: Redlock,
+    records: impl RecordStore,
+    policy: Unfinished,
+    state: (O, P, Reference),
+) -> Result<Router, BoxError> {
     let once = IdempotencyLayer::new(redlock, records)
         .caller(|request: &Parts| request.extensions.get::<User>().map(|user| user.0.clone()))
-        .on_unfinished(Unfinished::PassToHandler) // the retry finishes an interrupted payment
+        .on_unfinished(policy)
         .keep_for(Duration::MAX) // never forget a response
-        .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs
+        .lock(|lock| lock.finish_within(TIME_LIMIT))?; // stop a handler that hangs
     let pay = post(pay::<O, P>).route_layer(once);
-    Ok(Router::new().route("/orders/{id}/pay", pay).with_state((orders, provider)))
+    Ok(Router::new().route("/orders/{id}/pay", pay).with_state(state))
 }
 
 /// The signed-in user.
@@ -82,8 +137,15 @@ pub struct Payment {
     pub card: String,
 }
 
+/// Leaves out the token, with which a card can be charged.
+impl fmt::Debug for Payment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Payment").field("reference", &self.reference).finish_non_exhaustive()
+    }
+}
+
 /// An order, with the payment that is open or has paid it.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Order {
     pub cents: i64,
     pub payment: Payment,
@@ -97,7 +159,7 @@ pub enum Decision {
     Declined,
 }
 
-/// Your database. It is a trait so that the crash test can replace it.
+/// Your database. It is a trait so that the crash test can interrupt its calls.
 pub trait Orders: Clone + Send + Sync + 'static {
     /// Gives the order this payment unless it has one, and returns the order, all in one atomic step. Returns `None` if
     /// the buyer has no such order.
@@ -109,12 +171,20 @@ pub trait Orders: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<Order>, BoxError>> + Send;
 
     /// Marks the order as paid, or removes its declined payment. Does nothing if the order has another payment by now.
+    ///
+    /// Clicks, the job and a webhook may all report the same decision. Ship only in the call that changes the order.
     fn close_payment(
         &self,
         id: i64,
         payment: &Payment,
         decision: Decision,
     ) -> impl Future<Output = Result<(), BoxError>> + Send;
+}
+
+/// What the job needs from your database.
+pub trait OpenOrders: Orders {
+    /// Returns each unpaid order that has a payment, with its id.
+    fn open_orders(&self) -> impl Future<Output = Result<Vec<(i64, Order)>, BoxError>> + Send;
 }
 
 /// Your payment provider. An error means that its decision is unknown, as after a timeout or while a charge is pending.
@@ -129,7 +199,10 @@ pub trait Provider: Clone + Send + Sync + 'static {
         cents: i64,
     ) -> impl Future<Output = Result<Decision, BoxError>> + Send;
 
-    /// Searches the paid and the declined charges for the reference. A failed search is an error, and not `None`.
+    /// Searches all charges for the reference, whatever their state is.
+    ///
+    /// A pending charge is an error, and so is a failed search. `None` sends the payment again, which is a second charge once
+    /// the provider has forgotten its key.
     fn find(
         &self,
         reference: &str,

@@ -1,35 +1,12 @@
-//! The orders in SQLite. Each step is one statement, so it needs no transaction and no lock.
+//! The orders in SQLite.
 
 use axum::BoxError;
 use sqlx::SqlitePool;
 
-use crate::{Decision, Order, Orders, Payment, User};
-
-const CREATE_TABLE: &str = "
-    CREATE TABLE IF NOT EXISTS orders (
-        id        INTEGER PRIMARY KEY,
-        buyer     TEXT NOT NULL,
-        cents     INTEGER NOT NULL,
-        is_paid   BOOLEAN NOT NULL DEFAULT FALSE,
-        -- The payment that is open or has paid. Both are NULL at first, and after a decline.
-        reference TEXT,
-        card      TEXT,
-        -- An order that was paid in another way needs both too, or the next click would take it for its own payment.
-        CHECK (NOT is_paid OR (reference IS NOT NULL AND card IS NOT NULL))
-    )";
-
-const OPEN_PAYMENT: &str = "
-    UPDATE orders SET reference = coalesce(reference, $3), card = coalesce(card, $4)
-    WHERE id = $1 AND buyer = $2
-    RETURNING cents, reference, card, is_paid";
-
-const MARK_AS_PAID: &str = "
-    UPDATE orders SET is_paid = TRUE
-    WHERE id = $1 AND reference = $2";
-
-const REMOVE_PAYMENT: &str = "
-    UPDATE orders SET reference = NULL, card = NULL
-    WHERE id = $1 AND reference = $2 AND NOT is_paid";
+use crate::statements::{
+    CREATE_TABLE, IS_PAID_BY, MARK_AS_PAID, OPEN_ORDERS, OPEN_PAYMENT, REMOVE_PAYMENT,
+};
+use crate::{Decision, OpenOrders, Order, Orders, Payment, User};
 
 #[derive(Clone)]
 pub struct SqliteOrders(SqlitePool);
@@ -39,6 +16,24 @@ impl SqliteOrders {
     pub async fn new(pool: SqlitePool) -> Result<Self, sqlx::Error> {
         sqlx::query(CREATE_TABLE).execute(&pool).await?;
         Ok(Self(pool))
+    }
+
+    async fn mark_as_paid(&self, id: i64, reference: &str) -> Result<(), sqlx::Error> {
+        let mut transaction = self.0.begin().await?;
+        let update = sqlx::query(MARK_AS_PAID).bind(id).bind(reference);
+        if update.execute(&mut *transaction).await?.rows_affected() == 1 {
+            // This happens once for each order. Record its shipment here, in this transaction, and send it after the commit.
+            return transaction.commit().await;
+        }
+        let is_repetition = sqlx::query_scalar::<_, bool>(IS_PAID_BY).bind(id).bind(reference);
+        if !is_repetition.fetch_one(&mut *transaction).await? {
+            tracing::error!(
+                order = id,
+                reference,
+                "no order holds a paid charge; book it or refund it"
+            );
+        }
+        transaction.rollback().await
     }
 }
 
@@ -66,11 +61,23 @@ impl Orders for SqliteOrders {
         payment: &Payment,
         decision: Decision,
     ) -> Result<(), BoxError> {
-        let statement = match decision {
-            Decision::Paid => MARK_AS_PAID,
-            Decision::Declined => REMOVE_PAYMENT,
-        };
-        sqlx::query(statement).bind(id).bind(&payment.reference).execute(&self.0).await?;
+        match decision {
+            Decision::Paid => self.mark_as_paid(id, &payment.reference).await?,
+            Decision::Declined => {
+                let update = sqlx::query(REMOVE_PAYMENT).bind(id).bind(&payment.reference);
+                update.execute(&self.0).await?;
+            }
+        }
         Ok(())
+    }
+}
+
+impl OpenOrders for SqliteOrders {
+    async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
+        let rows = sqlx::query_as(OPEN_ORDERS).fetch_all(&self.0).await?;
+        let order = |(id, cents, reference, card)| {
+            (id, Order { cents, payment: Payment { reference, card }, is_paid: false })
+        };
+        Ok(rows.into_iter().map(order).collect())
     }
 }

@@ -48,6 +48,13 @@ fn the_public_api_of_tower_redlock_matches_its_listing() {
 }
 
 #[test]
+#[ignore = "the listing depends on the version of rustdoc: run by .ci/run"]
+fn the_public_api_of_tower_redlock_test_matches_its_listing() {
+    let listing = expect_file!["../../../crates/tower-redlock-test/public-api.txt"];
+    assert_matches("tower-redlock-test", &listing);
+}
+
+#[test]
 fn public_types_can_be_shared_between_threads() {
     fn is_shared<T: Send + Sync>() {}
     is_shared::<Redlock>();

@@ -3,20 +3,43 @@
 use std::sync::{Arc, Mutex};
 
 use axum::{BoxError, Router, http::Request};
-use orders::{Decision, Order, Orders, Payment, Provider, User};
+use orders::{Decision, OpenOrders, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
 use tower_redlock::idempotency::MemoryRecords;
-
-use crate::crash_test::{self, Service, call};
+use tower_redlock_test::{self as crash_test, Service, call};
 
 #[test]
-fn an_order_is_paid_once_through_crashes_and_retries() {
-    crash_test::retries(Shop::default);
+fn the_route_without_a_job_pays_once_through_crashes_and_retries() {
+    crash_test::retries(WithoutJob::default);
 }
 
 #[test]
-fn an_order_is_paid_once_through_a_second_click_with_another_card() {
-    crash_test::second_clicks(Shop::default);
+fn the_route_without_a_job_waits_for_a_pending_charge() {
+    crash_test::pending_charges(WithoutJob::default);
+}
+
+mod long_runs {
+    use super::*;
+
+    #[test]
+    fn an_order_is_paid_once_through_crashes_and_retries() {
+        crash_test::retries(Shop::default);
+    }
+
+    #[test]
+    fn an_order_is_paid_once_through_a_second_click_with_another_card() {
+        crash_test::second_clicks(Shop::default);
+    }
+
+    #[test]
+    fn the_job_books_the_payment_of_a_buyer_who_has_left() {
+        crash_test::abandoned_payments(Shop::default);
+    }
+
+    #[test]
+    fn an_order_is_paid_once_by_a_charge_that_is_pending_for_days() {
+        crash_test::pending_charges(Shop::default);
+    }
 }
 
 /// A shop with one order. `None` is that order while it has no payment.
@@ -25,7 +48,7 @@ pub struct Shop(pub Arc<Mutex<Option<Order>>>);
 
 impl Service for Shop {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
-        orders::app(redlock, records, self.clone(), FakeProvider).unwrap()
+        orders::app_with_job(redlock, records, self.clone(), FakeProvider).unwrap().0
     }
 
     fn request(&self, card: &str) -> Request<String> {
@@ -35,6 +58,32 @@ impl Service for Shop {
 
     fn booked_payments(&self) -> Option<usize> {
         Some(self.0.lock().unwrap().iter().filter(|order| order.is_paid).count())
+    }
+
+    async fn job(&self, redlock: Redlock, records: MemoryRecords) -> Result<(), BoxError> {
+        orders::app_with_job(redlock, records, self.clone(), FakeProvider)?.1.run_once().await
+    }
+}
+
+#[derive(Default)]
+struct WithoutJob(Shop);
+
+impl Service for WithoutJob {
+    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
+        orders::app(redlock, records, self.0.clone(), FakeProvider).unwrap()
+    }
+
+    fn request(&self, card: &str) -> Request<String> {
+        self.0.request(card)
+    }
+
+    fn booked_payments(&self) -> Option<usize> {
+        self.0.booked_payments()
+    }
+
+    /// The handler is that of `Shop`, which gets two.
+    fn max_faults(&self) -> Option<usize> {
+        Some(1)
     }
 }
 
@@ -75,23 +124,32 @@ impl Orders for Shop {
     }
 }
 
+impl OpenOrders for Shop {
+    async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
+        let row = Arc::clone(&self.0);
+        let order = call("open_orders", move || row.lock().unwrap().clone()).await?;
+        Ok(order.into_iter().filter(|order| !order.is_paid).map(|order| (7, order)).collect())
+    }
+}
+
 #[derive(Clone)]
 pub struct FakeProvider;
 
 impl Provider for FakeProvider {
     async fn charge(&self, payment: &Payment, _cents: i64) -> Result<Decision, BoxError> {
         let Payment { reference, card } = payment;
-        Ok(convert(crash_test::charge(reference, reference, card).await?))
+        convert(crash_test::charge(reference, reference, card).await?)
     }
 
     async fn find(&self, reference: &str) -> Result<Option<Decision>, BoxError> {
-        Ok(crash_test::find(reference).await?.map(convert))
+        crash_test::find(reference).await?.map(convert).transpose()
     }
 }
 
-fn convert(decision: crash_test::Decision) -> Decision {
+fn convert(decision: crash_test::Decision) -> Result<Decision, BoxError> {
     match decision {
-        crash_test::Decision::Paid => Decision::Paid,
-        crash_test::Decision::Declined => Decision::Declined,
+        crash_test::Decision::Paid => Ok(Decision::Paid),
+        crash_test::Decision::Declined => Ok(Decision::Declined),
+        _ => Err("the charge is pending".into()),
     }
 }

@@ -1,7 +1,9 @@
-//! `crash_test` is the file to copy, and `crashes` shows how to use it.
+//! `real_sql` runs the crash test on the example's SQL, and `crashes` on a fake database, which is faster.
 
-mod crash_test;
 mod crashes;
+mod job;
+#[cfg(feature = "test-postgres")]
+mod postgresql;
 mod readme;
+mod real_sql;
 mod sqlite;
-mod wrong_handlers;

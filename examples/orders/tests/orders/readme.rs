@@ -6,12 +6,16 @@
 include!("../../../../crates/tower-redlock/tests/idempotency/readme_service/program.rs");
 
 use tower_redlock::idempotency::MemoryRecords;
-
-use crate::crash_test::{self, Service};
+use tower_redlock_test::{self as crash_test, Service};
 
 #[test]
 fn the_handler_of_the_readme_charges_once_through_crashes_and_retries() {
     crash_test::retries(|| Readme);
+}
+
+#[test]
+fn the_handler_of_the_readme_waits_for_a_pending_charge() {
+    crash_test::pending_charges(|| Readme);
 }
 
 /// The README warns of this, and sends its readers to this example.
@@ -66,13 +70,13 @@ mod provider {
     use std::time::SystemTime;
 
     use axum::http::StatusCode;
+    use tower_redlock_test as crash_test;
 
     use super::Decision;
-    use crate::crash_test;
 
     pub(super) async fn charge(reference: &str, _cents: u64) -> Result<Decision, StatusCode> {
         let answer = crash_test::charge(reference, reference, crash_test::card()).await;
-        answer.map(convert).map_err(|_| StatusCode::BAD_GATEWAY)
+        convert(answer.map_err(|_| StatusCode::BAD_GATEWAY)?)
     }
 
     pub(super) async fn find(
@@ -80,13 +84,14 @@ mod provider {
         _since: SystemTime,
     ) -> Result<Option<Decision>, StatusCode> {
         let answer = crash_test::find(reference).await;
-        answer.map(|found| found.map(convert)).map_err(|_| StatusCode::BAD_GATEWAY)
+        answer.map_err(|_| StatusCode::BAD_GATEWAY)?.map(convert).transpose()
     }
 
-    fn convert(decision: crash_test::Decision) -> Decision {
+    fn convert(decision: crash_test::Decision) -> Result<Decision, StatusCode> {
         match decision {
-            crash_test::Decision::Paid => Decision::Paid,
-            crash_test::Decision::Declined => Decision::Declined,
+            crash_test::Decision::Paid => Ok(Decision::Paid),
+            crash_test::Decision::Declined => Ok(Decision::Declined),
+            _ => Err(StatusCode::BAD_GATEWAY),
         }
     }
 }

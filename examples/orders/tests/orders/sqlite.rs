@@ -3,17 +3,18 @@
 use std::sync::{Arc, Mutex};
 
 use axum::{BoxError, Router, http::Request};
-use orders::{Decision, Orders, Payment, Provider, SqliteOrders, User};
+use orders::{Decision, Job, OpenOrders, Orders, Payment, Provider, SqliteOrders, User};
 use redlock_core::Redlock;
+use redlock_tests::{Log, own_process};
 use sqlx::SqlitePool;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
-use tower_redlock::idempotency::SqlRecords;
+use tower_redlock::idempotency::{RecordStore, SqlRecords};
+use tracing::Level;
 
-use crate::crashes::Shop;
-
-/// Remembers each key, and its search shows nothing. The card `bad` is declined, and the first answer for `slow` is lost.
+/// Remembers each key, and its search shows nothing. A card `…bad` is declined, the first answer for `slow…` is lost, and
+/// `pending` is never decided.
 #[derive(Clone, Default)]
 struct Bank(Arc<Mutex<Vec<(Payment, i64)>>>);
 
@@ -22,11 +23,17 @@ impl Provider for Bank {
         let mut charges = self.0.lock().unwrap();
         if !charges.iter().any(|(old, _)| old.reference == payment.reference) {
             charges.push((payment.clone(), cents));
-            if payment.card == "slow" {
+            if payment.card.starts_with("slow") {
                 return Err("timeout".into());
             }
         }
-        Ok(if payment.card == "bad" { Decision::Declined } else { Decision::Paid })
+        let (first, _) =
+            charges.iter().find(|(old, _)| old.reference == payment.reference).unwrap();
+        match first.card.as_str() {
+            "pending" => Err("pending".into()),
+            card if card.ends_with("bad") => Ok(Decision::Declined),
+            _ => Ok(Decision::Paid),
+        }
     }
 
     async fn find(&self, _: &str) -> Result<Option<Decision>, BoxError> {
@@ -37,6 +44,8 @@ impl Provider for Bank {
 /// A service in which Alice has the orders 7 and 8.
 struct Service {
     app: Router,
+    job: Job<SqliteOrders, Bank>,
+    records: SqlRecords,
     orders: SqliteOrders,
     pool: SqlitePool,
     bank: Bank,
@@ -54,8 +63,19 @@ impl Service {
         let insert =
             "INSERT INTO orders (id, buyer, cents) VALUES (7, 'alice', 500), (8, 'alice', 900)";
         sqlx::query(insert).execute(&pool).await.unwrap();
-        let app = orders::app(Redlock::in_memory(), records, orders.clone(), bank.clone()).unwrap();
-        Self { app, orders, pool, bank, _folder: folder }
+        let app = orders::app_with_job(
+            Redlock::in_memory(),
+            records.clone(),
+            orders.clone(),
+            bank.clone(),
+        );
+        let (app, job) = app.unwrap();
+        Self { app, job, records, orders, pool, bank, _folder: folder }
+    }
+
+    fn route_without_job(&self) -> Router {
+        let (orders, bank) = (self.orders.clone(), self.bank.clone());
+        orders::app(Redlock::in_memory(), self.records.clone(), orders, bank).unwrap()
     }
 
     async fn pay(&self, user: &str, order: i64, key: u32, card: &str) -> u16 {
@@ -91,6 +111,7 @@ async fn a_second_click_after_a_timeout_finishes_the_payment_of_the_first() {
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
     assert_eq!(service.pay("alice", 7, 2, "good").await, 200);
     assert_eq!(service.paid_orders().await, [7]);
+    assert!(service.records.unfinished(10).await.unwrap().is_empty());
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 201);
     assert_eq!(service.charges(), ["slow 500"]);
 }
@@ -119,14 +140,89 @@ async fn a_buyer_pays_each_own_order_and_no_other() {
     assert_eq!(service.paid_orders().await, [7, 8]);
 }
 
-/// The crash test is only worth as much as its fake resembles the SQL.
 #[tokio::test]
-async fn the_sql_and_the_fake_close_only_the_open_payment() {
-    close_only_the_open_payment(&Service::start().await.orders).await;
-    close_only_the_open_payment(&Shop::default()).await;
+async fn an_interrupted_key_with_another_card_does_not_inherit_the_decline() {
+    let service = Service::start().await;
+    assert_eq!(service.pay("alice", 7, 1, "slow-bad").await, 502);
+    assert_eq!(service.pay("alice", 7, 1, "good").await, 201);
+    assert_eq!(service.charges(), ["slow-bad 500", "good 500"]);
 }
 
-async fn close_only_the_open_payment(orders: &impl Orders) {
+#[tokio::test]
+async fn no_other_card_is_charged_while_a_charge_is_pending() {
+    let mut service = Service::start().await;
+    assert_eq!(service.pay("alice", 7, 1, "pending").await, 502);
+    service.job.run_once().await.unwrap();
+    assert_eq!(service.pay("alice", 7, 1, "good").await, 502);
+    assert_eq!(service.pay("alice", 7, 2, "good").await, 502);
+    assert_eq!(service.charges(), ["pending 500"]);
+}
+
+#[tokio::test]
+async fn a_payment_that_the_route_without_a_job_began_is_not_charged_again() {
+    let mut service = Service::start().await;
+    let with_job = service.app.clone();
+    service.app = service.route_without_job();
+    assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
+    assert_eq!(service.pay("alice", 7, 1, "good").await, 422);
+    let id = service.records.unfinished(10).await.unwrap()[0].0.to_string();
+    assert_eq!(service.orders.open_orders().await.unwrap()[0].1.payment.reference, id[..32]);
+
+    service.app = with_job;
+    assert_eq!(service.pay("alice", 7, 1, "slow").await, 200);
+    assert_eq!(service.charges(), ["slow 500"]);
+    assert!(service.records.unfinished(10).await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn the_job_books_a_paid_charge_and_frees_the_order_of_a_declined_one() {
+    let mut service = Service::start().await;
+    assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
+    assert_eq!(service.pay("alice", 8, 1, "slow-bad").await, 502);
+    service.job.run_once().await.unwrap();
+    assert_eq!(service.paid_orders().await, [7]);
+    assert!(service.orders.open_orders().await.unwrap().is_empty());
+    assert_eq!(service.charges(), ["slow 500", "slow-bad 900"]);
+}
+
+#[tokio::test]
+async fn a_webhook_and_a_click_mark_an_order_as_paid_once() {
+    let service = Service::start().await;
+    let trigger = "CREATE TABLE changes (id);
+        CREATE TRIGGER paid AFTER UPDATE OF is_paid ON orders BEGIN INSERT INTO changes VALUES (new.id); END";
+    sqlx::raw_sql(trigger).execute(&service.pool).await.unwrap();
+    assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
+    let (_, order) = service.orders.open_orders().await.unwrap().remove(0);
+    let webhook = service.orders.close_payment(7, &order.payment, Decision::Paid);
+    let (webhook, click) = tokio::join!(webhook, service.pay("alice", 7, 2, "good"));
+    webhook.unwrap();
+    assert_eq!(click, 200);
+    let changes = sqlx::query_scalar::<_, i64>("SELECT id FROM changes");
+    assert_eq!(changes.fetch_all(&service.pool).await.unwrap(), [7]);
+}
+
+#[tokio::test]
+async fn a_paid_charge_that_no_order_holds_is_an_error_and_a_repetition_is_not() {
+    own_process!();
+    let (service, log) = (Service::start().await, Log::listen(Level::ERROR));
+    assert_eq!(service.pay("alice", 7, 1, "good").await, 201);
+    assert_eq!(service.pay("alice", 7, 2, "good").await, 200);
+    assert_eq!(log.text(), "");
+
+    // One order is paid by another charge, one has no payment, and one does not exist.
+    let stray = Payment { reference: "stray".into(), card: "secret".into() };
+    for id in [7, 8, 9] {
+        service.orders.close_payment(id, &stray, Decision::Declined).await.unwrap();
+        service.orders.close_payment(id, &stray, Decision::Paid).await.unwrap();
+    }
+    assert_eq!(log.lines("no order holds a paid charge").len(), 3);
+    assert!(!format!("{} {stray:?}", log.text()).contains("secret"));
+}
+
+#[tokio::test]
+async fn only_the_open_payment_is_closed() {
+    let service = Service::start().await;
+    let orders = &service.orders;
     let payment = |name: &str| Payment { reference: name.into(), card: format!("card {name}") };
     let open = async |name| {
         let order = orders.open_payment(7, &User("alice".into()), &payment(name)).await;

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use axum::handler::Handler;
 use axum::http::{Request, StatusCode, request::Parts};
-use axum::response::{IntoResponse, Response};
-use axum::{BoxError, Router, routing::post};
-use orders::{Order, Orders, Payment, User};
+use axum::response::IntoResponse;
+use axum::{Router, routing::post};
 use redlock_core::Redlock;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
-
-use crate::crash_test::{self, Decision, NoAnswer, Service, call, retries, second_clicks};
-use crate::crashes::{FakeProvider, Shop};
+use tower_redlock_test::{
+    self as crash_test, Decision, NoAnswer, Service, abandoned_payments, call, pending_charges,
+    retries, second_clicks,
+};
 
 /// A route, and the `keep_for` of its layer.
-struct Route(axum::routing::MethodRouter, Duration);
+pub(crate) struct Route(axum::routing::MethodRouter, Duration);
 
-fn route<T: 'static>(handler: impl Handler<T, ()>) -> impl Fn() -> Route {
+pub(crate) fn route<T: 'static>(handler: impl Handler<T, ()>) -> impl Fn() -> Route {
     move || Route(post(handler.clone()), Duration::MAX)
 }
 
@@ -32,12 +32,6 @@ impl Service for Route {
 
     fn request(&self, card: &str) -> Request<String> {
         Request::post("/").body(card.to_owned()).unwrap()
-    }
-}
-
-impl IntoResponse for NoAnswer {
-    fn into_response(self) -> Response {
-        StatusCode::BAD_GATEWAY.into_response()
     }
 }
 
@@ -64,11 +58,12 @@ fn status(decision: Decision) -> StatusCode {
     match decision {
         Decision::Paid => StatusCode::CREATED,
         Decision::Declined => StatusCode::PAYMENT_REQUIRED,
+        _ => StatusCode::BAD_GATEWAY,
     }
 }
 
 /// The handlers below each differ from this one by one mistake.
-async fn right(record: PendingRecord) -> Result<StatusCode, NoAnswer> {
+pub(crate) async fn right(record: PendingRecord) -> Result<StatusCode, NoAnswer> {
     let work = record.begin_work();
     Ok(work.finish(status(find_or_charge(&record).await?)))
 }
@@ -95,7 +90,7 @@ fn a_response_that_is_kept_for_a_day_lets_a_late_retry_charge_again() {
 fn a_handler_that_hangs_after_an_error_does_not_pass() {
     retries(route(async |record: PendingRecord| match right(record).await {
         Ok(status) => status,
-        Err(NoAnswer) => std::future::pending().await,
+        Err(_) => std::future::pending().await,
     }));
 }
 
@@ -107,16 +102,16 @@ fn a_lookup_that_returns_a_bool_takes_a_declined_card_for_paid() {
 
         use super::*;
 
-        pub async fn charge(id: RecordId, _cents: u64) -> Result<(), StatusCode> {
+        pub(super) async fn charge(id: RecordId, _cents: u64) -> Result<(), StatusCode> {
             let id = id.to_string();
             match crash_test::charge(&id, &id, crash_test::card()).await {
                 Ok(Decision::Paid) => Ok(()),
                 Ok(Decision::Declined) => Err(StatusCode::PAYMENT_REQUIRED),
-                Err(NoAnswer) => Err(StatusCode::BAD_GATEWAY),
+                _ => Err(StatusCode::BAD_GATEWAY),
             }
         }
 
-        pub async fn has_charge(id: RecordId) -> Result<bool, StatusCode> {
+        pub(super) async fn has_charge(id: RecordId) -> Result<bool, StatusCode> {
             let found = crash_test::find(&id.to_string()).await;
             Ok(found.map_err(|_| StatusCode::BAD_GATEWAY)?.is_some())
         }
@@ -136,8 +131,22 @@ fn a_lookup_that_returns_a_bool_takes_a_declined_card_for_paid() {
     retries(route(|record| pay(record, "500".into())));
 }
 
+/// The guide shows this story.
 #[test]
-#[should_panic(expected = "The provider has forgotten the key")]
+#[should_panic(expected = "The buyer was charged 2 times.
+
+What happened in run 10:
+  click 1 | The buyer sends good-card with Idempotency-Key 1.
+  click 1 |   The service calls `charge`.
+  click 1 |     The provider has never seen this key.
+  click 1 |     The provider CHARGES good-card.
+  click 1 |   FAULT: the call is done, but its answer is lost, and the service crashes.
+  click 1 | The buyer waits for 2 days.
+  click 1 | The buyer sends good-card with Idempotency-Key 1.
+  click 1 |   The service calls `charge`.
+  click 1 |     The provider has forgotten the key, which is over a day old.
+  click 1 |     The provider CHARGES good-card.
+  click 1 | The buyer gets 201 Created.")]
 fn a_handler_without_a_lookup_charges_a_late_retry() {
     retries(route(async |record: PendingRecord| {
         let work = record.begin_work();
@@ -242,65 +251,73 @@ fn a_handler_that_differs_between_runs_does_not_pass() {
     }));
 }
 
-/// The example's own handler, on a database with a mistake in `close_payment`.
-#[derive(Clone)]
-struct WrongShop(Shop, Mistake);
-
-#[derive(Clone, Copy)]
-enum Mistake {
-    RemovesAnyPayment,
-    NeverMarksAsPaid,
+#[test]
+#[should_panic(expected = "Look for an endless loop")]
+fn a_handler_that_calls_for_ever_does_not_pass() {
+    retries(route(async || while call("poll", || ()).await.is_ok() {}));
 }
 
-impl Orders for WrongShop {
-    async fn open_payment(
-        &self,
-        id: i64,
-        buyer: &User,
-        payment: &Payment,
-    ) -> Result<Option<Order>, BoxError> {
-        self.0.open_payment(id, buyer, payment).await
-    }
-
-    async fn close_payment(
-        &self,
-        id: i64,
-        payment: &Payment,
-        decision: orders::Decision,
-    ) -> Result<(), BoxError> {
-        let Shop(row) = self.0.clone();
-        match (self.1, decision) {
-            (Mistake::RemovesAnyPayment, orders::Decision::Declined) => {
-                Ok(call("close_payment", move || *row.lock().unwrap() = None).await?)
-            }
-            (Mistake::NeverMarksAsPaid, orders::Decision::Paid) => Ok(()),
-            _ => self.0.close_payment(id, payment, decision).await,
-        }
-    }
-}
-
-impl Service for WrongShop {
-    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
-        orders::app(redlock, records, self.clone(), FakeProvider).unwrap()
-    }
-
-    fn request(&self, card: &str) -> Request<String> {
-        self.0.request(card)
-    }
-
-    fn booked_payments(&self) -> Option<usize> {
-        self.0.booked_payments()
-    }
+#[tokio::test]
+#[should_panic(expected = "Call it from a plain `#[test]`")]
+async fn a_scenario_inside_of_a_runtime_says_what_to_do() {
+    retries(route(right));
 }
 
 #[test]
-#[should_panic(expected = "The number of charges is 1, but the service has booked 0")]
-fn a_decline_that_removes_any_payment_loses_that_of_the_second_click() {
-    second_clicks(|| WrongShop(Shop::default(), Mistake::RemovesAnyPayment));
+#[should_panic(expected = "Implement `Service::booked_payments`")]
+fn abandoned_payments_do_not_pass_without_books() {
+    abandoned_payments(route(right));
 }
 
 #[test]
-#[should_panic(expected = "The number of charges is 1, but the service has booked 0")]
-fn a_charge_that_is_not_booked_does_not_pass() {
-    retries(|| WrongShop(Shop::default(), Mistake::NeverMarksAsPaid));
+fn a_5xx_for_a_pending_charge_passes() {
+    pending_charges(route(right));
+}
+
+/// Answers a pending charge with this status.
+fn while_pending(answer: StatusCode, is_stored: bool) -> impl Fn() -> Route {
+    route(move |record: PendingRecord| async move {
+        let work = record.begin_work();
+        Ok::<_, NoAnswer>(match find_or_charge(&record).await? {
+            Decision::Pending if is_stored => work.finish(answer),
+            Decision::Pending => answer,
+            decision => work.finish(status(decision)),
+        })
+    })
+}
+
+#[test]
+fn a_202_for_a_pending_charge_passes() {
+    pending_charges(while_pending(StatusCode::ACCEPTED, false));
+}
+
+#[test]
+#[should_panic(expected = "still gets a 202 after the decision")]
+fn a_stored_202_without_books_hides_the_decision() {
+    pending_charges(while_pending(StatusCode::ACCEPTED, true));
+}
+
+#[test]
+#[should_panic(expected = "told that the payment is done, but was not charged")]
+fn a_201_for_a_pending_charge_does_not_pass_even_if_a_retry_corrects_it() {
+    pending_charges(while_pending(StatusCode::CREATED, false));
+}
+
+#[test]
+#[should_panic(expected = "The final answer for good-card is 402")]
+fn a_402_for_a_pending_charge_does_not_pass_even_if_a_retry_corrects_it() {
+    pending_charges(while_pending(StatusCode::PAYMENT_REQUIRED, false));
+}
+
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn a_pending_charge_that_counts_as_none_is_charged_again() {
+    pending_charges(route(async |record: PendingRecord| {
+        let work = record.begin_work();
+        let decision = match find(&record).await? {
+            None | Some(Decision::Pending) => charge(&record).await?,
+            Some(decision) => decision,
+        };
+        Ok::<_, NoAnswer>(work.finish(status(decision)))
+    }));
 }

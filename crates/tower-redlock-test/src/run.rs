@@ -1,0 +1,124 @@
+//! The state of the current run: its choices, who acts, and its story. All tasks of a run are on one thread.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::panic::resume_unwind;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task;
+
+pub(crate) const HOUR: Duration = Duration::from_secs(3600);
+pub(crate) const TWO_DAYS: Duration = HOUR.saturating_mul(48);
+
+pub(crate) const NOT_REPEATABLE: &str = "The service makes other calls than in an earlier run. \
+    Give each run new fakes, or reset its database.";
+
+/// What has gone wrong in a run.
+pub(crate) type Problem = String;
+
+#[derive(Default)]
+pub(crate) struct Run {
+    /// The option to take at each choice. Further choices take their first option.
+    pub(crate) plan: Vec<usize>,
+    /// The number of options at each choice so far.
+    pub(crate) choices: Vec<usize>,
+    pub(crate) calls: usize,
+    pub(crate) call_timeout: Option<Duration>,
+    pub(crate) faults_left: usize,
+    /// Gets no faults.
+    pub(crate) spared: Option<Actor>,
+    /// Two actors are at work at the same time.
+    pub(crate) is_concurrent: bool,
+    /// Crashes that have ended neither a request nor the job.
+    pub(crate) unnoticed_crashes: usize,
+    /// Ends the current pass of the job.
+    pub(crate) crash_job: Option<oneshot::Sender<()>>,
+    pub(crate) has_no_job: bool,
+    pub(crate) latest_actor: Actor,
+    pub(crate) latest_card: &'static str,
+    /// For whom each task works.
+    pub(crate) tasks: HashMap<task::Id, Actor>,
+    pub(crate) story: Vec<(Actor, String)>,
+    /// Set by [`fail`].
+    pub(crate) problem: Option<Problem>,
+}
+
+thread_local!(pub(crate) static RUN: RefCell<Option<Run>> = const { RefCell::new(None) });
+
+pub(crate) fn try_with<T>(access: impl FnOnce(&mut Run) -> T) -> Option<T> {
+    RUN.with_borrow_mut(|run| run.as_mut().map(access))
+}
+
+pub(crate) fn with<T>(access: impl FnOnce(&mut Run) -> T) -> T {
+    try_with(access).unwrap_or_else(|| {
+        panic!(
+            "No crash test runs on this thread. Call the fakes in a scenario such as `retries`, \
+             and outside of `call_async` and `block_on`."
+        )
+    })
+}
+
+/// Fails the test from any task, even if the service catches panics. The story ends here.
+pub(crate) fn fail(problem: &str) -> ! {
+    match try_with(|run| _ = run.problem.get_or_insert_with(|| problem.to_owned())) {
+        // Unlike `panic!`, this prints nothing.
+        Some(()) => resume_unwind(Box::new(())),
+        None => panic!("{problem}"),
+    }
+}
+
+/// Returns one of the options. Other runs get the others.
+pub(crate) fn choose<T: Copy>(options: &[T]) -> T {
+    let option = with(|run| {
+        let option = run.plan.get(run.choices.len()).copied().unwrap_or(0);
+        run.choices.push(options.len());
+        option
+    });
+    *options.get(option).unwrap_or_else(|| fail(NOT_REPEATABLE))
+}
+
+/// A click on "Pay". Its retries have the same key and card.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct Click {
+    pub(crate) key: u16,
+    pub(crate) card: &'static str,
+}
+
+impl Click {
+    pub(crate) fn note(self, event: impl Into<String>) {
+        Actor::Click(self).note(event);
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Actor {
+    #[default]
+    Nobody,
+    Click(Click),
+    Job,
+}
+
+impl Actor {
+    /// The layer runs each request in a new task, so a task that is seen for the first time works for the latest actor.
+    /// Only the job runs outside of a task.
+    pub(crate) fn current() -> Self {
+        with(|run| match task::try_id() {
+            Some(task) => *run.tasks.entry(task).or_insert(run.latest_actor),
+            None => Self::Job,
+        })
+    }
+
+    /// Adds a line to the story.
+    pub(crate) fn note(self, event: impl Into<String>) {
+        with(|run| {
+            if run.problem.is_none() {
+                run.story.push((self, event.into()));
+            }
+        });
+    }
+}
+
+pub(crate) fn note(event: impl Into<String>) {
+    Actor::current().note(event);
+}

@@ -1,0 +1,37 @@
+//! Compares what the buyer was told, the provider's charges and the service's books.
+
+use axum::http::StatusCode;
+
+use crate::provider;
+use crate::run::{Click, Problem};
+
+/// A click and its final answer. `None` promises nothing: the buyer may or may not be charged.
+pub(crate) type Answer = (Click, Option<StatusCode>);
+
+pub(crate) fn judge(answers: &[Answer], booked: Option<usize>) -> Result<(), Problem> {
+    let charged = provider::paid_charges();
+    if charged > 1 {
+        return Err(format!("The buyer was charged {charged} times."));
+    }
+    let told: Vec<_> =
+        answers.iter().filter_map(|&(click, status)| Some((click.card, status?))).collect();
+    let is_told_paid = told.iter().any(|(_, status)| status.is_success());
+    if is_told_paid && charged == 0 {
+        return Err("The buyer was told that the payment is done, but was not charged.".into());
+    }
+    if !is_told_paid && told.len() == answers.len() && charged == 1 {
+        return Err("The buyer was charged, but was told that the payment has failed.".into());
+    }
+    for (card, status) in told {
+        let is_declined = !provider::pays(card) && status == StatusCode::PAYMENT_REQUIRED;
+        if !status.is_success() && !is_declined {
+            return Err(format!("The final answer for {card} is {status}."));
+        }
+    }
+    match booked {
+        Some(booked) if booked != charged => {
+            Err(format!("The number of charges is {charged}, but the service has booked {booked}."))
+        }
+        _ => Ok(()),
+    }
+}
