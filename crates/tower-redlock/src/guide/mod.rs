@@ -4,7 +4,7 @@
 //!
 //! - [Choosing a key](crate::guide::keys): which requests exclude each other; several keys, permits and tenants.
 //! - [Where to place the layer](crate::guide::placement): the order of authentication, timeouts, transactions and the lock.
-//! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, and what to do about a 409.
+//! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending charges, and what to do about a 409.
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify once.
 //! - [Retrying calls to a service](crate::guide::client): how a client repeats a request safely.
 //! - [Testing handlers](crate::guide::testing): a 423, a replay, a crash and an outage without Redis.
@@ -67,6 +67,7 @@ pub mod monitoring {}
 pub mod keys {}
 
 /// [monitoring]: crate::guide::monitoring#metrics
+/// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller
 #[doc = include_str!("interrupted_requests.md")]
 ///

@@ -198,7 +198,13 @@ impl<T> IdempotencyLayer<T> {
     /// the same id. This happens if a client sends one key to the same path of both services, or if a gateway forwards
     /// the key.
     ///
-    /// After a change of this setting, the layer does not find earlier requests, and handles their retries again.
+    /// Set it also if several services share only an account at a payment provider. User 1 with the key `order-1` otherwise has
+    /// the same reference in two shops, so the provider takes the second payment for a retry, and does not charge it.
+    ///
+    /// **Do not simply add or change the name in a running service.** That changes all ids, so the layer finds no earlier
+    /// request, and their retries are charged again. One of the services may stay without a name, so name only the new one. If
+    /// both are running, put a layer with the name on a new path, such as `/v2/payments`. Send new payments there, and keep the
+    /// old layer on the old path for the retries of earlier ones.
     ///
     /// ```
     /// use redlock_core::Redlock;

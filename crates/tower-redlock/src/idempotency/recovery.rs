@@ -33,50 +33,96 @@ const FIRST_LIMIT: usize = 10_000;
 /// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`. Call it on the layer that handles the
 /// requests, because the recovery uses the settings of that layer.
 ///
-/// A recovery task looks up what each interrupted request has done:
+/// # A recovery task
 ///
-#[cfg_attr(feature = "axum", doc = "```")]
-#[cfg_attr(not(feature = "axum"), doc = "```ignore")]
-/// # use std::time::Duration;
-/// # use axum::{Json, Router, body::Body, response::IntoResponse, routing::post};
-/// # use http::{Request, StatusCode};
-/// # use redlock_core::Redlock;
-/// # use tower::ServiceExt;
-/// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, RecordId};
-/// # async fn is_in_our_payments(_: RecordId) -> std::io::Result<bool> { Ok(true) }
-/// # enum Decision { Paid(u64), Declined }
-/// # async fn find_charge(_: RecordId) -> std::io::Result<Option<Decision>> { Ok(Some(Decision::Paid(42))) }
-/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
-/// # let pay = async |record: PendingRecord| record.leave_unfinished(StatusCode::GATEWAY_TIMEOUT.into_response());
-/// # let app: Router = Router::new().route("/payments", post(pay).layer(once.clone()));
-/// # let request = || Request::post("/payments").header("idempotency-key", "1").body(Body::empty());
-/// # for status in [504, 409] { assert_eq!(app.clone().oneshot(request()?).await?.status(), status); }
-/// let min_age = Duration::from_secs(15 * 60); // this long after an attempt began, the search finds its charge
-/// # let min_age = min_age * 0;
-/// tokio::spawn(once.recovery().run(min_age, |recovery, id| async move {
-///     if is_in_our_payments(id).await? && let Some(request) = recovery.lock(&id).await? {
-///         match find_charge(id).await? {
-///             Some(Decision::Paid(receipt)) => request.complete_with((StatusCode::CREATED, Json(receipt))).await?,
-///             Some(Decision::Declined) => request.complete_with(StatusCode::PAYMENT_REQUIRED).await?,
-///             None => request.abort().await?,
-///         };
-///     }
-///     Ok(())
-/// }));
-/// # tokio::time::sleep(Duration::from_secs(1)).await;
-/// # assert_eq!(app.oneshot(request()?).await?.status(), StatusCode::CREATED);
+/// This task belongs to the payment service in the README of this crate, and uses its `provider` and its `Decision`. It needs a
+/// table of payments, which the README's handler does not have. So add two lines to that handler:
+///
+/// ```
+/// # use http::StatusCode;
+/// # mod payments {
+/// #     pub async fn open(_: &str, _: u64) -> std::io::Result<()> { Ok(()) }
+/// #     pub async fn book(_: &str, _: &()) -> std::io::Result<()> { Ok(()) }
+/// # }
+/// # async fn pay(reference: &str, cents: u64, decision: ()) -> Result<(), StatusCode> {
+/// // Right after `begin_work`, so that the reference is stored before the charge:
+/// payments::open(reference, cents).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+///
+/// // Right before `finish`:
+/// payments::book(reference, &decision).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
 /// # Ok(()) }
 /// ```
 ///
-/// Several instances may run the task at the same time, because each request is locked while it is recovered. Follow two
+/// The task looks up what each interrupted request has done, and corrects both the table and the record:
+///
+#[cfg_attr(feature = "axum", doc = "```")]
+#[cfg_attr(not(feature = "axum"), doc = "```ignore")]
+/// use std::time::{Duration, SystemTime};
+///
+/// use axum::{BoxError, http::StatusCode};
+/// use tower_redlock::idempotency::{RecordId, RecordStore, Recovery, WriteResult};
+///
+/// async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(), BoxError> {
+///     let reference = &id.to_string()[..32]; // exactly what your handler sends
+///     // The store may also have requests of other routes and services.
+///     let Some(cents) = payments::cents(reference).await? else { return Ok(()) };
+///     let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+///
+///     let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
+///     // A pending charge is an error, so its request stays unfinished.
+///     let found = provider::find(reference, since).await;
+///     if let Some(decision) = found.map_err(|error| format!("no decision of the provider: {error}"))? {
+///         payments::book(reference, &decision).await?; // first, because a finished request is not listed again
+///         let response = match decision {
+///             Decision::Paid => (StatusCode::CREATED, format!("charged {cents} cents\n")),
+///             Decision::Declined => (StatusCode::PAYMENT_REQUIRED, "declined\n".into()),
+///         };
+///         request.complete_with(response).await?;
+///     } else if request.abort().await? == WriteResult::Stored {
+///         payments::fail(reference).await?;
+///     }
+///     Ok(())
+/// }
+///
+/// # pub enum Decision { Paid, Declined }
+/// # mod provider {
+/// #     pub async fn find(_: &str, _: std::time::SystemTime) -> Result<Option<super::Decision>, http::StatusCode> { Ok(None) }
+/// # }
+/// # mod payments {
+/// #     pub async fn cents(_: &str) -> std::io::Result<Option<u64>> { Ok(None) }
+/// #     pub async fn book(_: &str, _: &super::Decision) -> std::io::Result<()> { Ok(()) }
+/// #     pub async fn fail(_: &str) -> std::io::Result<()> { Ok(()) }
+/// # }
+/// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// # let once = IdempotencyLayer::new(redlock_core::Redlock::in_memory(), MemoryRecords::new());
+/// // In `main`, before the router takes the layer `once`:
+/// let min_age = Duration::from_secs(15 * 60); // this long after an attempt began, the search finds its charge
+/// let task = tokio::spawn(once.recovery().run(min_age, recover));
+/// # task.abort(); }
+/// ```
+///
+/// The functions of `payments` are yours. Each may run again after a failure, so it must be safe to repeat:
+///
+/// | function | effect on the payment with this reference |
+/// |---|---|
+/// | `open` | inserts it as open; if it exists, changes it only from failed to open |
+/// | `cents` | returns its amount, whatever its state |
+/// | `book` | sets it to paid or declined if it is open or failed, and only then credits an account or ships an order, in the same transaction |
+/// | `fail` | sets it to failed only if it is still open, because a retry may have paid since the abort |
+///
+/// Several instances may run the task at the same time, because each request is locked while it is recovered. Follow three
 /// rules:
 ///
-/// - Recover only requests that you find in your own data, such as a table of payments that has the id of each record.
-///   The store may also contain requests of other layers and services.
-/// - Abort only after a real search for the work has found nothing. Choose a `min_age` above the time that a handler runs,
-///   plus the time until the search shows its work.
+/// - **Search for exactly the reference that your handler sends.** A service that already sends all 64 digits keeps that
+///   length, here too. With another length, the search finds nothing, and a paid request is aborted and charged again.
+/// - **Abort only after a real search has found no charge,** not even a
+///   [pending one](crate::guide::interrupted_requests#pending-charges).
+/// - **Choose a `min_age`** above the time that a handler runs, plus the time until the search shows its work.
+///
+/// The task leaves two cases to you, and neither has a charge. If `open` has failed, the request stays unfinished until a retry or an
+/// operator ends it. If `fail` has failed, the payment stays open in your table.
 ///
 /// Without a task, an operator does the same with the command `redlock records`.
 pub struct Recovery<T> {
@@ -389,11 +435,33 @@ impl<T: RecordStore> LockedAttempt<T> {
     }
 
     /// Removes the attempt and releases the lock, so that the next retry is handled. Call this only if the attempt did
-    /// no work. Outside of [`Recovery::run`], first compare [`Attempt::idle_for`] with the lag of your search.
+    /// no work. A [pending charge](crate::guide::interrupted_requests#pending-charges) is work.
     ///
     /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the record. In `run`, it
     /// also returns that, and changes nothing, if the latest attempt is younger than `min_age`. A later pass comes back to the
     /// request. So mark the work as failed in your own data only after [`WriteResult::Stored`].
+    ///
+    /// Outside of [`Recovery::run`], check that age yourself. **Read the attempt again under this lock,** because a retry may
+    /// have charged since [`Recovery::unfinished`] listed it. Here, `records` is the store of the layer:
+    ///
+    /// ```
+    /// # use std::time::{Duration, Instant};
+    /// # use tokio::time::timeout;
+    /// # use tower_redlock::idempotency::{Entry, RecordId, RecordStore, Recovery, WriteResult};
+    /// # mod payments { pub async fn fail(_: &str) -> std::io::Result<()> { Ok(()) } }
+    /// # async fn abort<T: RecordStore>(
+    /// #     recovery: Recovery<T>, records: T, id: RecordId, reference: &str, search_began: Instant, lag: Duration,
+    /// # ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// // The search has found no charge. It shows a charge at most `lag` after the start of its attempt.
+    /// if let Some(request) = recovery.lock(&id).await?
+    ///     && let Some(Entry::Unfinished(attempt)) = timeout(Duration::from_secs(5), records.find(&id)).await??
+    ///     && attempt.idle_for() > search_began.elapsed() + lag
+    ///     && request.abort().await? == WriteResult::Stored
+    /// {
+    ///     payments::fail(reference).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///

@@ -39,9 +39,11 @@ impl<T> IdempotencyLayer<T> {
     /// **Check the signature of the sender outside of this layer,** in middleware that runs first. This layer does not
     /// check signatures, and replays a stored response to any request that has the event's id.
     ///
-    /// The [guide](crate::guide::webhooks) has the `id` for common senders.
+    /// The [guide](crate::guide::webhooks) shows that middleware, and has the `id` for common senders.
     ///
     /// ```
+    /// use std::time::Duration;
+    ///
     /// use axum::{Router, body::Body, routing::post};
     /// use http::Request;
     /// use redlock_core::Redlock;
@@ -52,7 +54,10 @@ impl<T> IdempotencyLayer<T> {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # async fn paid() {}
     /// # let check_signature = tower::layer::util::Identity::new();
-    /// let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).webhooks(EventId::field("id"));
+    /// let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new())
+    ///     .webhooks(EventId::field("id"))
+    ///     // Above your slowest delivery. Without a limit, a handler that hangs blocks its event.
+    ///     .lock(|lock| lock.finish_within(Duration::from_secs(60)))?;
     /// let app: Router = Router::new().route("/stripe", post(paid)).route_layer(once).route_layer(check_signature);
     ///
     /// for (event, replayed) in [

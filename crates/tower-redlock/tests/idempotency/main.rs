@@ -7,6 +7,8 @@ mod callers;
 mod connecting;
 #[cfg(all(feature = "postgres", feature = "sqlite"))]
 mod crashes;
+#[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]
+mod damaged_records;
 mod default_callers;
 mod documented_behavior;
 mod fingerprints;
@@ -24,6 +26,7 @@ mod overload;
 mod postgresql;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod readme_service;
+mod recipes;
 mod recovery_task;
 #[cfg(feature = "bb8-redis")]
 mod redis_records;

@@ -1,0 +1,120 @@
+//! The recipe "Answer with a 202" of the guide to interrupted requests.
+
+use axum::extract::Path;
+use axum::response::IntoResponse;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use http::header::LOCATION;
+use http::{Request, StatusCode};
+use redlock_tests::assert_printed;
+use serde_json::json;
+use tower_redlock::idempotency::{EventId, PendingRecord, RecordStore, Unfinished};
+
+use super::shop::{
+    Booking, CHARGES, Decision, FAILING, PAID, PENDING, books, charges, payments, provider, reset,
+};
+use crate::support::text;
+use crate::{Store, is_replayed, keyed, once, send};
+
+#[derive(serde::Deserialize)]
+struct Event {
+    reference: String,
+    decision: Option<Decision>,
+}
+
+// The recipe begins.
+/// POST /payments, under the layer of the README.
+async fn pay(record: PendingRecord, cents: String) -> Result<impl IntoResponse, StatusCode> {
+    let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+    let reference = &record.id().to_string()[..32];
+
+    let work = record.begin_work();
+    // Before the charge, because its webhook may arrive at once.
+    payments::open(reference, cents).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    let earlier = match record.unfinished_since() {
+        Some(since) => provider::find_charge(reference, since).await?,
+        None => None,
+    };
+    let charge = match earlier {
+        Some(charge) => charge,
+        None => provider::start_charge(reference, cents).await?,
+    };
+    book(reference, charge.decision).await?;
+    Ok(work.finish((StatusCode::ACCEPTED, [(LOCATION, format!("/payments/{reference}"))])))
+}
+
+/// The provider's webhook. After an error, the provider delivers the event again.
+async fn charge_changed(Json(event): Json<Event>) -> Result<(), StatusCode> {
+    book(&event.reference, event.decision).await
+}
+
+async fn book(reference: &str, decision: Option<Decision>) -> Result<(), StatusCode> {
+    let Some(decision) = decision else { return Ok(()) }; // still pending
+    payments::book(reference, &decision).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+}
+
+/// GET /payments/{reference}. Allow it only for the user who owns the payment.
+async fn status(Path(reference): Path<String>) -> Result<String, StatusCode> {
+    let state = payments::state(&reference).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    state.ok_or(StatusCode::NOT_FOUND)
+}
+// The recipe ends.
+
+#[test]
+fn the_guide_has_the_202_that_is_tested() {
+    let guide = include_str!("../../../src/guide/interrupted_requests.md");
+    assert_printed(guide, include_str!("accepted.rs"));
+}
+
+fn app(store: &Store) -> Router {
+    reset();
+    let payment = once(store).shared_between_callers().on_unfinished(Unfinished::PassToHandler);
+    Router::new()
+        .route("/", post(pay).layer(payment))
+        .route("/payments/{reference}", get(status))
+        .route("/events", post(charge_changed).layer(once(store).webhooks(EventId::field("id"))))
+}
+
+async fn deliver(app: &Router, id: &str, decision: Option<&str>) -> StatusCode {
+    let reference = CHARGES.with_borrow(|charges| charges[0].0.clone());
+    let event = json!({ "id": id, "reference": reference, "decision": decision });
+    let request = Request::post("/events").header("content-type", "application/json");
+    send(app, request, event.to_string()).await.status()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_202_is_replayed_after_the_decision_and_its_address_has_the_outcome() {
+    for decision in ["Paid", "Declined"] {
+        let store = Store::default();
+        let app = app(&store);
+        for (failing, status) in [("open", 503), ("answer", 502), ("search", 502), ("", 202)] {
+            FAILING.set(failing);
+            assert_eq!(send(&app, keyed("a"), PENDING).await.status(), status);
+        }
+        assert_eq!((books(), store.unfinished(9).await.unwrap()), (vec![Booking::Open], vec![]));
+        for (failing, status) in [("book", 503), ("", 200)] {
+            FAILING.set(failing);
+            assert_eq!(deliver(&app, "decided", Some(decision)).await, status);
+        }
+        assert_eq!(deliver(&app, "an older event", None).await, 200);
+
+        let retry = send(&app, keyed("a"), PENDING).await;
+        assert!(is_replayed(&retry) && retry.status() == 202);
+        let state = send(&app, Request::get(retry.headers()[LOCATION].as_bytes()), "").await;
+        assert_eq!((text(state).await, charges()), (format!("Decided({decision})"), 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_decision_that_arrives_before_the_202_is_booked() {
+    for cents in [PAID, PENDING] {
+        let app = app(&Store::default());
+        if cents == PENDING {
+            FAILING.set("answer");
+            assert_eq!(send(&app, keyed("a"), cents).await.status(), 502);
+            assert_eq!(deliver(&app, "decided", Some("Paid")).await, 200);
+        }
+        assert_eq!(send(&app, keyed("a"), cents).await.status(), 202);
+        assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+    }
+}

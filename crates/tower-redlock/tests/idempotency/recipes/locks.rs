@@ -1,0 +1,182 @@
+//! The recipes that lock a route, with handlers that fail, panic and hang.
+
+use std::time::Duration;
+
+use axum::extract::{Path, Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::{Router, response::Response, routing::post};
+use futures_util::future::join_all;
+use http::{HeaderMap, Method, StatusCode, header::COOKIE, request::Parts};
+use redlock_core::{Key, LockError, Redlock};
+use redlock_tests::assert_printed;
+use sha2::{Digest, Sha256};
+use tokio::time::sleep;
+use tower::{ServiceBuilder, limit::GlobalConcurrencyLimitLayer};
+use tower_http::{catch_panic::CatchPanicLayer, timeout::TimeoutLayer, trace::TraceLayer};
+use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{LockScope, RedlockLayer, Rejection, key};
+
+use super::{MINUTE, faulty, status_of};
+use crate::{Store, keyed, once};
+
+#[test]
+fn the_guides_have_the_locks_that_are_tested() {
+    let guides = [
+        include_str!("../../../src/guide/keys.md"),
+        include_str!("../../../src/guide/placement.md"),
+        include_str!("../../../src/guide/recipes.md"),
+    ];
+    assert_printed(
+        &guides.concat().replace("async || \"withdrawn\"", "faulty"),
+        include_str!("locks.rs"),
+    );
+}
+
+/// Asserts that a slow handler keeps its key, and that no fault keeps it for good.
+async fn assert_survives(app: &Router, path: &str) {
+    let send = async |fault| {
+        status_of(app, Request::post(path).header(COOKIE, "session=1").header("fault", fault), "")
+            .await
+    };
+    let second = async {
+        sleep(MINUTE * 2 / 3).await;
+        send("none").await
+    };
+    assert_eq!(tokio::join!(send("slow"), second).1, Some(423));
+    for fault in ["error", "panic", "hang"] {
+        sleep(MINUTE).await;
+        assert!(send(fault).await.is_none_or(|status| status >= 500), "{fault}");
+        sleep(MINUTE).await;
+        assert_eq!(send("none").await, Some(200), "{fault}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> Result<(), LockError>
+{
+    let redlock = Redlock::in_memory();
+    // The recipe begins.
+    let locks = RedlockLayer::scope_only(redlock)
+        .wait(Duration::from_millis(50))
+        .finish_within(Duration::from_secs(60))?; // outlast a disconnect, but stop a handler that hangs
+    // The recipe ends.
+    let order = async |scope: LockScope, headers: HeaderMap| {
+        scope.lock("item:1").await?;
+        Ok::<_, Rejection>(faulty(headers).await)
+    };
+    assert_survives(&Router::new().route("/", post(order)).layer(locks), "/").await;
+    Ok(())
+}
+
+// The recipe begins.
+fn five_at_a_time(redlock: Redlock) -> Result<RedlockLayer, LockError> {
+    let layer = RedlockLayer::new(redlock, |_: &Parts| "provider:acme").permits(5)?;
+    layer.max_hold(Duration::from_secs(60)) // or five calls that hang would block all payments
+}
+// The recipe ends.
+
+#[tokio::test(start_paused = true)]
+async fn five_payments_that_fail_return_their_permits_and_are_not_repeated() {
+    for (fault, retry) in [("slow", 200), ("error", 502), ("panic", 409), ("hang", 409)] {
+        let limited = post(faulty).layer(five_at_a_time(Redlock::in_memory()).unwrap());
+        let app = Router::new().route("/", limited).layer(once(&Store::default()));
+        join_all(
+            ["a", "b", "c", "d", "e"]
+                .map(|key| status_of(&app, keyed(key).header("fault", fault), "")),
+        )
+        .await;
+        sleep(MINUTE).await;
+        assert_eq!(status_of(&app, keyed("f"), "").await, Some(200), "{fault}");
+        assert_eq!(status_of(&app, keyed("a"), "").await, Some(retry), "{fault}");
+    }
+}
+
+// The recipe begins.
+async fn one_at_a_time(
+    State(redlock): State<Redlock>,
+    Path(order): Path<u64>, // parsed, so that /042 and /42 have one key
+    request: Request,
+    next: Next,
+) -> Result<Response, Rejection> {
+    // The limit frees the key if the handler hangs.
+    let lock = redlock.lock(format!("order:{order}")).max_hold(Duration::from_secs(60));
+    lock.run(|_lease| next.run(request)).await.map_err(Rejection::from)
+}
+// The recipe ends.
+
+fn with_middleware(redlock: Redlock) -> Router {
+    Router::new()
+        .route("/{order}", post(faulty))
+        .route_layer(from_fn_with_state(redlock, one_at_a_time))
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_middleware_without_the_layer_frees_its_key_after_each_fault() {
+    assert_survives(&with_middleware(Redlock::in_memory()), "/42").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_middleware_without_the_layer_has_one_key_for_each_order() {
+    let redlock = Redlock::in_memory();
+    let _held = redlock.lock("order:42").await.unwrap();
+    for (path, status) in [("/42", 423), ("/042", 423), ("/43", 200)] {
+        assert_eq!(
+            status_of(&with_middleware(redlock.clone()), Request::post(path), "").await,
+            Some(status)
+        );
+    }
+}
+
+#[rustfmt::skip]
+#[tokio::test(start_paused = true)]
+async fn the_stack_of_layers_frees_its_key_after_each_fault() -> Result<(), LockError> {
+    // The recipe begins.
+    let account = key::path_params(|id: u64| format!("account:{id}"));
+    let lock = RedlockLayer::new(Redlock::in_memory(), account)
+        .methods([Method::POST])
+        .finish_within(Duration::from_secs(60))?;
+
+    let in_time = TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, Duration::from_secs(30));
+    let app: Router = Router::new()
+        .route("/accounts/{id}/withdrawals", post(faulty))
+        .route_layer(
+            // The first layer of a ServiceBuilder is the outermost.
+            ServiceBuilder::new()
+                .layer(TraceLayer::new_for_http())
+                .layer(CatchPanicLayer::new())
+                .layer(in_time)
+                // your authentication
+                .layer(ReadBodyLayer::new(64 * 1024, Duration::from_secs(10)))
+                .layer(lock)
+                .layer(GlobalConcurrencyLimitLayer::new(10)),
+        );
+    // The recipe ends.
+    assert_survives(&app, "/accounts/7/withdrawals").await;
+    Ok(())
+}
+
+// The recipe begins.
+fn session_key(request: &Parts) -> Option<Key> {
+    let headers = request.headers.get_all(COOKIE).iter();
+    let mut cookies = headers.flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
+    let id = cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(b"session="))?;
+    let hash: String = Sha256::digest(id).iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(Key::hashed(format!("session:{hash}")))
+}
+// The recipe ends.
+
+#[tokio::test(start_paused = true)]
+async fn the_lock_of_a_session_is_free_after_each_fault() -> Result<(), LockError> {
+    let add_item = faulty;
+    // The recipe begins.
+    let per_session = RedlockLayer::new(Redlock::in_memory(), session_key)
+        .wait(Duration::from_secs(10))
+        .finish_within(Duration::from_secs(60))?;
+    let app: Router = Router::new()
+        .route("/cart", post(add_item))
+        // Add your session layer here. The last layer is the outermost.
+        .route_layer(per_session);
+    // The recipe ends.
+    assert_survives(&app, "/cart").await;
+    Ok(())
+}

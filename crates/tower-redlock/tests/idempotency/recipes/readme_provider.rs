@@ -1,0 +1,85 @@
+//! The README's stand-in for a provider, which its readers take as the model for their own search.
+
+use std::time::SystemTime;
+use std::{env, fs};
+
+use http::StatusCode;
+use redlock_tests::{assert_printed, own_process};
+
+use super::shop::Decision;
+
+#[rustfmt::skip]
+#[allow(unreachable_pub)]
+// The recipe begins.
+mod provider {
+    use std::fs::{File, read_to_string};
+    use std::io::{ErrorKind, Write};
+    use std::time::{Duration, SystemTime};
+
+    use axum::http::StatusCode;
+
+    use super::Decision;
+
+    /// Send `reference` to a real provider as the idempotency key, and as your reference of the charge.
+    pub async fn charge(reference: &str, cents: u64) -> Result<Decision, StatusCode> {
+        let is_paid = cents <= 100_000;
+        let line = format!("{reference} {} {cents}\n", if is_paid { "paid" } else { "declined" });
+        let file = File::options().create(true).append(true).open("charges.txt");
+        file.and_then(|mut file| file.write_all(line.as_bytes())).map_err(|_| StatusCode::BAD_GATEWAY)?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        Ok(if is_paid { Decision::Paid } else { Decision::Declined })
+    }
+
+    /// Search a real provider's charges for the reference, whatever their state. If you limit the search
+    /// in time, begin well before `_since`, because clocks differ. `None` leads to a new charge, so
+    /// return an error if the search fails or finds a pending charge.
+    pub async fn find(reference: &str, _since: SystemTime) -> Result<Option<Decision>, StatusCode> {
+        let charges = match read_to_string("charges.txt") {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            charges => charges.map_err(|_| StatusCode::BAD_GATEWAY)?,
+        };
+        let mut found = None;
+        for charge in charges.lines().filter(|line| line.split(' ').next() == Some(reference)) {
+            match charge.split(' ').nth(1) {
+                Some("paid" | "refunded") => return Ok(Some(Decision::Paid)),
+                Some("declined") => found = Some(Decision::Declined), // unless another one is paid or pending
+                _ => return Err(StatusCode::BAD_GATEWAY), // pending: it may still be paid
+            }
+        }
+        Ok(found)
+    }
+}
+// The recipe ends.
+
+#[test]
+fn the_readme_has_the_provider_that_is_tested() {
+    assert_printed(include_str!("../../../README.md"), include_str!("readme_provider.rs"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_search_of_the_readme_has_no_decision_for_a_charge_that_may_still_be_paid() {
+    // The working directory belongs to the process.
+    own_process!();
+    let folder = tempfile::tempdir().unwrap();
+    env::set_current_dir(&folder).unwrap();
+    let find = async || provider::find("ab", SystemTime::now()).await;
+    assert_eq!(find().await, Ok(None));
+    assert_eq!(provider::charge("ab", 999_999).await, Ok(Decision::Declined));
+    assert_eq!(find().await, Ok(Some(Decision::Declined)));
+
+    let (paid, pending) = (Ok(Some(Decision::Paid)), Err(StatusCode::BAD_GATEWAY));
+    for (charges, expected) in [
+        ("ab pending 5", pending),
+        ("ab requires_action 5", pending),
+        ("ab authorized 5", pending),
+        ("ab unpaid 5", pending),
+        ("ab declined 5\nab pending 5", pending),
+        ("ab paid 5", paid),
+        ("ab refunded 5", paid),
+        ("ab declined 5\nab paid 5", paid),
+        ("abc paid 5\ncd pending 5", Ok(None)),
+    ] {
+        fs::write("charges.txt", charges).unwrap();
+        assert_eq!(find().await, expected, "{charges}");
+    }
+}

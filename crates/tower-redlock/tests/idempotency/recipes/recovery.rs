@@ -1,0 +1,270 @@
+//! The handler of the README together with the examples of `Recovery` and `LockedAttempt::abort`.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::routing::post;
+use axum::{BoxError, Router};
+use http::StatusCode;
+use http::request::Parts;
+use redlock_tests::assert_printed;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+use tower_redlock::idempotency::{
+    Attempt, Entry, Existing, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Recovery,
+    Unfinished, WriteResult,
+};
+
+use super::MINUTE;
+use super::shop::{
+    Booking, CHARGES, DECLINED, Decision, FAILING, PAID, PENDING, books, charges, payments,
+    provider, reset,
+};
+use crate::support::text;
+use crate::{Store, is_replayed, keyed, once, send};
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {
+    let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+    // The same in all attempts. Some providers refuse more than 36 characters.
+    let reference = &record.id().to_string()[..32];
+
+    // From here on, an error is not stored, and the retry runs this handler again.
+    let work = record.begin_work();
+    // The recipe ends.
+    // The recipe begins.
+    // Right after `begin_work`, so that the reference is stored before the charge:
+    payments::open(reference, cents).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    // The recipe ends.
+    // The recipe begins.
+    // The provider may have decided on an interrupted attempt already.
+    let earlier = match record.unfinished_since() {
+        Some(since) => provider::find(reference, since).await?,
+        None => None,
+    };
+    let decision = match earlier {
+        Some(decision) => decision,
+        None => provider::charge(reference, cents).await?,
+    };
+    // The recipe ends.
+    // The recipe begins.
+    // Right before `finish`:
+    payments::book(reference, &decision).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    // The recipe ends.
+    // The recipe begins.
+    Ok(work.finish(match decision {
+        Decision::Paid => (StatusCode::CREATED, format!("charged {cents} cents\n")),
+        Decision::Declined => (StatusCode::PAYMENT_REQUIRED, "declined\n".into()),
+    }))
+}
+// The recipe ends.
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(), BoxError> {
+    let reference = &id.to_string()[..32]; // exactly what your handler sends
+    // The store may also have requests of other routes and services.
+    let Some(cents) = payments::cents(reference).await? else { return Ok(()) };
+    let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+
+    let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
+    // A pending charge is an error, so its request stays unfinished.
+    let found = provider::find(reference, since).await;
+    if let Some(decision) = found.map_err(|error| format!("no decision of the provider: {error}"))? {
+        payments::book(reference, &decision).await?; // first, because a finished request is not listed again
+        let response = match decision {
+            Decision::Paid => (StatusCode::CREATED, format!("charged {cents} cents\n")),
+            Decision::Declined => (StatusCode::PAYMENT_REQUIRED, "declined\n".into()),
+        };
+        request.complete_with(response).await?;
+    } else if request.abort().await? == WriteResult::Stored {
+        payments::fail(reference).await?;
+    }
+    Ok(())
+}
+// The recipe ends.
+
+#[rustfmt::skip]
+#[allow(clippy::let_and_return)]
+fn start_recovery(once: &IdempotencyLayer<Store>) -> JoinHandle<()> {
+    // The recipe begins.
+    let min_age = Duration::from_secs(15 * 60); // this long after an attempt began, the search finds its charge
+    let task = tokio::spawn(once.recovery().run(min_age, recover));
+    // The recipe ends.
+    task
+}
+
+#[rustfmt::skip]
+async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Result<(), BoxError> {
+    let (recovery, records, lag) = (shop.once.recovery(), &shop.store, 15 * MINUTE);
+    let reference = &id.to_string()[..32];
+    // The recipe begins.
+    // The search has found no charge. It shows a charge at most `lag` after the start of its attempt.
+    if let Some(request) = recovery.lock(&id).await?
+        && let Some(Entry::Unfinished(attempt)) = timeout(Duration::from_secs(5), records.find(&id)).await??
+        && attempt.idle_for() > search_began.elapsed() + lag
+        && request.abort().await? == WriteResult::Stored
+    {
+        payments::fail(reference).await?;
+    }
+    // The recipe ends.
+    Ok(())
+}
+
+#[test]
+fn the_readme_and_the_api_docs_have_the_recovery_that_is_tested() {
+    let pages =
+        [include_str!("../../../README.md"), include_str!("../../../src/idempotency/recovery.rs")];
+    assert_printed(&pages.concat(), include_str!("recovery.rs"));
+}
+
+struct Shop {
+    store: Store,
+    once: IdempotencyLayer<Store>,
+}
+
+impl Shop {
+    fn new() -> Self {
+        reset();
+        let store = Store::default();
+        let once = once(&store).caller(|_: &Parts| "1").on_unfinished(Unfinished::PassToHandler);
+        Self { store, once: once.keep_for(Duration::MAX) }
+    }
+
+    fn app(&self) -> Router {
+        let refund = async |record: PendingRecord| {
+            let _work = record.begin_work();
+            StatusCode::BAD_GATEWAY
+        };
+        Router::new().route("/", post(pay)).route("/refunds", post(refund)).layer(self.once.clone())
+    }
+
+    async fn pay(&self, cents: &'static str, failing: &'static str) -> StatusCode {
+        FAILING.set(failing);
+        let status = send(&self.app(), keyed("order-1"), cents).await.status();
+        sleep(Duration::from_secs(1)).await;
+        status
+    }
+
+    /// Records have the time of the system, which virtual time does not move.
+    async fn an_hour_later(&self) {
+        for (id, attempt) in self.store.unfinished(9).await.unwrap() {
+            let locked = self.once.recovery().lock(&id).await.unwrap().unwrap();
+            let old =
+                Attempt::new(attempt.fingerprint, attempt.started_at - 3600, attempt.expires_at);
+            let old = old.with_latest_at(attempt.latest_at.map(|time| time - 3600));
+            self.store
+                .begin(&id, old, Existing::Replace, locked.lease().fencing_token())
+                .await
+                .unwrap();
+        }
+        sleep(MINUTE).await;
+    }
+
+    /// Runs one pass, and returns the number of requests that are still unfinished.
+    async fn recover(&self, failing: &'static str) -> usize {
+        FAILING.set(failing);
+        let task = start_recovery(&self.once);
+        sleep(MINUTE / 2).await;
+        task.abort();
+        self.store.unfinished(9).await.unwrap().len()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_recovery_books_a_charge_of_the_readme_and_leaves_other_routes_alone() {
+    for (cents, decision, status, body) in [
+        (PAID, Decision::Paid, 201, "charged 500 cents\n"),
+        (DECLINED, Decision::Declined, 402, "declined\n"),
+    ] {
+        let shop = Shop::new();
+        assert_eq!(send(&shop.app(), keyed("order-1").uri("/refunds"), "").await.status(), 502);
+        assert_eq!(shop.pay(cents, "answer").await, 502);
+        shop.an_hour_later().await;
+        assert_eq!((shop.recover("").await, books()), (1, vec![Booking::Decided(decision)]));
+        let retry = send(&shop.app(), keyed("order-1"), cents).await;
+        assert!(is_replayed(&retry) && retry.status() == status);
+        assert_eq!((text(retry).await.as_str(), charges()), (body, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovery_whose_step_fails_is_repeated_until_the_charge_is_booked() {
+    for failing in ["cents", "search", "book", "confirmation of the booking"] {
+        let shop = Shop::new();
+        assert_eq!((shop.pay(PAID, "open").await.as_u16(), charges()), (503, 0));
+        assert_eq!(shop.pay(PAID, "book").await, 503);
+        shop.an_hour_later().await;
+        assert_eq!([shop.recover(failing).await, shop.recover("").await], [1, 0], "{failing}");
+        assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_payment_without_a_charge_fails_only_after_its_abort_and_can_still_be_paid() {
+    let shop = Shop::new();
+    assert_eq!(shop.pay(PAID, "call").await, 502);
+    shop.an_hour_later().await;
+    assert_eq!(shop.pay(PAID, "call").await, 502);
+    assert_eq!((shop.recover("").await, books()), (1, vec![Booking::Open]));
+    shop.an_hour_later().await;
+    assert_eq!((shop.recover("").await, books()), (0, vec![Booking::Failed]));
+    assert_eq!(shop.pay(PAID, "").await, 201);
+    assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pending_charge_stays_unfinished_until_the_provider_decides() {
+    for (decision, status) in [(Decision::Paid, 201), (Decision::Declined, 402)] {
+        let shop = Shop::new();
+        for _attempt in 0..2 {
+            assert_eq!(shop.pay(PENDING, "").await, 502);
+            shop.an_hour_later().await;
+            assert_eq!((shop.recover("").await, books()), (1, vec![Booking::Open]));
+        }
+        CHARGES.with_borrow_mut(|charges| charges[0].1 = Some(decision));
+        assert_eq!((shop.recover("").await, books()), (0, vec![Booking::Decided(decision)]));
+        assert_eq!((shop.pay(PENDING, "").await.as_u16(), charges()), (status, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_abort_outside_of_the_task_spares_a_request_that_was_retried_since_the_list() {
+    for (is_retried, booking) in [(true, Booking::Open), (false, Booking::Failed)] {
+        let shop = Shop::new();
+        assert_eq!(shop.pay(PAID, "call").await, 502);
+        shop.an_hour_later().await;
+        let (id, listed) = shop.once.recovery().unfinished(1).await.unwrap()[0];
+        let search_began = Instant::now();
+        if is_retried {
+            assert_eq!(shop.pay(PAID, "answer").await, 502);
+        }
+        assert!(listed.idle_for() > 30 * MINUTE);
+        abort_by_hand(&shop, id, search_began).await.unwrap();
+        sleep(MINUTE).await;
+        let after_abort = books();
+        assert_eq!((shop.pay(PAID, "").await.as_u16(), charges()), (201, 1));
+        assert_eq!(after_abort, [booking]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_shops_send_the_same_reference_unless_one_names_its_service() {
+    for is_named in [false, true] {
+        let (first, mut second) = (Shop::new(), Shop::new());
+        if is_named {
+            second.once = second.once.service("second");
+        }
+        assert_eq!([first.pay(PAID, "").await, second.pay(PAID, "").await], [201, 201]);
+        assert_eq!(CHARGES.with_borrow(|charges| charges[0].0 != charges[1].0), is_named);
+    }
+}
+
+/// The README warns of this.
+#[tokio::test(start_paused = true)]
+async fn a_running_shop_that_adds_a_service_name_charges_a_retry_again() {
+    let mut shop = Shop::new();
+    assert_eq!(shop.pay(PAID, "").await, 201);
+    shop.once = shop.once.service("shop");
+    assert_eq!((shop.pay(PAID, "").await.as_u16(), charges()), (201, 2));
+}
