@@ -15,13 +15,14 @@ use super::entries::Alias;
 use super::identity::record_id::RecordId;
 use super::pending::PendingRecord;
 use super::settings::{Settings, Unfinished};
+use super::store::readable::{Damage, Readable};
 use super::store::record::unix_seconds;
 use super::store::{Attempt, Entry, Existing, KEEP_UNFINISHED, RecordStore, WriteResult};
 use super::warnings::NEEDS_TOKEN;
 use crate::BoxError;
 use crate::cause::root_cause;
 use crate::lock::{self, Access};
-use crate::store_call::{STORE_WAIT, in_time, within};
+use crate::store_call::{in_time, within};
 
 /// The pause between two passes of [`Recovery::run`], and its deadline for a list and for one request.
 const MINUTE: Duration = Duration::from_secs(60);
@@ -162,7 +163,8 @@ impl<T: RecordStore> Recovery<T> {
     ///
     /// The calls come one after the other, the oldest request first. The request is not locked yet, so that `recover`
     /// can skip those of other services. If a call fails, panics or takes more than a minute, the next pass repeats it, and
-    /// the other requests are still recovered. A pass with failures logs one warning.
+    /// the other requests are still recovered. A pass with failures logs one warning. So does a pass that finds damaged records in
+    /// `SqlRecords` or `RedisRecords`: it leaves them to an operator, and recovers the others.
     ///
     /// In these calls, [`abort`](LockedAttempt::abort) changes nothing until the latest attempt is `min_age` old too, because
     /// the call of a retry may still be on its way to the provider.
@@ -206,18 +208,26 @@ impl<T: RecordStore> Recovery<T> {
     /// Asks for longer lists until it has all requests that are old enough. A store has no other way to page, and requests
     /// that nobody settles must not hide newer ones.
     async fn all_unfinished(&self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        let (mut limit, mut listed) = (FIRST_LIMIT, self.list(FIRST_LIMIT, MINUTE).await?);
-        while listed.get(limit - 1).is_some_and(|(_, last)| self.is_old_enough(last.started_at)) {
+        let list = async |limit| {
+            let mut listed = Readable::of(within(MINUTE, self.store.unfinished(limit)).await)?;
+            listed.attempts.retain(|(_, attempt)| !Alias::is(attempt));
+            Ok::<_, BoxError>(listed)
+        };
+        let (mut limit, mut listed) = (FIRST_LIMIT, list(FIRST_LIMIT).await?);
+        while listed.has_reached(limit)
+            && listed.attempts.last().is_none_or(|(_, last)| self.is_old_enough(last.started_at))
+        {
             limit = limit.saturating_mul(4);
-            match self.list(limit, MINUTE).await {
+            match list(limit).await {
                 Ok(longer) => listed = longer,
                 Err(error) => {
-                    tracing::warn!(requests = listed.len(), error = %root_cause(&error), "the recovery could list only the oldest unfinished requests, and tries again in a minute");
+                    tracing::warn!(requests = listed.attempts.len(), error = %root_cause(&error), "the recovery could list only the oldest unfinished requests, and tries again in a minute");
                     break;
                 }
             }
         }
-        Ok(listed)
+        listed.damage.iter().for_each(Damage::warn);
+        Ok(listed.attempts)
     }
 
     /// Returns up to `limit` requests without a response, the oldest first. This includes requests that are still
@@ -230,21 +240,13 @@ impl<T: RecordStore> Recovery<T> {
     ///
     /// # Errors
     ///
-    /// An error of the store.
+    /// An error of the store, also if one of the records is damaged.
     ///
     /// # Cancel safety
     ///
     /// The future may be dropped at any time.
     pub async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        self.list(limit, STORE_WAIT).await
-    }
-
-    async fn list(
-        &self,
-        limit: usize,
-        wait: Duration,
-    ) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        let mut attempts = within(wait, self.store.unfinished(limit)).await?;
+        let mut attempts = in_time(self.store.unfinished(limit)).await?;
         attempts.retain(|(_, attempt)| !Alias::is(attempt));
         Ok(attempts)
     }
@@ -336,7 +338,8 @@ impl<T: fmt::Debug> fmt::Debug for Recovery<T> {
 /// An interrupted request whose lock is held. Duplicates of the request get a 423 meanwhile.
 ///
 /// Call [`complete`](Self::complete) if the work was done, or [`abort`](Self::abort) if it was not. Dropping this value
-/// releases the lock, and the request stays interrupted.
+/// releases the lock, and the request stays interrupted. Each request that these methods complete or abort is logged with its
+/// `id`, at the level INFO.
 #[must_use = "dropping this releases the lock"]
 pub struct LockedAttempt<T> {
     record: PendingRecord,
@@ -429,7 +432,24 @@ impl<T: RecordStore> LockedAttempt<T> {
         whole: Option<(Bytes, HeaderMap)>,
     ) -> Result<WriteResult, BoxError> {
         let record = self.record.finished(parts, whole);
-        let written = in_time(self.store.save(&self.record.id, record, self.record.token)).await?;
+        let written = in_time(self.store.save(&self.record.id, record, self.record.token)).await;
+        self.log_and_release(written, "completed", Some(parts.status.as_u16())).await
+    }
+
+    /// An aborted request leaves no record, so the log is its only trace.
+    async fn log_and_release(
+        self,
+        written: Result<WriteResult, BoxError>,
+        action: &str,
+        status: Option<u16>,
+    ) -> Result<WriteResult, BoxError> {
+        let id = self.record.id;
+        let written = written.inspect_err(|_| {
+            tracing::info!(%id, status, "the recovery may have {action} an interrupted request, but the store has not confirmed it");
+        })?;
+        if written == WriteResult::Stored {
+            tracing::info!(%id, status, "the recovery has {action} an interrupted request");
+        }
         self.guard.release().await;
         Ok(written)
     }
@@ -472,11 +492,10 @@ impl<T: RecordStore> LockedAttempt<T> {
     /// If the future is dropped, the attempt may or may not be removed.
     pub async fn abort(self) -> Result<WriteResult, BoxError> {
         let written = match self.may_abort {
-            true => in_time(self.store.abort(&self.record.id, self.record.token)).await?,
-            false => WriteResult::Superseded,
+            true => in_time(self.store.abort(&self.record.id, self.record.token)).await,
+            false => Ok(WriteResult::Superseded),
         };
-        self.guard.release().await;
-        Ok(written)
+        self.log_and_release(written, "aborted", None).await
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use axum::response::IntoResponse;
@@ -9,6 +10,8 @@ use axum::routing::post;
 use axum::{Json, Router};
 use http::StatusCode;
 use parking_lot::Mutex;
+use redlock_core::Redlock;
+use redlock_tests::{Log, own_process};
 use tokio::time::{sleep, timeout};
 use tower_redlock::idempotency::{
     Attempt, Existing, Fingerprint, IdempotencyLayer, MemoryRecords, PendingRecord, RecordId,
@@ -16,6 +19,7 @@ use tower_redlock::idempotency::{
 };
 
 use crate::support::text;
+use crate::test_store::TestStore;
 use crate::{Store, keyed, once, send};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -217,4 +221,36 @@ async fn a_response_that_is_too_large_leaves_the_request_unfinished() {
     let error = request.complete_with("too large").await.unwrap_err().to_string();
     assert!(error.contains("max_response_body"), "{error}");
     assert_eq!(send(&app, keyed("a"), "").await.status(), 409);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_request_that_a_recovery_completes_or_aborts_is_logged_with_its_id() {
+    own_process!();
+    let log = Log::listen(tracing::Level::INFO);
+    let store = Arc::new(TestStore::default());
+    let recovery = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).recovery();
+    let lock = async |number: usize| {
+        let id = format!("{number:064x}").parse().unwrap();
+        let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), 1, u64::MAX);
+        store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
+        recovery.lock(&id).await.unwrap().unwrap()
+    };
+    lock(0).await.complete_with(StatusCode::PAYMENT_REQUIRED).await.unwrap();
+    lock(1).await.complete_without_body(StatusCode::CREATED).await.unwrap();
+    lock(2).await.abort().await.unwrap();
+    store.lost_answers.store(2, Ordering::SeqCst);
+    lock(3).await.abort().await.unwrap_err();
+    lock(4).await.complete_with("paid").await.unwrap_err();
+    // These change nothing.
+    store.save_is_superseded.store(true, Ordering::SeqCst);
+    lock(5).await.complete_with("paid").await.unwrap();
+    drop(lock(6).await);
+
+    let expected =
+        ["status=402", "has completed", "has aborted", "may have aborted", "may have completed"];
+    let lines = log.lines("the recovery");
+    assert_eq!(lines.len(), expected.len(), "{lines:?}");
+    for (number, (line, expected)) in lines.iter().zip(expected).enumerate() {
+        assert!(line.contains(expected) && line.contains(&format!("id={number:064x}")), "{line}");
+    }
 }

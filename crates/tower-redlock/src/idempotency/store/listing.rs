@@ -4,7 +4,9 @@ use std::error::Error;
 use std::fmt;
 
 use super::Attempt;
+use super::readable::{Damage, Readable};
 use crate::BoxError;
+use crate::cause::root_cause;
 use crate::idempotency::identity::record_id::RecordId;
 
 /// For the program `redlock`, which shows an operator all that can be read.
@@ -20,33 +22,49 @@ pub struct Listing {
 impl Listing {
     /// Returns the attempts, unless a damaged record may be one more.
     pub(super) fn complete(self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
-        match self.damaged.into_iter().next() {
-            Some(damaged) => Err(damaged.into()),
-            None => Ok(self.attempts),
-        }
+        let Self { attempts, damaged } = self;
+        let records = damaged.len();
+        let Some(first) = damaged.into_iter().next() else { return Ok(attempts) };
+        let damage = Some(Damage { records, first: first.message.clone() });
+        Err(DamagedRecord { rest: Some(Box::new(Readable { attempts, damage })), ..first }.into())
     }
+}
+
+/// Returns the readable part of a list, if the error comes from [`Listing::complete`].
+pub(super) fn rest_of_list(error: &BoxError) -> Option<&Readable> {
+    root_cause(error).downcast_ref::<DamagedRecord>()?.rest.as_deref()
 }
 
 /// For the program `redlock`: the error for a record that a store has, and can't read.
 #[doc(hidden)]
-#[derive(Debug)]
 #[non_exhaustive]
 pub struct DamagedRecord {
     /// As it is stored, which may be the damage.
     pub id: String,
     /// Names the id, the cause and the next step.
     message: String,
+    /// The other records, if this is the error of a list.
+    rest: Option<Box<Readable>>,
 }
 
 impl DamagedRecord {
     pub(super) fn new(id: impl fmt::Display, message: String) -> Self {
-        Self { id: id.to_string(), message }
+        Self { id: id.to_string(), message, rest: None }
     }
 }
 
 impl fmt::Display for DamagedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
+    }
+}
+
+impl fmt::Debug for DamagedRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DamagedRecord")
+            .field("id", &self.id)
+            .field("message", &self.message)
+            .finish_non_exhaustive()
     }
 }
 

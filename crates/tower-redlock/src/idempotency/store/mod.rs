@@ -10,6 +10,7 @@ pub(super) mod listing;
 pub(super) mod memory;
 #[cfg(any(feature = "bb8-redis", feature = "sql"))]
 mod overdue;
+pub(super) mod readable;
 pub(super) mod record;
 #[cfg(feature = "bb8-redis")]
 pub(super) mod redis;

@@ -1,6 +1,7 @@
 //! Counts the requests that have been unfinished for so long that somebody has to settle them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::RecordStore;
 use super::cleanup::Cleanup;
+use super::readable::{Damage, Readable};
 use super::record::unix_seconds;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::metric::emit;
@@ -28,6 +30,8 @@ static BY_STORE: Mutex<BTreeMap<u64, Vec<RecordId>>> = Mutex::new(BTreeMap::new(
 pub(crate) struct Overdue {
     schedule: Mutex<Cleanup>,
     share: Arc<Share>,
+    /// The damage that the last count has found, so that only a change is logged.
+    damage: Arc<Mutex<Option<Damage>>>,
 }
 
 /// The key of one store in [`BY_STORE`].
@@ -39,9 +43,13 @@ impl Overdue {
     pub(crate) fn count_if_due(&self, store: &(impl RecordStore + Clone)) {
         self.schedule.lock().start_if_due(|| {
             let (store, share) = (store.clone(), Arc::clone(&self.share));
+            let known = Arc::clone(&self.damage);
             async move {
-                match in_time(store.unfinished(LIMIT)).await {
-                    Ok(attempts) => {
+                match Readable::of(in_time(store.unfinished(LIMIT)).await) {
+                    Ok(Readable { attempts, damage }) => {
+                        if mem::replace(&mut *known.lock(), damage.clone()) != damage {
+                            damage.iter().for_each(Damage::warn);
+                        }
                         let before = unix_seconds(Duration::ZERO).saturating_sub(MIN_AGE.as_secs());
                         let old =
                             attempts.iter().filter(|(_, attempt)| attempt.started_at < before);

@@ -188,7 +188,11 @@ where
     i64: Decode<'r, R::Database> + Type<R::Database>,
 {
     let is_read_only = row.try_get::<String, _>("read_only")? == "on";
-    let id = row.try_get::<Option<String>, _>("id")?;
+    let id = row.try_get::<Option<String>, _>("id").or_else(|error| {
+        // SQLite allows a blob in a text column. This spelling is no valid id, so the row counts as damaged.
+        let blob = row.try_get::<Vec<u8>, _>("id").map_err(|_| error);
+        blob.map(|blob| Some(format!("0x{:x}", base16ct::HexDisplay(&blob))))
+    })?;
     let decode = |id: &str| Ok::<_, BoxError>((id.parse()?, entry(row)?));
     let entry = id.map(|id| {
         decode(&id).map_err(|cause| {

@@ -1,0 +1,46 @@
+//! The list of unfinished requests for background tasks, which one damaged record must not stop.
+
+use super::Attempt;
+use crate::BoxError;
+use crate::idempotency::identity::record_id::RecordId;
+
+/// The unfinished requests whose records can be read.
+#[derive(Clone, Default)]
+pub(crate) struct Readable {
+    /// The oldest first.
+    pub(crate) attempts: Vec<(RecordId, Attempt)>,
+    pub(crate) damage: Option<Damage>,
+}
+
+/// The records that a list leaves out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Damage {
+    pub(super) records: usize,
+    /// The error message for the first of them.
+    pub(super) first: String,
+}
+
+impl Readable {
+    /// Converts the result of `RecordStore::unfinished`. Its error for a damaged record carries the rest of the list, so this
+    /// also works through a store that wraps another one.
+    pub(crate) fn of(listed: Result<Vec<(RecordId, Attempt)>, BoxError>) -> Result<Self, BoxError> {
+        #[cfg(any(feature = "bb8-redis", feature = "sql"))]
+        if let Err(error) = &listed
+            && let Some(rest) = super::listing::rest_of_list(error)
+        {
+            return Ok(rest.clone());
+        }
+        listed.map(|attempts| Self { attempts, damage: None })
+    }
+
+    /// Returns whether the store may have more requests than this list, in which damaged records count for the limit too.
+    pub(crate) fn has_reached(&self, limit: usize) -> bool {
+        self.attempts.len() + self.damage.as_ref().map_or(0, |damage| damage.records) >= limit
+    }
+}
+
+impl Damage {
+    pub(crate) fn warn(&self) {
+        tracing::warn!(damaged = self.records, error = %self.first, "damaged records are neither recovered nor counted as overdue: list them with `redlock records list`");
+    }
+}
