@@ -83,3 +83,46 @@ async fn connecting_logs_the_connection_limit_of_postgresql_and_goes_on_waiting(
     let (records, ()) = tokio::join!(SqlRecords::connect(&url), raises_the_limit);
     records.unwrap();
 }
+
+/// The parameter `host` sends each of these URLs to the socket of the test's own server.
+#[tokio::test]
+async fn the_error_of_a_mistyped_url_has_no_password_and_other_urls_are_unaffected() {
+    let (postgres, url) = at_its_limit().await;
+    let (_, socket) = url.split_once('?').unwrap();
+    assert!(socket.starts_with("host=/"), "{socket}");
+    let connect = async |url: &str| SqlRecords::connect(&format!("{url}&{socket}")).await;
+
+    let _ = postgres.run("CREATE DATABASE \"a:b@c\"");
+    connect("postgres:///a:b@c?user=redlock").await.unwrap();
+    for (url, code) in [
+        ("postgres://redlock:s3cret@localhost/missing?", "3D000"),
+        ("postgres:///missing?user=redlock&password=s3cret:@", "3D000"),
+        ("postgres://missing%40shop:s3cret@localhost/postgres?", "28000"),
+    ] {
+        let error = connect(url).await.unwrap_err();
+        assert_eq!(error.as_database_error().unwrap().code().unwrap(), code);
+        assert!(error.to_string().contains("missing"), "{error}");
+    }
+
+    let mut wrong = Vec::new();
+    for url in [
+        "postgres:app:s3cret@127.0.0.1/shop?user=redlock",
+        "postgres:/app:s3cret@127.0.0.1/shop?user=redlock",
+        "postgresql:///app:s3cret@127.0.0.1/shop?user=redlock",
+        "postgres:////app:s3cret@127.0.0.1/shop?user=redlock",
+        "postgres:/app:s3cret?@127.0.0.1/shop&user=redlock",
+        "postgres://localhost/app:s3cret@127.0.0.1/shop?user=redlock",
+        "postgres://app%3As3cret@localhost/shop?",
+        "postgres://app;s3cret@localhost/shop?",
+        "postgres://redlock@localhost/shop&password=s3cret?",
+        "postgres://localhost/shop?user=app:s3cret",
+        "postgres://localhost/shop?sslmode=disable?password=s3cret",
+    ] {
+        let error = connect(url).await.unwrap_err();
+        let text = format!("{error} {error:?}");
+        if text.contains("s3cret") || !text.contains("postgres://USER:PASSWORD@") {
+            wrong.push(error.to_string());
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}

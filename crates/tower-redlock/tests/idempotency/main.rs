@@ -15,6 +15,7 @@ mod fingerprints;
 mod first_requests;
 mod interrupted_requests;
 mod key_sources;
+mod lock_release;
 #[cfg(feature = "metrics")]
 mod metrics;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]

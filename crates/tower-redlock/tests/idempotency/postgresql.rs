@@ -302,3 +302,28 @@ async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_o
     assert!(!is_replayed(&send(&work.app(once(&own)), keyed("k"), "").await));
     assert_eq!(warnings().len(), 2);
 }
+
+#[tokio::test]
+async fn create_table_works_and_warns_for_a_user_who_cannot_read_the_catalog() {
+    own_process!();
+    let (log, server) = (Log::listen(Level::WARN), Postgres::start());
+    records(&server.url("postgres")).await;
+    let _ = server.run(
+        "CREATE ROLE app LOGIN; GRANT ALL ON idempotency_records TO app; \
+         CREATE SCHEMA billing AUTHORIZATION app; CREATE SCHEMA \"My.Shop\" AUTHORIZATION app; \
+         CREATE SCHEMA forbidden; REVOKE SELECT ON pg_class, pg_namespace FROM PUBLIC",
+    );
+    let url = server.url("postgres").replace("redlock@", "app@");
+    for (path, warnings) in [
+        ("public", 0),
+        ("forbidden,public", 0),
+        ("\"My.Shop\"", 0),
+        ("billing,forbidden,public,public", 1),
+        ("billing,\"My.Shop\",public", 2),
+    ] {
+        let records = records(&format!("{url}&options=-c%20search_path%3D{path}")).await;
+        assert_eq!(send(&Work::ungated().app(once(&records)), keyed("k"), "").await.status(), 201);
+        assert_eq!(log.lines("outside of the current schema").len(), warnings, "{path}");
+    }
+    assert_eq!(log.lines("My.Shop").len(), 1, "{}", log.text());
+}

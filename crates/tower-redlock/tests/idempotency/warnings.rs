@@ -116,3 +116,31 @@ async fn responses_that_are_too_large_are_logged_once_for_each_route() {
         assert_eq!(log.lines("`max_response_body`").len(), warnings, "{key}");
     }
 }
+
+#[tokio::test]
+async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_header() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let (layer, name) = (|| once(&Store::default()), http::HeaderName::from_static);
+    for (layer, header, expected) in [
+        (layer().key_field("id"), "id", 0),
+        (layer().key_header(name("x-put")).methods([http::Method::PUT]), "x-put", 0),
+        (layer().key_header(name("x-order")), "x-order", 1),
+        (layer().webhooks(EventId::header(name("webhook-id"))), "webhook-id", 1),
+        (layer().key_field("id"), "Idempotency-Key", 1),
+    ] {
+        let warnings = || log.lines("`IdempotencyLayer::methods`");
+        let (app, before) = (Work::ungated().app(layer), warnings().len());
+        send(app.clone(), Request::put("/")).await;
+        for method in ["GET", "POST"] {
+            send(app.clone(), Request::builder().method(method).header(header, "s3cret")).await;
+        }
+        assert_eq!(warnings().len(), before, "{header}");
+        for _ in 0..2 {
+            send(app.clone(), Request::put("/").header(header, "s3cret")).await;
+        }
+        assert_eq!(warnings().len(), before + expected, "{header}");
+        assert!(warnings()[before..].iter().all(|line| line.contains(header)), "{}", log.text());
+    }
+    assert!(!log.text().contains("s3cret"));
+}
