@@ -45,10 +45,11 @@ const CREATE: &str = concat!(
     "END IF; END $$"
 );
 
-/// Returns the schema of the table and the current schema, if the search path of PostgreSQL leads to the table in another one.
-const OTHER_SCHEMA: &str = "SELECT nspname::text, current_schema()::text \
-    FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace \
-    WHERE pg_class.oid = to_regclass('idempotency_records') AND nspname <> current_schema()";
+/// Returns the schema of the table and the current schema, if PostgreSQL's `search_path` finds the table outside of the current
+/// schema. It only calls functions, because a role may lack the permission to read catalog tables such as `pg_class`.
+const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text \
+    FROM unnest(current_schemas(false)) AS searched WHERE searched <> current_schema() \
+    AND to_regclass(quote_ident(searched) || '.idempotency_records') = to_regclass('idempotency_records')";
 
 /// A store in the table `idempotency_records` of SQLite (feature `sqlite`) or PostgreSQL (feature
 /// `postgres`).
