@@ -368,8 +368,12 @@ impl<T> IdempotencyLayer<T> {
 /// # Requests and their keys
 impl<T> IdempotencyLayer<T> {
     /// Applies the layer only to requests with these methods. Default: `POST` and `PATCH`, because the other methods
-    /// are safe or idempotent (RFC 9110, section 9.2). If a `PUT` or `DELETE` has an `Idempotency-Key` and its method
-    /// is not in this list, the key has no effect, and the layer logs one warning.
+    /// are safe or idempotent (RFC 9110, section 9.2). If a `PUT` or `DELETE` has a key and its method is not in this
+    /// list, the key has no effect.
+    ///
+    /// The layer warns once of such a key in `Idempotency-Key`, and in the header that you pass to [`key_header`](Self::key_header)
+    /// or [`webhooks`](Self::webhooks). It can't warn of a key from [`key_field`](Self::key_field), [`key_from`](Self::key_from) or
+    /// [`EventId::field`](super::EventId::field), because it does not read the bodies of these requests.
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         let methods = methods.into_iter().collect();
         self.set(|settings| settings.methods = methods)

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::mem;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use super::identity::record_id::RecordId;
 use super::outcome::Outcome;
 use super::store::record::{Record, unix_seconds};
 use super::warnings::Warnings;
-use crate::key::idempotency_key::HEADER;
+use crate::key::idempotency_key::{HEADER, Named};
 use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
 use crate::work::verdict::Excluded;
 
@@ -159,14 +159,19 @@ impl Settings {
         }
     }
 
-    /// Warns once about a request that the layer passes because of its method, although its client relies on a key.
+    /// Warns if a request has a key although its method is not in `methods`, because its client relies on that key.
+    /// A key in the body goes unnoticed, because the layer does not read the body of such a request.
     pub(super) fn warn_if_key_is_ignored(&self, parts: &Parts) {
-        static WARNED: Once = Once::new();
         let is_recorded_outside = parts.extensions.get::<RecordId>().is_some();
-        if !parts.method.is_safe() && parts.headers.contains_key(HEADER) && !is_recorded_outside {
-            WARNED.call_once(|| {
-                tracing::warn!(method = %parts.method, methods = ?self.methods, "the `Idempotency-Key` of a request is ignored because the layer does not apply to its method, so every retry is handled again: add the method to `IdempotencyLayer::methods`");
-            });
+        if parts.method.is_safe() || is_recorded_outside {
+            return;
+        }
+        let header = match &self.source {
+            KeySource::Header(name) if parts.headers.contains_key(name) => name.clone(),
+            _ => HEADER,
+        };
+        if parts.headers.contains_key(&header) && self.warnings.is_first_ignored_key(&header) {
+            tracing::warn!(method = %parts.method, methods = ?self.methods, "the {} of a request is ignored because the layer does not apply to its method, so every retry is handled again: add the method to `IdempotencyLayer::methods`", Named(&header));
         }
     }
 

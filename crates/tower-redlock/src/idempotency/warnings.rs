@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use http::StatusCode;
+use http::{HeaderName, StatusCode};
 use parking_lot::Mutex;
 
 use super::identity::record_id::RecordId;
@@ -33,6 +33,7 @@ struct Logged {
 enum Cause {
     NoCaller,
     CallerIsNone,
+    IgnoredKey(HeaderName),
     /// With the route, so that a handler that only reads does not hide one that charges.
     WaitedBeforeLock(Option<String>),
     Refused(RejectionKind, Option<StatusCode>),
@@ -46,6 +47,10 @@ enum Cause {
 impl Warnings {
     fn is_first(&self, cause: Cause) -> bool {
         self.0.lock().causes.insert(cause)
+    }
+
+    pub(super) fn is_first_ignored_key(&self, header: &HeaderName) -> bool {
+        self.is_first(Cause::IgnoredKey(header.clone()))
     }
 
     /// Returns whether this is the first refused retry of an interrupted request. A client may repeat it at any rate.
