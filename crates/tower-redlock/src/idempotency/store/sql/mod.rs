@@ -23,7 +23,7 @@ use self::row::now;
 use self::run::State;
 pub(crate) use self::run::is_refused;
 use self::statement::{Statement, StatementResult};
-use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory};
+use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory, without_password};
 use super::admission::Admission;
 use super::listing::Listing;
 use super::record::Record;
@@ -172,7 +172,8 @@ impl SqlRecords {
     ///
     /// # Errors
     ///
-    /// - An error of the database.
+    /// - An error of the database. If the URL looks mistyped, as with one slash after `postgres:`, the server's message may
+    ///   quote the password. The error is then an `Error::Configuration` that names only the reason.
     /// - A timeout, if PostgreSQL accepts no connection for 30 seconds. The log has the reason.
     /// - A missing driver, if the feature `sqlite` or `postgres` is not enabled, or the application has installed other
     ///   drivers.
@@ -198,9 +199,10 @@ impl SqlRecords {
             let options = options.test_before_acquire(false).idle_timeout(IDLE_TIMEOUT);
             let database: AnyConnectOptions = url.parse()?;
             let pool = Box::pin(options.connect_with(database.clone()));
-            Refusals::new(is_postgres(url)).wait_for(&database, pool).await
+            let pool = Refusals::new(is_postgres(url)).wait_for(&database, pool).await;
+            pool.map_err(pooler::explained).map_err(|error| without_password(error, &database))
         };
-        Ok(Self::new(pool.map_err(pooler::explained).map_err(connecting::explained)?))
+        Ok(Self::new(pool.map_err(connecting::explained)?))
     }
 
     /// Leaves expired records in the table, for example for an audit, until [`delete_expired`](Self::delete_expired) is

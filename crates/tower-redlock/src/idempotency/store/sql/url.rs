@@ -2,6 +2,9 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
+use sqlx::any::AnyConnectOptions;
+
 pub(super) fn is_postgres(url: &str) -> bool {
     url.starts_with("postgres")
 }
@@ -23,6 +26,43 @@ pub(super) fn created_if_missing(url: &str) -> Cow<'_, str> {
         }
         Some(_) => format!("{url}&mode=rwc").into(),
     }
+}
+
+/// Replaces a connection error that may quote the password of a mistyped URL.
+///
+/// PostgreSQL and SQLx quote the user, the database or a parameter that they refuse, and a typo can move the password there.
+/// In `postgres:/app:secret@host/shop`, all after the first slash is the name of the database. The errors of other URLs stay
+/// unchanged, because applications match on their codes.
+pub(super) fn without_password(error: sqlx::Error, options: &AnyConnectOptions) -> sqlx::Error {
+    let url = &options.database_url;
+    // A correct name seldom has a delimiter of URLs, except for users such as `app@server`.
+    let is_odd_user = |name: &str| name.contains([':', ';', '=', ' ']);
+    let is_odd_database = |name: &str| name.contains([':', ';', '=', '@']);
+    let has_odd_name = is_odd_user(&percent_decode_str(url.username()).decode_utf8_lossy())
+        || is_odd_database(&percent_decode_str(url.path()).decode_utf8_lossy());
+    let has_odd_parameter = url.query_pairs().any(|(name, value)| match &*name {
+        "user" => is_odd_user(&value),
+        "dbname" => is_odd_database(&value),
+        _ => value.to_ascii_lowercase().contains("password="),
+    });
+    let cause = match &error {
+        sqlx::Error::Database(refusal) if has_odd_name || has_odd_parameter => {
+            match refusal.code().as_deref().unwrap_or_default() {
+                "28000" | "28P01" => {
+                    "the server has refused the user, the password or this client's address".into()
+                }
+                "3D000" => "the database does not exist".into(),
+                code => format!("the server has refused the connection with the code {code}"),
+            }
+        }
+        sqlx::Error::Configuration(_) if has_odd_parameter => "the URL is invalid".into(),
+        _ => return error,
+    };
+    let fix = format!(
+        "{cause} (the details are hidden, because the URL looks mistyped and they may quote its password): write the URL as \
+         postgres://USER:PASSWORD@HOST:PORT/DATABASE?NAME=VALUE"
+    );
+    sqlx::Error::Configuration(fix.into())
 }
 
 #[cfg(test)]
