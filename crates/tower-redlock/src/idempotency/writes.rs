@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -44,7 +45,7 @@ pub(super) async fn begin_in_time<T: RecordStore>(
     // Not for all of `LATE_WAIT`: the handler has not run, so a retry should soon try another connection.
     let begins = (Arc::clone(store), record.clone(), scope.keep_until_dropped(TRY_WAIT));
     scope.detached().spawn(async move {
-        let (store, record, _locked) = begins;
+        let (store, record, locked) = begins;
         // An attempt that was not found before belongs to a request that holds the lock as well.
         let existing = if record.earlier.is_some() { Existing::Replace } else { Existing::Keep };
         let (id, attempt, token) = (&record.id, record.attempt(), record.token);
@@ -63,7 +64,8 @@ pub(super) async fn begin_in_time<T: RecordStore>(
         };
         // The key stays locked until the request has read the answer. If it ends before, until the attempt is removed.
         let (reader, is_read) = oneshot::channel();
-        _ = answer.send((begun, reader));
+        let locked = Arc::new(Mutex::new(Some(locked)));
+        _ = answer.send((begun, reader, Arc::clone(&locked)));
         if is_read.await.is_err() {
             abort_late(&*store, &record, late).await;
         }
@@ -77,7 +79,10 @@ pub(super) async fn begin_in_time<T: RecordStore>(
         }
     };
     let begun = match answer {
-        Ok((begun, reader)) => {
+        Ok((begun, reader, locked)) => {
+            // Ends the write here, because a busy runtime may not poll the task again before the request ends. The lock would
+            // then be released in the background, and an immediate retry would get a 423.
+            *locked.lock() = None;
             _ = reader.send(());
             begun
         }
