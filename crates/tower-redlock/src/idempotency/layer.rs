@@ -686,7 +686,8 @@ impl<T> IdempotencyLayer<T> {
     }
 
     /// Limits the size of the stored response body in bytes. A larger response is sent in full, but only its status is
-    /// stored. Duplicates are then answered with 410 (RFC 9110, section 15.5.11) and not handled. Default: 1 MiB.
+    /// stored. Duplicates are then answered with 410 (RFC 9110, section 15.5.11) and not handled. An HTTP webhook gets
+    /// the stored status with an empty body instead. Default: 1 MiB.
     pub fn max_response_body(self, bytes: usize) -> Self {
         self.set(|settings| settings.max_response_body = bytes)
     }

@@ -33,7 +33,9 @@ impl PendingRecord {
     ///
     /// The body is stored if its length is known and at most
     /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise only the status is stored,
-    /// and duplicates get a 410. The response is stored as the handler passes it here. So if layers between the
+    /// and duplicates get a 410, or that status if they are HTTP webhooks.
+    ///
+    /// The response is stored as the handler passes it here. So if layers between the
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]

@@ -82,7 +82,7 @@ impl Warnings {
         status: StatusCode,
         error: Option<&BoxError>,
     ) {
-        const TEXT: &str = "only the status of this response is stored, because its body has failed or exceeds `max_response_body` or `max_response_wait`; duplicates get a 410";
+        const TEXT: &str = "only the status of this response is stored, because its body has failed or exceeds `max_response_body` or `max_response_wait`; duplicates get a 410, or that status with an empty body if they are HTTP webhooks";
         let is_first = self.is_first(Cause::WithoutBody(route.map(str::to_owned), error.is_some()));
         let error = error.map(|error| tracing::field::display(root_cause(error)));
         match is_first {

@@ -106,7 +106,8 @@ impl MemoryRecords {
     }
 
     /// Limits the total size of the records in bytes, counting 512 bytes of overhead for each record. A response that
-    /// is larger than the whole limit is stored without its body, and duplicates get a 410. The minimum is 512.
+    /// is larger than the whole limit is stored without its body, and duplicates get a 410, or the stored status if they
+    /// are HTTP webhooks. The minimum is 512.
     /// Default: 64 MiB.
     #[must_use]
     pub fn max_bytes(self, bytes: usize) -> Self {

@@ -24,7 +24,8 @@ pub struct Record {
     pub status: StatusCode,
     /// The headers of the response, except credentials and headers that belong to a connection.
     pub headers: HeaderMap,
-    /// The body of the response. `None` if the body was too large, too slow or failed. Duplicates then get a 410.
+    /// The body of the response. `None` if the body was too large, too slow or failed. Duplicates then get a 410, or
+    /// the status with an empty body if they are HTTP webhooks.
     pub body: Option<Bytes>,
     /// The trailers of the response.
     pub trailers: HeaderMap,
