@@ -105,7 +105,7 @@ pub mod without_caller {}
 pub mod overload {}
 
 /// See [`client`].
-#[deprecated(note = "read `tower_redlock::guide::client`")]
+#[deprecated(since = "0.2.1", note = "read `tower_redlock::guide::client`")]
 pub mod payment_apis {}
 
 /// [sharing]: crate::guide::keys#sharing-a-key

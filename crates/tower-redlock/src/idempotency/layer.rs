@@ -353,6 +353,7 @@ impl<T> IdempotencyLayer<T> {
     /// is unique across tenants. In a running service this changes the names of the callers, so follow the steps that
     /// [`caller`](Self::caller) gives for such a change. To separate the locks of tenants, use [`RedlockLayer::tenant`].
     #[deprecated(
+        since = "0.2.2",
         note = "use `caller`, which finds the same records; `tenant` replaces an earlier `caller`, so the users of one \
                 tenant get each other's responses"
     )]
