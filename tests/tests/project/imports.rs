@@ -66,7 +66,7 @@ const IDEMPOTENCY: &[Module<'_>] = &[
     ("recovery", ALL_BELOW),
     ("transaction", "pending, store"),
     ("writes", "pending, settings, store, identity"),
-    ("entries", ALL_BELOW),
+    ("record_ids", ALL_BELOW),
     ("pending", "settings, store, identity"),
     ("settings", ALL_BELOW),
     ("warnings", "identity"),

@@ -172,11 +172,11 @@
 //! | The service has no route for the path, for example on an old instance during a deployment. | The 404 is not stored, so another instance can handle the retry. A 404 from a handler below `Router::nest_service` is not stored either. A 405 is stored, so deploy a new method before clients use it. |
 
 mod body;
-mod entries;
 mod identity;
 mod layer;
 mod outcome;
 mod pending;
+mod record_ids;
 mod recorder;
 mod recovery;
 mod service;

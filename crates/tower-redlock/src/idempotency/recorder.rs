@@ -13,10 +13,10 @@ use tower_service::Service;
 
 use super::EXPIRES_IN;
 use super::body::BufferedBody;
-use super::entries::{Entries, Identity};
 use super::identity::credentials::Owner;
 use super::outcome::Outcome;
 use super::pending::PendingRecord;
+use super::record_ids::{Identity, RecordIds};
 use super::settings::{Settings, Unfinished};
 use super::store::record::publish_expiry;
 use super::store::{Attempt, Begun, Entry, RecordStore, WriteResult};
@@ -41,7 +41,7 @@ pub(super) struct Recorder<S, T> {
 #[derive(Clone)]
 pub(super) struct Recording {
     pub(super) settings: Arc<Settings>,
-    pub(super) entries: Entries,
+    pub(super) record_ids: RecordIds,
     /// The store had no entry before the lock was acquired.
     pub(super) is_new: bool,
     /// The handler has begun, and its attempt was not removed.
@@ -82,8 +82,8 @@ where
                 }
                 ControlFlow::Break(response) => Ok(response),
             };
-            let Recording { settings, entries, may_have_worked, scope, .. } = recording;
-            entries.end(&*store, may_have_worked, settings.on_unfinished, &scope).await;
+            let Recording { settings, record_ids, may_have_worked, scope, .. } = recording;
+            record_ids.end(&*store, may_have_worked, settings.on_unfinished, &scope).await;
             response
         })
     }
@@ -96,11 +96,11 @@ impl Recording {
         store: &Arc<T>,
     ) -> Step<B, (Identity, PendingRecord)> {
         // Before the rules are chosen, because the first lookup may have chosen the others.
-        let is_new = self.is_new && self.entries.is_one();
+        let is_new = self.is_new && self.record_ids.is_one();
         let identity;
-        (identity, self.entries) =
-            available(&self.settings, self.entries.identify(&**store).await)?;
-        let Self { settings, entries, work, scope, .. } = &*self;
+        (identity, self.record_ids) =
+            available(&self.settings, self.record_ids.identify(&**store).await)?;
+        let Self { settings, record_ids, work, scope, .. } = &*self;
         let Identity { id, fingerprint, owner, .. } = identity;
         let token = scope.token(&id.lock_key());
         let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
@@ -131,7 +131,7 @@ impl Recording {
         {
             return refuse(settings, refusal);
         }
-        let rest = match entries.before_attempt(&**store, &record, scope).await {
+        let rest = match record_ids.before_attempt(&**store, &record, scope).await {
             Ok(rest) => rest,
             Err(rejection) => return refuse(settings, rejection),
         };
@@ -168,7 +168,7 @@ impl Recording {
     /// Remembers that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
     fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
         publish_expiry(expires_at, response);
-        if self.entries.is_one() {
+        if self.record_ids.is_one() {
             self.scope.release_in_background();
         }
     }

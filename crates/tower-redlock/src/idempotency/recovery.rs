@@ -11,9 +11,9 @@ use http::{HeaderMap, Response, StatusCode, response};
 use redlock_core::{Guard, Lease};
 use tokio::time::sleep;
 
-use super::entries::Alias;
 use super::identity::record_id::RecordId;
 use super::pending::PendingRecord;
+use super::record_ids::Alias;
 use super::settings::{Settings, Unfinished};
 use super::store::readable::{Damage, Readable};
 use super::store::record::unix_seconds;

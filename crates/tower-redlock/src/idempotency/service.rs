@@ -12,8 +12,8 @@ use http_body::Body;
 use tower_service::Service;
 
 use super::body::{BufferedBody, ResponseBody};
-use super::entries::{Entries, Identity};
 use super::identity::record_id::RecordId;
+use super::record_ids::{Identity, RecordIds};
 use super::recorder::{Recorder, Recording, replay};
 use super::settings::Settings;
 use super::store::admission::Turn;
@@ -103,8 +103,8 @@ where
                     Err(rejection) => return rejected(rejection),
                 },
             };
-            let entries = Entries::new(ids, &settings, &parts, &bytes);
-            let (identity, found) = match look_up(&*store, entries, bytes.len()).await {
+            let record_ids = RecordIds::new(ids, &settings, &parts, &bytes);
+            let (identity, found) = match look_up(&*store, record_ids, bytes.len()).await {
                 Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
@@ -114,7 +114,7 @@ where
                 ControlFlow::Continue(attempt) => attempt.is_none(),
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
-            let keys = entries.lock_keys();
+            let keys = record_ids.lock_keys();
             let work = Work::new(settings.responder.refuses_with_503(), parts.extensions.get());
             parts.extensions.insert(work.clone());
             // `Recorder` sets the final id.
@@ -126,7 +126,7 @@ where
                 let scope = scope.clone();
                 let settings = Arc::clone(&settings);
                 let recording =
-                    Recording { settings, entries, is_new, may_have_worked: false, work, scope };
+                    Recording { settings, record_ids, is_new, may_have_worked: false, work, scope };
                 Recorder { inner, store, recording }
             })
             .await?;
@@ -150,14 +150,14 @@ where
 /// Returns the identity and the entry of a request. These are the only calls that wait for admission.
 async fn look_up(
     store: &impl RecordStore,
-    entries: Entries,
+    record_ids: RecordIds,
     body_bytes: usize,
 ) -> Result<(Identity, Option<Entry>), BoxError> {
     let mut turn = match store.admission() {
         Some(admission) => Some(admission.turn(body_bytes).await?),
         None => None,
     };
-    let (identity, _) = entries.identify(store).await?;
+    let (identity, _) = record_ids.identify(store).await?;
     turn.iter_mut().for_each(Turn::begin_last_lookup);
     let found = in_time(store.peek(&identity.id)).await?;
     turn.into_iter().for_each(Turn::answered);

@@ -119,7 +119,7 @@ impl Alias {
             Ok::<_, BoxError>(())
         };
         if let Err(error) = in_time(ended).await {
-            tracing::debug!(id = %self.0, %error, "the store could not update the second record by which a retry with a new token finds this request, so it stays longer than the first");
+            tracing::debug!(target: "tower_redlock::idempotency::entries::alias", id = %self.0, %error, "the store could not update the second record by which a retry with a new token finds this request, so it stays longer than the first");
         }
     }
 }

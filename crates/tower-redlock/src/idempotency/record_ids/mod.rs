@@ -12,7 +12,7 @@ use http::request::Parts;
 use redlock_core::Key;
 
 pub(super) use self::alias::Alias;
-pub(super) use self::request::Entries;
+pub(super) use self::request::RecordIds;
 use super::identity::caller::{Caller, Callers};
 use super::identity::credentials::Owner;
 use super::identity::fingerprint::Fingerprint;
@@ -197,7 +197,7 @@ impl Identities {
         };
         if let Err(error) = in_time(copied).await {
             let id = as_sent.id;
-            tracing::warn!(%id, %error, "the store could not save a second copy of the response, so a retry that spells its headers differently (`bearer` for `Bearer`) may be handled again: check the store");
+            tracing::warn!(target: "tower_redlock::idempotency::entries", %id, %error, "the store could not save a second copy of the response, so a retry that spells its headers differently (`bearer` for `Bearer`) may be handled again: check the store");
         }
     }
 }

@@ -127,6 +127,6 @@ impl Settings {
 fn warn_about_two_layers() {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
-        tracing::warn!("a request has passed two `IdempotencyLayer`s, so the settings and the store of the inner layer are ignored: add only one of them to each route");
+        tracing::warn!(target: "tower_redlock::idempotency::entries::matching", "a request has passed two `IdempotencyLayer`s, so the settings and the store of the inner layer are ignored: add only one of them to each route");
     });
 }

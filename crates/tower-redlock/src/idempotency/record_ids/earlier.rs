@@ -114,7 +114,7 @@ impl EarlierRules {
             Ok::<_, BoxError>(())
         };
         if let Err(error) = in_time(ended).await {
-            tracing::debug!(id = %named, %error, "the store could not copy the response for instances without `caller`, so they refuse its retries");
+            tracing::debug!(target: "tower_redlock::idempotency::entries::earlier", id = %named, %error, "the store could not copy the response for instances without `caller`, so they refuse its retries");
         }
         self.0.end(store, policy, scope).await;
     }

@@ -17,7 +17,7 @@ use crate::lock::LockScope;
 use crate::rejection::Rejection;
 
 #[derive(Clone, Copy, Debug)]
-pub(in crate::idempotency) struct Entries {
+pub(in crate::idempotency) struct RecordIds {
     identities: Identities,
     /// `None` unless the request needs a stand-in for instances that do not name its caller.
     earlier: Option<EarlierRules>,
@@ -27,7 +27,7 @@ pub(in crate::idempotency) struct Entries {
 #[must_use]
 pub(in crate::idempotency) struct AfterAttempt(Option<(Alias, Existing)>);
 
-impl Entries {
+impl RecordIds {
     pub(in crate::idempotency) fn new(
         (ids, earlier): (Ids, Option<Ids>),
         settings: &Settings,
