@@ -343,7 +343,7 @@ impl<T> IdempotencyLayer<T> {
     /// # Ok(()) }
     /// ```
     pub fn previously_without_caller(self) -> Self {
-        self.set(|settings| settings.has_earlier_rules = true)
+        self.set(|settings| settings.has_legacy_ids = true)
     }
 
     /// Another name for [`caller`](Self::caller). Both find the same records.

@@ -95,7 +95,7 @@ pub(super) struct Settings {
     pub(super) service: Arc<str>,
     pub(super) callers: Callers,
     /// The layer has handled requests before it named their callers.
-    pub(super) has_earlier_rules: bool,
+    pub(super) has_legacy_ids: bool,
     pub(super) is_for_webhooks: bool,
     pub(super) source: KeySource,
     pub(super) methods: Arc<[Method]>,
@@ -123,7 +123,7 @@ impl Default for Settings {
         Self {
             service: "".into(),
             callers: Callers::Credentials,
-            has_earlier_rules: false,
+            has_legacy_ids: false,
             is_for_webhooks: false,
             source: KeySource::default(),
             methods: [Method::POST, Method::PATCH].into(),

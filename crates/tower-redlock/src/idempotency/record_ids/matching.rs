@@ -44,14 +44,13 @@ impl Settings {
             return Err(Rejection::bad_idempotency_key(&short.into()));
         }
         let ids = Ids::new(self, &self.callers, parts, &key)?;
-        let earlier = match self.earlier_callers() {
+        let legacy = match self.legacy_callers() {
             Some(callers) if !ids.is_guessed() => {
                 Ids::new(self, &callers, parts, &key)?.unless_same_as(&ids)
             }
             _ => None,
         };
-        let is_own =
-            |id: &RecordId| ids.contains(id) || earlier.is_some_and(|ids| ids.contains(id));
+        let is_own = |id: &RecordId| ids.contains(id) || legacy.is_some_and(|ids| ids.contains(id));
         // A request that has this id already is recorded by a layer around this one.
         if !parts.extensions.get::<RecordId>().is_some_and(is_own) {
             match self.callers {
@@ -59,7 +58,7 @@ impl Settings {
                 _ if ids.is_guessed() => self.warnings.caller_is_none(),
                 _ => {}
             }
-            return Ok(Some((ids, earlier)));
+            return Ok(Some((ids, legacy)));
         }
         let record = parts.extensions.get::<PendingRecord>();
         // The settings for gRPC are made for each request.
@@ -72,8 +71,8 @@ impl Settings {
     }
 
     /// Returns the callers that the layer had before it named them.
-    fn earlier_callers(&self) -> Option<Callers> {
-        self.has_earlier_rules.then_some(match self.callers {
+    fn legacy_callers(&self) -> Option<Callers> {
+        self.has_legacy_ids.then_some(match self.callers {
             Callers::Named(_) | Callers::Shared if self.is_for_webhooks => Callers::Anonymous,
             _ => Callers::Credentials,
         })
@@ -104,13 +103,13 @@ impl Settings {
     /// Returns the rejection of a request that repeats an interrupted attempt, unless its handler may run.
     pub(in crate::idempotency) fn refusal(
         &self,
-        earlier: Attempt,
+        interrupted: Attempt,
         request: &Identity,
     ) -> Option<Rejection> {
         // An instance that names its callers has begun the request, under another id.
-        let named = Alias::leads_to(&earlier);
+        let named = Alias::leads_to(&interrupted);
         if named.is_none() || !self.compares_requests {
-            let mismatch = self.mismatch(request, earlier.fingerprint, None);
+            let mismatch = self.mismatch(request, interrupted.fingerprint, None);
             if mismatch.is_some() || self.on_unfinished != Unfinished::Refuse {
                 return mismatch;
             }

@@ -1,7 +1,7 @@
 //! The ids and fingerprints under which the store may have a request.
 
 mod alias;
-mod earlier;
+mod legacy;
 mod matching;
 mod request;
 

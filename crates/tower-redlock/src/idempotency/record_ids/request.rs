@@ -1,13 +1,13 @@
 //! All records of one request. A caller that the application has always named has a single one, and none of these steps
 //! calls the store for it. A guessed caller may have an [`Alias`], and a caller that was added later has
-//! [stand-ins](EarlierRules).
+//! [stand-ins](LegacyIds).
 
 use bytes::Bytes;
 use http::request::Parts;
 use redlock_core::Key;
 
 use super::alias::{Alias, Earlier};
-use super::earlier::EarlierRules;
+use super::legacy::LegacyIds;
 use super::{Identities, Identity, Ids};
 use crate::BoxError;
 use crate::idempotency::pending::PendingRecord;
@@ -20,7 +20,7 @@ use crate::rejection::Rejection;
 pub(in crate::idempotency) struct RecordIds {
     identities: Identities,
     /// `None` unless the request needs a stand-in for instances that do not name its caller.
-    earlier: Option<EarlierRules>,
+    legacy: Option<LegacyIds>,
 }
 
 /// What is left to store after the attempt, so that a request that finds the alias finds the attempt too.
@@ -29,23 +29,23 @@ pub(in crate::idempotency) struct AfterAttempt(Option<(Alias, Existing)>);
 
 impl RecordIds {
     pub(in crate::idempotency) fn new(
-        (ids, earlier): (Ids, Option<Ids>),
+        (ids, legacy): (Ids, Option<Ids>),
         settings: &Settings,
         parts: &Parts,
         body: &Bytes,
     ) -> Self {
         let identities = |ids| Identities::new(ids, settings, parts, body);
-        Self { identities: identities(ids), earlier: earlier.map(identities).map(EarlierRules) }
+        Self { identities: identities(ids), legacy: legacy.map(identities).map(LegacyIds) }
     }
 
     /// Returns whether the request has a single record, and a single lock.
     pub(in crate::idempotency) fn is_one(&self) -> bool {
-        self.identities.is_one() && self.earlier.is_none()
+        self.identities.is_one() && self.legacy.is_none()
     }
 
     pub(in crate::idempotency) fn lock_keys(&self) -> Vec<Key> {
         let mut keys = self.identities.lock_keys();
-        keys.extend(self.earlier.iter().flat_map(|earlier| earlier.0.lock_keys()));
+        keys.extend(self.legacy.iter().flat_map(|legacy| legacy.0.lock_keys()));
         keys
     }
 
@@ -54,9 +54,9 @@ impl RecordIds {
         self,
         store: &impl RecordStore,
     ) -> Result<(Identity, Self), BoxError> {
-        let chosen = match self.earlier {
-            Some(earlier) if earlier.apply(store, self.identities.id()).await? => {
-                Self { identities: earlier.0, earlier: None }
+        let chosen = match self.legacy {
+            Some(legacy) if legacy.has_request(store, self.identities.id()).await? => {
+                Self { identities: legacy.0, legacy: None }
             }
             _ => self,
         };
@@ -74,8 +74,8 @@ impl RecordIds {
             Some(alias) => free(alias, store, record).await?.map(|existing| (alias, existing)),
             None => None,
         };
-        if let Some(earlier) = self.earlier {
-            earlier.begin(store, record, scope).await?;
+        if let Some(legacy) = self.legacy {
+            legacy.store_stand_in(store, record, scope).await?;
         }
         Ok(AfterAttempt(alias))
     }
@@ -90,10 +90,10 @@ impl RecordIds {
         scope: &LockScope,
     ) {
         self.identities.end(store, policy, scope).await;
-        if let Some(earlier) = self.earlier {
+        if let Some(legacy) = self.legacy {
             // This policy stores no attempt, so a slow store may still be saving the response.
             let may_be_saving = may_have_worked && policy == Unfinished::Rerun;
-            earlier.end(store, self.identities.id(), may_be_saving, policy, scope).await;
+            legacy.finish_stand_in(store, self.identities.id(), may_be_saving, policy, scope).await;
         }
     }
 }
@@ -121,8 +121,8 @@ async fn free(
         Earlier::Finished => Err(Rejection::other_credentials()),
         // Refused even with `PassToHandler`, because the handler would get another id, and could not look up the
         // earlier work.
-        Earlier::Interrupted(earlier) => {
-            record.settings.warnings.interrupted(earlier);
+        Earlier::Interrupted(first) => {
+            record.settings.warnings.interrupted(first);
             // Without the id, because the token that has led to it is not verified.
             Err(Rejection::outcome_unknown())
         }

@@ -45,7 +45,7 @@ pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 /// replay the response. The note is needed because 0.2.1 has stored such fingerprints also for users with cookies.
 const OF_GUEST: &str = "guest";
 
-/// The note of the response to a named caller, under the id that its request had [earlier](crate::idempotency::record_ids::earlier).
+/// The note of the response to a named caller, under the id that its request had [earlier](crate::idempotency::record_ids::legacy).
 pub(crate) const COPY: &str = "copy";
 
 pub(crate) fn has_note(record: &HeaderMap, note: &str) -> bool {

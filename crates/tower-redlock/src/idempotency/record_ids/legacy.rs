@@ -22,11 +22,11 @@ use crate::store_call::in_time;
 
 /// The identities that a request had before the layer named its caller.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::idempotency) struct EarlierRules(pub(in crate::idempotency) Identities);
+pub(in crate::idempotency) struct LegacyIds(pub(in crate::idempotency) Identities);
 
-impl EarlierRules {
+impl LegacyIds {
     /// Returns whether the request may have begun under these rules. `named` is its new id.
-    pub(in crate::idempotency) async fn apply(
+    pub(in crate::idempotency) async fn has_request(
         self,
         store: &impl RecordStore,
         named: RecordId,
@@ -54,7 +54,7 @@ impl EarlierRules {
 
     /// Stores the stand-in, before the attempt. After a crash between the two in the other order, both ids could be
     /// continued.
-    pub(in crate::idempotency) async fn begin(
+    pub(in crate::idempotency) async fn store_stand_in(
         self,
         store: &impl RecordStore,
         record: &PendingRecord,
@@ -87,7 +87,7 @@ impl EarlierRules {
 
     /// Replaces the stand-in with a copy of the response, or removes it if the request did no work. After a failure it
     /// stays, which is safe.
-    pub(in crate::idempotency) async fn end(
+    pub(in crate::idempotency) async fn finish_stand_in(
         self,
         store: &impl RecordStore,
         named: RecordId,
@@ -96,19 +96,19 @@ impl EarlierRules {
         scope: &LockScope,
     ) {
         let ended = async {
-            let earlier = self.0.stored(store).await?;
-            let token = scope.token(&earlier.id.lock_key());
-            match store.find(&earlier.id).await? {
+            let legacy = self.0.stored(store).await?;
+            let token = scope.token(&legacy.id.lock_key());
+            match store.find(&legacy.id).await? {
                 Some(Entry::Unfinished(alias)) if target(alias.fingerprint) == named => {}
                 _ => return Ok(()),
             }
             match store.find(&named).await? {
                 Some(Entry::Finished(mut copy)) => {
-                    copy.fingerprint = earlier.fingerprint;
+                    copy.fingerprint = legacy.fingerprint;
                     copy.headers.insert(NOTE, HeaderValue::from_static(COPY));
-                    store.save(&earlier.id, copy, token).await?;
+                    store.save(&legacy.id, copy, token).await?;
                 }
-                None if !may_be_saving => _ = store.abort(&earlier.id, token).await?,
+                None if !may_be_saving => _ = store.abort(&legacy.id, token).await?,
                 _ => {}
             }
             Ok::<_, BoxError>(())
