@@ -28,7 +28,7 @@ const ALIAS_START: u64 = 253_402_300_799;
 pub(in crate::idempotency) struct Alias(pub(in crate::idempotency) RecordId);
 
 /// The earlier request of the same subject with the same key.
-pub(in crate::idempotency) enum Earlier {
+pub(in crate::idempotency) enum FirstRequest {
     /// No earlier request with other credentials may have done work. The value says how to store the alias, and is
     /// `None` if the alias is already stored.
     None(Option<Existing>),
@@ -56,21 +56,21 @@ impl Alias {
         self,
         store: &impl RecordStore,
         own: RecordId,
-    ) -> Result<Earlier, BoxError> {
+    ) -> Result<FirstRequest, BoxError> {
         let id = match in_time(store.find(&self.0)).await? {
-            None => return Ok(Earlier::None(Some(Existing::Keep))),
+            None => return Ok(FirstRequest::None(Some(Existing::Keep))),
             Some(Entry::Finished(alias)) if target(alias.fingerprint) == own => {
-                return Ok(Earlier::None(None));
+                return Ok(FirstRequest::None(None));
             }
-            Some(Entry::Finished(_)) => return Ok(Earlier::Finished),
+            Some(Entry::Finished(_)) => return Ok(FirstRequest::Finished),
             Some(Entry::Unfinished(alias)) => target(alias.fingerprint),
         };
         Ok(match in_time(store.find(&id)).await? {
-            Some(Entry::Finished(record)) if may_have_worked(&record) => Earlier::Finished,
+            Some(Entry::Finished(record)) if may_have_worked(&record) => FirstRequest::Finished,
             Some(Entry::Unfinished(attempt)) if id != own => {
-                Earlier::Interrupted(Self::leads_to(&attempt).unwrap_or(id))
+                FirstRequest::Interrupted(Self::leads_to(&attempt).unwrap_or(id))
             }
-            _ => Earlier::None(Some(Existing::Replace)),
+            _ => FirstRequest::None(Some(Existing::Replace)),
         })
     }
 

@@ -9,7 +9,7 @@
 use http::HeaderValue;
 
 use super::Identities;
-use super::alias::{Alias, Earlier, may_have_worked, target};
+use super::alias::{Alias, FirstRequest, may_have_worked, target};
 use crate::BoxError;
 use crate::idempotency::identity::credentials::{COPY, NOTE, has_note, is_unauthenticated};
 use crate::idempotency::identity::record_id::RecordId;
@@ -77,7 +77,7 @@ impl LegacyIds {
             Alias(id).begin(store, record.id, record, existing, scope).await?;
         }
         if let Some(alias) = self.0.alias
-            && let Earlier::None(Some(existing)) =
+            && let FirstRequest::None(Some(existing)) =
                 alias.find(store, id).await.map_err(Rejection::records_unavailable)?
         {
             alias.begin(store, id, record, existing, scope).await?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use redlock_core::Key;
 
-use super::alias::{Alias, Earlier};
+use super::alias::{Alias, FirstRequest};
 use super::legacy::LegacyIds;
 use super::{Identities, Identity, Ids};
 use crate::BoxError;
@@ -117,11 +117,11 @@ async fn free(
     record: &PendingRecord,
 ) -> Result<Option<Existing>, Rejection> {
     match alias.find(store, record.id).await.map_err(Rejection::records_unavailable)? {
-        Earlier::None(existing) => Ok(existing),
-        Earlier::Finished => Err(Rejection::other_credentials()),
+        FirstRequest::None(existing) => Ok(existing),
+        FirstRequest::Finished => Err(Rejection::other_credentials()),
         // Refused even with `PassToHandler`, because the handler would get another id, and could not look up the
         // earlier work.
-        Earlier::Interrupted(first) => {
+        FirstRequest::Interrupted(first) => {
             record.settings.warnings.interrupted(first);
             // Without the id, because the token that has led to it is not verified.
             Err(Rejection::outcome_unknown())
