@@ -38,7 +38,7 @@ pub struct PendingRecord {
     pub(super) fingerprint: Fingerprint,
     pub(super) token: Option<FencingToken>,
     /// The attempt whose outcome is unknown, if this request repeats one.
-    pub(super) earlier: Option<Attempt>,
+    pub(super) interrupted: Option<Attempt>,
     /// The note to store with the response.
     pub(super) note: Option<HeaderValue>,
     /// `None` in a recovery, which has no handler.
@@ -109,7 +109,7 @@ impl PendingRecord {
     #[must_use]
     pub fn unfinished_since(&self) -> Option<SystemTime> {
         self.work.iter().for_each(Work::set_aware);
-        let started_at = Duration::from_secs(self.earlier?.started_at);
+        let started_at = Duration::from_secs(self.interrupted?.started_at);
         SystemTime::UNIX_EPOCH.checked_add(started_at)
     }
 
@@ -247,15 +247,15 @@ impl PendingRecord {
         if let Some(note) = &self.note {
             record.headers.insert(NOTE, note.clone());
         }
-        let earlier = self.earlier.map_or(0, |earlier| earlier.expires_at);
-        record.expires_at = record.expires_at.max(earlier);
+        let interrupted = self.interrupted.map_or(0, |interrupted| interrupted.expires_at);
+        record.expires_at = record.expires_at.max(interrupted);
         record
     }
 
     /// Returns the attempt to store. It keeps the start of the first attempt whose outcome is unknown.
     pub(super) fn attempt(&self) -> Attempt {
         let now = unix_seconds(Duration::ZERO);
-        let started_at = self.earlier.map_or(now, |earlier| earlier.started_at);
+        let started_at = self.interrupted.map_or(now, |interrupted| interrupted.started_at);
         let keep_for = self.settings.keep_for.max(KEEP_UNFINISHED);
         Attempt::new(self.fingerprint, started_at, unix_seconds(keep_for)).with_latest_at(Some(now))
     }
@@ -265,7 +265,7 @@ impl fmt::Debug for PendingRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PendingRecord")
             .field("id", &self.id)
-            .field("earlier", &self.earlier)
+            .field("earlier", &self.interrupted)
             .finish_non_exhaustive()
     }
 }

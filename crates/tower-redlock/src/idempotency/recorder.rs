@@ -109,7 +109,7 @@ impl Recording {
             id,
             fingerprint,
             token,
-            earlier: None,
+            interrupted: None,
             note,
             work: Some(work.clone()),
             settings: Arc::clone(settings),
@@ -125,8 +125,8 @@ impl Recording {
         } else {
             available(settings, in_time(store.find(&id)).await)?
         };
-        record.earlier = replay(settings, &identity, found)?;
-        if let Some(attempt) = record.earlier
+        record.interrupted = replay(settings, &identity, found)?;
+        if let Some(attempt) = record.interrupted
             && let Some(refusal) = settings.refusal(attempt, &identity)
         {
             return refuse(settings, refusal);
@@ -156,7 +156,7 @@ impl Recording {
         record: &PendingRecord,
     ) -> Step<B, C> {
         let found = find(store, &self.settings, identity).await?;
-        let is_older = record.earlier.is_some() && record.token.is_none();
+        let is_older = record.interrupted.is_some() && record.token.is_none();
         if found.is_some() && is_older {
             self.settings.warnings.needs_token(record.id);
             return refuse(&self.settings, Rejection::outcome_unknown_of(record.id));
@@ -211,7 +211,7 @@ impl Recording {
         let mut facts = Facts {
             stores_attempts: settings.on_unfinished != Unfinished::Rerun,
             refuses_retries: settings.on_unfinished == Unfinished::Refuse,
-            is_retry: record.earlier.is_some(),
+            is_retry: record.interrupted.is_some(),
             progress: work.progress(),
             mark,
             answer: answer(&parts, None),

@@ -304,7 +304,7 @@ impl<T: RecordStore> Recovery<T> {
             id: *id,
             fingerprint: attempt.fingerprint,
             token,
-            earlier: Some(attempt),
+            interrupted: Some(attempt),
             note: None,
             work: None,
             settings: Arc::clone(&self.settings),

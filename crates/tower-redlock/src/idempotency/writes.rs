@@ -47,7 +47,8 @@ pub(super) async fn begin_in_time<T: RecordStore>(
     scope.detached().spawn(async move {
         let (store, record, locked) = begins;
         // An attempt that was not found before belongs to a request that holds the lock as well.
-        let existing = if record.earlier.is_some() { Existing::Replace } else { Existing::Keep };
+        let existing =
+            if record.interrupted.is_some() { Existing::Replace } else { Existing::Keep };
         let (id, attempt, token) = (&record.id, record.attempt(), record.token);
         let begun = async {
             match has_looked {
@@ -104,7 +105,7 @@ async fn abort_late(
     let is_refusing = record.settings.on_unfinished == Unfinished::Refuse;
     let aborted = match late {
         Ok(WriteResult::Superseded) => return,
-        _ if record.earlier.is_some() => return,
+        _ if record.interrupted.is_some() => return,
         _ if record.token.is_some() => write_end(store, record, None).await,
         // Without a fencing token, this must be the attempt of this request. It is, because it was stored, and later
         // requests are refused.
@@ -124,7 +125,7 @@ pub(super) async fn abort<T: RecordStore>(
     record: &PendingRecord,
     scope: &LockScope,
 ) {
-    if record.settings.on_unfinished == Unfinished::Rerun || record.earlier.is_some() {
+    if record.settings.on_unfinished == Unfinished::Rerun || record.interrupted.is_some() {
         return;
     }
     if record.token.is_some() {
