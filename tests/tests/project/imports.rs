@@ -43,7 +43,7 @@ const LOCK: &[Module<'_>] = &[
     ("scope", ALL_BELOW),
     ("held", ALL_BELOW),
     ("acquire", ALL_BELOW),
-    ("long_hold", "settings, last_warning"),
+    ("slow_holder", "settings, last_warning"),
     ("settings", "state, retry_after, unavailable, access"),
     ("state", ALL_BELOW),
     ("shutdown", ""),

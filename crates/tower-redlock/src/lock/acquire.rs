@@ -141,7 +141,7 @@ impl Settings {
         }
         let age = match rejection.lock_error().and_then(LockError::held_for) {
             Some(age) => {
-                self.warn_if_long(age, keys);
+                self.warn_if_slow_holder(age, keys);
                 age
             }
             None => self.state.locked_keys.refused(keys),

@@ -22,7 +22,7 @@ pub(super) struct State {
     pub(super) detached: Detached,
     pub(super) outage: Outage,
     pub(super) last_stopped: LastWarning,
-    pub(super) last_long_hold: LastWarning,
+    pub(super) last_slow_holder: LastWarning,
 }
 
 impl State {
@@ -34,7 +34,7 @@ impl State {
             detached: Detached::default(),
             outage: Outage::default(),
             last_stopped: LastWarning::default(),
-            last_long_hold: LastWarning::default(),
+            last_slow_holder: LastWarning::default(),
         }
     }
 }

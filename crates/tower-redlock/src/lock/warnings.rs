@@ -7,9 +7,9 @@ use http::Method;
 use redlock_core::Key;
 
 use super::last_warning::warn_if_due;
-use super::long_hold::LONG_HOLD;
 use super::scope::{LockScope, ScopeOwner};
 use super::settings::Disconnect;
+use super::slow_holder::MIN_SLOW_HOLDER_AGE;
 use super::timer::sleep;
 
 /// A handler that has begun. Dropping this value before its [end](Self::end) logs that the handler was stopped.
@@ -67,7 +67,7 @@ impl Drop for Running<'_> {
 
 /// Logs a warning when the request has held its locks for an unusually long time, and each time its age has doubled.
 pub(super) async fn watch_hold(scope: LockScope) -> Infallible {
-    let mut pause = LONG_HOLD;
+    let mut pause = MIN_SLOW_HOLDER_AGE;
     loop {
         sleep(pause).await;
         let (held_for, keys): (_, Vec<Key>) = {
@@ -75,8 +75,8 @@ pub(super) async fn watch_hold(scope: LockScope) -> Infallible {
             (held.held_for().or_else(|| held.replaced_for()), held.keys().cloned().collect())
         };
         let (held_for, settings) = (held_for.unwrap_or_default(), scope.settings());
-        settings.warn_if_long(held_for, &keys);
-        let until_long = settings.long_hold().saturating_sub(held_for);
-        pause = if until_long.is_zero() { held_for } else { until_long };
+        settings.warn_if_slow_holder(held_for, &keys);
+        let until_slow = settings.slow_holder_age().saturating_sub(held_for);
+        pause = if until_slow.is_zero() { held_for } else { until_slow };
     }
 }

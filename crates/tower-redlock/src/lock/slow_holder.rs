@@ -8,18 +8,19 @@ use super::last_warning::warn_if_due;
 use super::settings::Settings;
 
 /// A hold is unusually long from this time on, and from this multiple of the layer's estimate.
-pub(super) const LONG_HOLD: Duration = Duration::from_secs(10);
+pub(super) const MIN_SLOW_HOLDER_AGE: Duration = Duration::from_secs(10);
 const TIMES_THE_ESTIMATE: u32 = 4;
 
 impl Settings {
     /// Logs a warning if a lock with this age is unusually old for this layer.
-    pub(super) fn warn_if_long(&self, held_for: Duration, keys: &[Key]) {
-        if held_for < LONG_HOLD || held_for < self.long_hold() {
+    pub(super) fn warn_if_slow_holder(&self, held_for: Duration, keys: &[Key]) {
+        if held_for < MIN_SLOW_HOLDER_AGE || held_for < self.slow_holder_age() {
             return;
         }
         let about = self.about(keys);
         warn_if_due!(
-            self.state.last_long_hold,
+            self.state.last_slow_holder,
+            target: "tower_redlock::lock::long_hold",
             name = about.name(),
             key = about.keys(),
             held_ms = held_for.as_millis(),
@@ -29,8 +30,8 @@ impl Settings {
         );
     }
 
-    pub(super) fn long_hold(&self) -> Duration {
+    pub(super) fn slow_holder_age(&self) -> Duration {
         let usual = self.state.hold_times.estimate().unwrap_or_default();
-        usual.saturating_mul(TIMES_THE_ESTIMATE).max(LONG_HOLD)
+        usual.saturating_mul(TIMES_THE_ESTIMATE).max(MIN_SLOW_HOLDER_AGE)
     }
 }
