@@ -1,12 +1,12 @@
 //! The store in Redis or Valkey.
 //!
-//! `records.lua` has the operations, and `place` runs them through the client of the core. `format` has the stored format,
+//! `records.lua` has the operations, and `keyspace` runs them through the client of the core. `format` has the stored format,
 //! `reply` and `info` read the answers of the server, and `error` has the messages.
 
 mod error;
 mod format;
 mod info;
-mod place;
+mod keyspace;
 mod reply;
 mod url;
 
@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 pub(crate) use self::error::is_refused;
 use self::error::{Failure, Kind};
 use self::format::Fields;
-use self::place::{Call, Origin, Place};
+use self::keyspace::{Call, Keyspace, Origin};
 use super::admission::Admission;
 use super::cleanup::Cleanup;
 use super::listing::Listing;
@@ -66,10 +66,10 @@ const MAX_LOOKUPS: usize = 512;
 #[derive(Clone, Debug)]
 pub struct RedisRecords {
     /// Used until there is a prefix.
-    unprefixed: Arc<Place>,
+    unprefixed: Arc<Keyspace>,
     /// Set by `from_redlock` or `key_prefix`, or else by the first layer. Clones share it, so that they find the records of
     /// that layer.
-    prefixed: Arc<OnceLock<Place>>,
+    prefixed: Arc<OnceLock<Keyspace>>,
     /// `None` if the store keeps expired records.
     cleanup: Option<Arc<Mutex<Cleanup>>>,
     overdue: Arc<Overdue>,
@@ -142,13 +142,13 @@ impl RedisRecords {
     /// server does not answer.
     #[doc(hidden)]
     pub async fn diagnose(&self) -> Vec<(&'static str, String)> {
-        self.place().read_info().await.map(|info| info.diagnose()).unwrap_or_default()
+        self.keyspace().read_info().await.map(|info| info.diagnose()).unwrap_or_default()
     }
 
     /// For `redlock records`: returns the other key prefixes under which a search of at most 2 seconds finds records.
     #[doc(hidden)]
     pub async fn other_key_prefixes(&self) -> BTreeSet<String> {
-        self.place().other_prefixes().await
+        self.keyspace().other_prefixes().await
     }
 
     /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which counts for the limit.
@@ -161,14 +161,15 @@ impl RedisRecords {
                 break;
             }
             let page = self.call("unfinished_ids", &[], [first, first + PAGE - 1].map(argument));
-            let (members, mut ids) = (reply::strings(self.place().read(&page).await?)?, Vec::new());
+            let (members, mut ids) =
+                (reply::strings(self.keyspace().read(&page).await?)?, Vec::new());
             for member in &members {
                 match format::indexed_id(member) {
                     Ok(id) => ids.push(id),
                     Err(error) => damaged.push(error),
                 }
             }
-            let entries = reply::list(self.place().read(&self.call("read", &ids, [])).await?)?;
+            let entries = reply::list(self.keyspace().read(&self.call("read", &ids, [])).await?)?;
             for (id, hash) in ids.iter().zip(entries) {
                 let entry = match hash {
                     Reply::Integer(0) => Err(format::no_hash(id)),
@@ -191,10 +192,10 @@ impl RedisRecords {
     }
 
     fn on(server: &SharedConnection) -> Self {
-        Self::at(Place::new(server, "", Origin::Missing))
+        Self::at(Keyspace::new(server, "", Origin::Missing))
     }
 
-    fn at(unprefixed: Place) -> Self {
+    fn at(unprefixed: Keyspace) -> Self {
         Self {
             unprefixed: unprefixed.into(),
             prefixed: Arc::default(),
@@ -204,7 +205,7 @@ impl RedisRecords {
         }
     }
 
-    fn place(&self) -> &Place {
+    fn keyspace(&self) -> &Keyspace {
         self.prefixed.get().unwrap_or(&self.unprefixed)
     }
 
@@ -269,12 +270,12 @@ impl RedisRecords {
             return Ok(None);
         }
         let delete = self.call("delete_expired", &ids, ids.iter().map(argument));
-        Ok(Some(reply::number(&self.place().run(&delete).await?)?))
+        Ok(Some(reply::number(&self.keyspace().run(&delete).await?)?))
     }
 
     /// Reads ids from an index. Their entries need a second call, because a script has to declare its keys.
     async fn ids(&self, call: &Call) -> Result<Vec<RecordId>, BoxError> {
-        let ids = reply::strings(self.place().read(call).await?)?;
+        let ids = reply::strings(self.keyspace().read(call).await?)?;
         Ok(ids.iter().map(|id| String::from_utf8_lossy(id).parse()).collect::<Result<_, _>>()?)
     }
 
@@ -286,7 +287,7 @@ impl RedisRecords {
     ) -> Call {
         Call {
             operation,
-            keys: self.place().keys.of(ids),
+            keys: self.keyspace().keys.of(ids),
             arguments: arguments.into_iter().collect(),
             admits: false,
         }
@@ -316,7 +317,7 @@ impl RedisRecords {
 
     async fn entry(&self, id: &RecordId, fields: Fields) -> Result<Option<Entry>, BoxError> {
         if fields.is_empty() {
-            self.place().check_database_0(id).await?;
+            self.keyspace().check_database_0(id).await?;
         }
         Ok(format::decode(id, fields)?)
     }
@@ -326,12 +327,12 @@ impl RecordStore for RedisRecords {
     async fn find(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
         self.start_due_tasks();
         let find = Call { admits: true, ..self.call("find", &[*id], []) };
-        self.entry(id, reply::fields(self.place().read(&find).await?)?).await
+        self.entry(id, reply::fields(self.keyspace().read(&find).await?)?).await
     }
 
     async fn peek(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
         self.start_due_tasks();
-        match self.place().read_unchecked(id).await {
+        match self.keyspace().read_unchecked(id).await {
             Some(hash) => self.entry(id, reply::fields(hash)?.if_live()).await,
             // Boxed, because the future is large.
             None => Box::pin(self.find(id)).await,
@@ -350,7 +351,7 @@ impl RecordStore for RedisRecords {
             Existing::Replace => "replace",
         };
         let begin = self.write_call(id, &Entry::Unfinished(attempt), existing, token);
-        Ok(reply::write_result(&self.place().run(&begin).await?)?)
+        Ok(reply::write_result(&self.keyspace().run(&begin).await?)?)
     }
 
     async fn find_or_begin(
@@ -360,7 +361,7 @@ impl RecordStore for RedisRecords {
         token: Option<FencingToken>,
     ) -> Result<Begun, BoxError> {
         let begin = self.write_call(id, &Entry::Unfinished(attempt), "find", token);
-        let run = async || self.place().run(&begin).await;
+        let run = async || self.keyspace().run(&begin).await;
         let (reply, is_repeated) = match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
             // The first try may have stored the attempt. So a refusal of the second one must not become the result, and only
@@ -387,7 +388,7 @@ impl RecordStore for RedisRecords {
     ) -> Result<WriteResult, BoxError> {
         let save = self.write_call(id, &Entry::Finished(record), "replace", token);
         // The connection may have been closed while the handler ran, and the layer does not repeat every save.
-        let run = async || reply::write_result(&self.place().run(&save).await?);
+        let run = async || reply::write_result(&self.keyspace().run(&save).await?);
         Ok(match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => run().await?,
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) => match run().await? {
@@ -405,7 +406,7 @@ impl RecordStore for RedisRecords {
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
         let abort = self.call("abort", &[*id], [argument(id), format::token(token)]);
-        Ok(reply::write_result(&self.place().run(&abort).await?)?)
+        Ok(reply::write_result(&self.keyspace().run(&abort).await?)?)
     }
 
     async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
@@ -418,13 +419,13 @@ impl RecordStore for RedisRecords {
 
     fn inherit_key_prefix(&self, prefix: &[u8]) {
         let prefix = String::from_utf8_lossy(prefix);
-        let place =
+        let keyspace =
             self.prefixed.get_or_init(|| self.unprefixed.with_prefix(&prefix, Origin::Locks));
-        if place.origin == Origin::Locks && place.prefix != prefix {
+        if keyspace.origin == Origin::Locks && keyspace.prefix != prefix {
             tracing::warn!(
                 "locks with different key prefixes, {:?} and {prefix:?}, share the records of one `RedisRecords`: create a \
                  store for each, or choose the prefix with `key_prefix`",
-                place.prefix
+                keyspace.prefix
             );
         }
     }

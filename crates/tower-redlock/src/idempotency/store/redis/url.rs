@@ -13,11 +13,11 @@ use redlock_core::client_for_records::SharedConnection;
 use tokio::time::timeout;
 
 use super::error::{Failure, Kind};
-use super::place::{Origin, Place};
+use super::keyspace::{Keyspace, Origin};
 use crate::store_call::{STORE_WAIT, no_answer};
 
 /// Connects to the server, and checks its settings.
-pub(super) async fn connect(url: &str) -> io::Result<Place> {
+pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
     let url = url.trim().trim_matches(['"', '\'']);
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // The question mark may then be part of a password, and so may the host in front of it.
@@ -32,7 +32,7 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
     let scheme = address.split(':').next().unwrap_or_default().to_ascii_lowercase();
     let (objection, without_parameters) = match SharedConnection::to(&server) {
         Ok(connection) => match checked(&connection).await {
-            Ok(mut place) => {
+            Ok(mut keyspace) => {
                 let is_database = |one: &&str| one.starts_with("db=") && *one != "db=0";
                 if !scheme.ends_with("unix")
                     && !scheme.ends_with("sentinel")
@@ -42,9 +42,9 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
                         "the URL of `RedisRecords` has the parameter `db`, which version 0.2.2 ignored, so a request with a record in database 0 is refused: put the database in the path instead, and write `/0` to keep the records of that version"
                     );
                     let database_0 = SharedConnection::to(&server.database(0));
-                    place.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
+                    keyspace.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
                 }
-                return Ok(place);
+                return Ok(keyspace);
             }
             Err(error) if is_unsuitable(&error) => (error, None),
             Err(error) => return Err(error),
@@ -61,9 +61,9 @@ pub(super) async fn connect(url: &str) -> io::Result<Place> {
     };
     for connection in without_parameters.into_iter().chain(pool(url)) {
         match checked(&connection).await {
-            Ok(place) => {
+            Ok(keyspace) => {
                 tracing::warn!(reason = %objection, "`RedisRecords` connects as version 0.2.2 did, and ignores the parameters that it ignored");
-                return Ok(place);
+                return Ok(keyspace);
             }
             Err(error) if is_unsuitable(&error) || may_cut_password => {}
             Err(error) => {
@@ -90,13 +90,13 @@ fn pool(url: &str) -> Option<SharedConnection> {
     Some(SharedConnection::through(Pool::builder().build_unchecked(manager)))
 }
 
-async fn checked(server: &SharedConnection) -> io::Result<Place> {
+async fn checked(server: &SharedConnection) -> io::Result<Keyspace> {
     // This connection ends here, because the prefix, and with it the node of a cluster, may still change.
-    let place = Place::new(server, "", Origin::Missing);
-    let info = timeout(STORE_WAIT, place.read_info()).await;
+    let keyspace = Keyspace::new(server, "", Origin::Missing);
+    let info = timeout(STORE_WAIT, keyspace.read_info()).await;
     let info = info.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, no_answer(STORE_WAIT)))?;
     info.and_then(|info| info.check()).map_err(io::Error::other)?;
-    Ok(place.with_prefix("", Origin::Missing))
+    Ok(keyspace.with_prefix("", Origin::Missing))
 }
 
 fn is_unsuitable(error: &io::Error) -> bool {

@@ -60,7 +60,7 @@ pub(super) enum Origin {
 }
 
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Keyspace {
     pub(super) prefix: String,
     pub(super) origin: Origin,
     pub(super) keys: Keys,
@@ -74,7 +74,7 @@ pub(super) struct Place {
     warned_about_server: Arc<Once>,
 }
 
-impl Place {
+impl Keyspace {
     pub(super) fn new(server: &SharedConnection, prefix: &str, origin: Origin) -> Self {
         let keys = Keys::new(prefix);
         Self {
@@ -239,6 +239,7 @@ impl Place {
         match (self.origin, self.earlier_prefix()) {
             (Origin::Missing, _) => {
                 tracing::warn!(
+                    target: "tower_redlock::idempotency::store::redis::place",
                     "`RedisRecords` has no key prefix, so it shares its records with other services on this Redis: call `key_prefix`, with \"\" to keep the records so far"
                 );
             }
@@ -251,6 +252,7 @@ impl Place {
                 let live = self.connection.call(live.map(Vec::from).into()).await;
                 if matches!(live, Ok(Reply::List(ids)) if !ids.is_empty()) {
                     tracing::warn!(
+                        target: "tower_redlock::idempotency::store::redis::place",
                         "Redis has idempotency records under the key prefix {earlier:?}, and `RedisRecords` uses that of the \
                          locks, {:?}: if these records are this service's, their retries are handled again until you set \
                          `RedisRecords::key_prefix({earlier:?})`",
