@@ -24,7 +24,7 @@ const LATE_WAIT: Duration = Duration::from_secs(120);
 const TRY_WAIT: Duration = Duration::from_secs(30);
 
 /// The longest pause between two tries.
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Limits how many requests of this process repeat their last write at a time. Without a limit, their responses would
 /// fill the memory while the store is down.
@@ -227,7 +227,7 @@ async fn write_end(
         }
         tracing::debug!(%id, %error, ?pause, "the store did not save the outcome of this request, and the layer tries again after a pause");
         sleep(pause).await;
-        pause = LONGEST_PAUSE.min(pause * 2);
+        pause = MAX_PAUSE.min(pause * 2);
     }
 }
 

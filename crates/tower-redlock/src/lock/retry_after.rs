@@ -13,10 +13,10 @@ use crate::rejection::{Rejection, RejectionKind, is_ours};
 const PART_OF_AGE: u32 = 4;
 
 /// The number of locked keys whose age a layer remembers.
-const MOST_KEYS: usize = 128;
+const MAX_KEYS: usize = 128;
 
 /// A key counts as locked between two refused requests that are this close, plus half of its age.
-const LONGEST_GAP: Duration = Duration::from_secs(5);
+const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// The `Retry-After` of the response to a request whose key is locked, or has no free permit.
 ///
@@ -87,7 +87,7 @@ struct Refusals {
 
 impl Default for LockedKeys {
     fn default() -> Self {
-        let places = (0..MOST_KEYS).map(|_| Mutex::default()).collect();
+        let places = (0..MAX_KEYS).map(|_| Mutex::default()).collect();
         Self { hasher: RandomState::new(), places }
     }
 }
@@ -104,7 +104,7 @@ impl LockedKeys {
         let ((hash, place), now) = (self.place(keys), Instant::now());
         let mut place = place.lock();
         let earlier = place.filter(|earlier| {
-            let gap = LONGEST_GAP + (earlier.last - earlier.first) / 2;
+            let gap = MAX_GAP + (earlier.last - earlier.first) / 2;
             earlier.hash == hash && now - earlier.last <= gap
         });
         let first = earlier.map_or(now, |earlier| earlier.first);
@@ -114,7 +114,7 @@ impl LockedKeys {
 
     fn place(&self, keys: &[Key]) -> (u64, &Mutex<Option<Refusals>>) {
         let hash = self.hasher.hash_one(keys);
-        (hash, &self.places[hash as usize % MOST_KEYS])
+        (hash, &self.places[hash as usize % MAX_KEYS])
     }
 }
 

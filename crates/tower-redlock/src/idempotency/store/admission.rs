@@ -34,10 +34,10 @@ const SPARE: usize = 2;
 const FIRST_LIMIT: usize = 16;
 
 /// The most waiting requests. It only bounds the memory.
-const MOST_WAITING: usize = 100_000;
+const MAX_WAITING: usize = 100_000;
 
 /// While the bodies of the waiting requests are larger than this together, only small requests may join them.
-const MOST_WAITING_BYTES: usize = 256 << 20;
+const MAX_WAITING_BYTES: usize = 256 << 20;
 
 /// The largest body of a small request. Uploads that fill the queue must not keep ordinary payments out.
 const SMALL_BODY: usize = 16 << 10;
@@ -187,8 +187,8 @@ impl Drop for Turn<'_> {
 
 impl Queue {
     fn has_room_for(&self, body_bytes: usize) -> bool {
-        self.waiting.len() < MOST_WAITING
-            && (body_bytes <= SMALL_BODY || self.waiting_bytes <= MOST_WAITING_BYTES)
+        self.waiting.len() < MAX_WAITING
+            && (body_bytes <= SMALL_BODY || self.waiting_bytes <= MAX_WAITING_BYTES)
     }
 
     fn admit(&mut self) {
