@@ -318,7 +318,7 @@ impl Attempt {
     /// [second record](crate::guide::without_caller#what-is-stored) of one. Such a record needs no recovery.
     #[must_use]
     pub fn alias_of(&self) -> Option<RecordId> {
-        Alias::leads_to(self)
+        Alias::target_of(self)
     }
 }
 

@@ -16,7 +16,7 @@ use super::identity::record_id::RecordId;
 use super::record_ids::{Identity, RecordIds};
 use super::recorder::{Recorder, Recording, replay};
 use super::settings::Settings;
-use super::store::admission::Turn;
+use super::store::admission::Permit;
 use super::store::{Entry, RecordStore};
 use crate::lock::{self, Requester};
 use crate::read_body;
@@ -153,14 +153,14 @@ async fn look_up(
     record_ids: RecordIds,
     body_bytes: usize,
 ) -> Result<(Identity, Option<Entry>), BoxError> {
-    let mut turn = match store.admission() {
-        Some(admission) => Some(admission.turn(body_bytes).await?),
+    let mut permit = match store.admission() {
+        Some(admission) => Some(admission.acquire(body_bytes).await?),
         None => None,
     };
     let (identity, _) = record_ids.identify(store).await?;
-    turn.iter_mut().for_each(Turn::begin_last_lookup);
+    permit.iter_mut().for_each(Permit::begin_last_lookup);
     let found = in_time(store.peek(&identity.id)).await?;
-    turn.into_iter().for_each(Turn::answered);
+    permit.into_iter().for_each(Permit::answered);
     Ok((identity, found))
 }
 

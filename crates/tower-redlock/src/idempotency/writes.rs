@@ -33,12 +33,12 @@ static REPEATED: Semaphore = Semaphore::const_new(1000);
 /// Stores the attempt in a task. If the store needs too long, the request is rejected, and the task removes the attempt
 /// as soon as it is stored. Otherwise a retry would find an interrupted request.
 ///
-/// `has_looked`: the request has looked its entry up under the lock. Otherwise it needs a fencing token, because after an
+/// `has_looked_up`: the request has looked its entry up under the lock. Otherwise it needs a fencing token, because after an
 /// error only the token tells its own attempt, which is removed, from the attempt of an interrupted request.
 pub(super) async fn begin_in_time<T: RecordStore>(
     store: &Arc<T>,
     record: &PendingRecord,
-    has_looked: bool,
+    has_looked_up: bool,
     scope: &LockScope,
 ) -> Result<Begun, BoxError> {
     let (answer, mut answered) = oneshot::channel();
@@ -51,7 +51,7 @@ pub(super) async fn begin_in_time<T: RecordStore>(
             if record.interrupted.is_some() { Existing::Replace } else { Existing::Keep };
         let (id, attempt, token) = (&record.id, record.attempt(), record.token);
         let begun = async {
-            match has_looked {
+            match has_looked_up {
                 true => T::begin(&store, id, attempt, existing, token).await.map(Begun::from),
                 false => T::find_or_begin(&store, id, attempt, token).await,
             }

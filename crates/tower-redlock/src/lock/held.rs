@@ -24,7 +24,7 @@ pub(super) struct Held {
     handler: Vec<Locks>,
     /// The place of each key in `handler`, or `None` for `layer`. A client may choose the number of keys, so no step
     /// searches all keys for each one.
-    places: BTreeMap<Key, Option<usize>>,
+    indexes: BTreeMap<Key, Option<usize>>,
     /// The largest key in `handler`.
     last: Option<Key>,
     /// The number of keys that count for `max_keys`.
@@ -84,8 +84,8 @@ impl Held {
 
     /// The locks that were acquired together with this key.
     fn locks_of(&self, key: &Key) -> Option<&Locks> {
-        match *self.places.get(key)? {
-            Some(place) => self.handler.get(place),
+        match *self.indexes.get(key)? {
+            Some(index) => self.handler.get(index),
             None => Some(&self.layer),
         }
     }
@@ -234,8 +234,8 @@ impl Held {
             self.key_count += locks.keys.len();
         }
         let is_of_layer = matches!(by, Requester::Layer | Requester::Internal);
-        let place = (!is_of_layer).then_some(self.handler.len());
-        self.places.extend(locks.keys.iter().map(|key| (key.clone(), place)));
+        let index = (!is_of_layer).then_some(self.handler.len());
+        self.indexes.extend(locks.keys.iter().map(|key| (key.clone(), index)));
         if is_of_layer {
             self.layer = locks;
         } else if !locks.keys.is_empty() {

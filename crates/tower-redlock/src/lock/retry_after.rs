@@ -74,7 +74,7 @@ impl RetryAfter {
 #[derive(Debug)]
 pub(super) struct LockedKeys {
     hasher: RandomState,
-    places: Box<[Mutex<Option<Refusals>>]>,
+    buckets: Box<[Mutex<Option<Refusals>>]>,
 }
 
 /// The consecutive refusals of requests with the same keys.
@@ -87,34 +87,34 @@ struct Refusals {
 
 impl Default for LockedKeys {
     fn default() -> Self {
-        let places = (0..MAX_KEYS).map(|_| Mutex::default()).collect();
-        Self { hasher: RandomState::new(), places }
+        let buckets = (0..MAX_KEYS).map(|_| Mutex::default()).collect();
+        Self { hasher: RandomState::new(), buckets }
     }
 }
 
 impl LockedKeys {
     /// Records that a request has got these keys.
     pub(super) fn granted(&self, keys: &[Key]) {
-        let (hash, place) = self.place(keys);
-        place.lock().take_if(|refusals| refusals.hash == hash);
+        let (hash, bucket) = self.bucket(keys);
+        bucket.lock().take_if(|refusals| refusals.hash == hash);
     }
 
     /// Records that a request has found these keys locked. Returns for how long they have been.
     pub(super) fn refused(&self, keys: &[Key]) -> Duration {
-        let ((hash, place), now) = (self.place(keys), Instant::now());
-        let mut place = place.lock();
-        let earlier = place.filter(|earlier| {
+        let ((hash, bucket), now) = (self.bucket(keys), Instant::now());
+        let mut bucket = bucket.lock();
+        let earlier = bucket.filter(|earlier| {
             let gap = MAX_GAP + (earlier.last - earlier.first) / 2;
             earlier.hash == hash && now - earlier.last <= gap
         });
         let first = earlier.map_or(now, |earlier| earlier.first);
-        *place = Some(Refusals { hash, first, last: now });
+        *bucket = Some(Refusals { hash, first, last: now });
         now - first
     }
 
-    fn place(&self, keys: &[Key]) -> (u64, &Mutex<Option<Refusals>>) {
+    fn bucket(&self, keys: &[Key]) -> (u64, &Mutex<Option<Refusals>>) {
         let hash = self.hasher.hash_one(keys);
-        (hash, &self.places[hash as usize % MAX_KEYS])
+        (hash, &self.buckets[hash as usize % MAX_KEYS])
     }
 }
 

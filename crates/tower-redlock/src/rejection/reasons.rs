@@ -180,10 +180,10 @@ impl Rejection {
         Self::new(RejectionKind::BadIdempotencyKey, why.status(), why.detail())
     }
 
-    /// `earlier` is the status of the stored response.
-    pub(crate) fn key_reused(earlier: Option<StatusCode>) -> Self {
+    /// `stored` is the status of the stored response.
+    pub(crate) fn key_reused(stored: Option<StatusCode>) -> Self {
         // axum's extractors return these statuses before the handler runs. Any other 4xx may follow work.
-        if let Some(refused) = earlier.filter(|status| matches!(status.as_u16(), 400 | 415 | 422)) {
+        if let Some(refused) = stored.filter(|status| matches!(status.as_u16(), 400 | 415 | 422)) {
             let detail = format!(
                 "this idempotency key belongs to a different request, which was rejected with status {}; send the \
                  corrected request with a new key",

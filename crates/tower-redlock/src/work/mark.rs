@@ -43,9 +43,9 @@ impl Mark {
         let mark = Self::either(Some(self), Self::take(response)).unwrap_or(self);
         response.extensions_mut().insert(mark);
         if grpc::content_type(response.headers()).is_some()
-            && let Some((distance, _)) = IN_HEADER.into_iter().find(|(_, other)| *other == mark)
+            && let Some((offset, _)) = IN_HEADER.into_iter().find(|(_, other)| *other == mark)
         {
-            response.headers_mut().insert(HEADER, (*FIRST + distance).into());
+            response.headers_mut().insert(HEADER, (*FIRST + offset).into());
         }
     }
 
@@ -58,9 +58,7 @@ impl Mark {
     /// Removes the header.
     pub(crate) fn take_from(headers: &mut HeaderMap) -> Option<Self> {
         let value: u64 = headers.remove(HEADER)?.to_str().ok()?.parse().ok()?;
-        IN_HEADER
-            .into_iter()
-            .find_map(|(distance, mark)| (*FIRST + distance == value).then_some(mark))
+        IN_HEADER.into_iter().find_map(|(offset, mark)| (*FIRST + offset == value).then_some(mark))
     }
 
     fn either(first: Option<Self>, second: Option<Self>) -> Option<Self> {

@@ -43,7 +43,7 @@ impl Alias {
     }
 
     /// Returns the id of the request that this entry stands for, or `None` if the entry is no alias.
-    pub(in crate::idempotency) fn leads_to(attempt: &Attempt) -> Option<RecordId> {
+    pub(in crate::idempotency) fn target_of(attempt: &Attempt) -> Option<RecordId> {
         Self::is(attempt).then(|| target(attempt.fingerprint))
     }
 
@@ -68,7 +68,7 @@ impl Alias {
         Ok(match in_time(store.find(&id)).await? {
             Some(Entry::Finished(record)) if may_have_worked(&record) => FirstRequest::Finished,
             Some(Entry::Unfinished(attempt)) if id != own => {
-                FirstRequest::Interrupted(Self::leads_to(&attempt).unwrap_or(id))
+                FirstRequest::Interrupted(Self::target_of(&attempt).unwrap_or(id))
             }
             _ => FirstRequest::None(Some(Existing::Replace)),
         })

@@ -107,7 +107,7 @@ impl Settings {
         request: &Identity,
     ) -> Option<Rejection> {
         // An instance that names its callers has begun the request, under another id.
-        let named = Alias::leads_to(&interrupted);
+        let named = Alias::target_of(&interrupted);
         if named.is_none() || !self.compares_requests {
             let mismatch = self.mismatch(request, interrupted.fingerprint, None);
             if mismatch.is_some() || self.on_unfinished != Unfinished::Refuse {

@@ -71,7 +71,9 @@ impl RecordIds {
         scope: &LockScope,
     ) -> Result<AfterAttempt, Rejection> {
         let alias = match self.identities.alias {
-            Some(alias) => free(alias, store, record).await?.map(|existing| (alias, existing)),
+            Some(alias) => {
+                check_alias(alias, store, record).await?.map(|existing| (alias, existing))
+            }
             None => None,
         };
         if let Some(legacy) = self.legacy {
@@ -111,7 +113,7 @@ impl AfterAttempt {
 }
 
 /// Returns how to store the alias, or `None` if it is stored already.
-async fn free(
+async fn check_alias(
     alias: Alias,
     store: &impl RecordStore,
     record: &PendingRecord,

@@ -88,12 +88,12 @@ impl Admission {
     }
 
     /// Waits until a new request may call the store. The request keeps a body of this size in memory meanwhile.
-    pub(crate) async fn turn(&self, body_bytes: usize) -> Result<Turn<'_>, BoxError> {
-        let (mut turn, mut admitted, mut answers) = {
+    pub(crate) async fn acquire(&self, body_bytes: usize) -> Result<Permit<'_>, BoxError> {
+        let (mut permit, mut admitted, mut answers) = {
             let mut queue = self.queue.lock();
             if queue.running < queue.limit {
                 queue.running += 1;
-                return Ok(Turn::new(self, Stage::Running(queue.running)));
+                return Ok(Permit::new(self, Stage::Running(queue.running)));
             }
             if !queue.has_room_for(body_bytes) {
                 return Err(Overloaded.into());
@@ -102,12 +102,12 @@ impl Admission {
             queue.arrivals += 1;
             queue.waiting.insert(arrival, Waiter { admitted: sender, body_bytes });
             queue.waiting_bytes += body_bytes;
-            (Turn::new(self, Stage::Waiting(arrival)), admitted, queue.answers)
+            (Permit::new(self, Stage::Waiting(arrival)), admitted, queue.answers)
         };
         for _ in 0..WAITS {
             if let Ok(running) = timeout(STORE_WAIT, &mut admitted).await {
-                (turn.stage, turn.since) = (Stage::Running(running?), Instant::now());
-                return Ok(turn);
+                (permit.stage, permit.since) = (Stage::Running(running?), Instant::now());
+                return Ok(permit);
             }
             let earlier = std::mem::replace(&mut answers, self.queue.lock().answers);
             if answers == earlier {
@@ -126,7 +126,7 @@ impl fmt::Debug for Admission {
 }
 
 /// The place of one request. It goes to the next request when it is dropped.
-pub(crate) struct Turn<'a> {
+pub(crate) struct Permit<'a> {
     admission: &'a Admission,
     stage: Stage,
     since: Instant,
@@ -141,7 +141,7 @@ enum Stage {
     Running(usize),
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Permit<'a> {
     fn new(admission: &'a Admission, stage: Stage) -> Self {
         Self { admission, stage, since: Instant::now(), is_answered: false }
     }
@@ -157,7 +157,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let took = self.since.elapsed();
         let mut queue = self.admission.queue.lock();

@@ -47,7 +47,7 @@ pub(super) struct Call {
 #[derive(Clone, Copy, Debug)]
 struct Passed {
     line: LineId,
-    asked_at: Instant,
+    sent_at: Instant,
 }
 
 /// Where a key prefix comes from.
@@ -151,9 +151,9 @@ impl Keyspace {
 
     /// Lets the script check the settings, unless they have just passed on the connection that runs the call.
     async fn check_and_evaluate(&self, call: &Call) -> Result<Reply, Failure> {
-        let (asked_at, passed) = (Instant::now(), *self.passed.lock());
+        let (sent_at, passed) = (Instant::now(), *self.passed.lock());
         if let Some(Passed { line, .. }) =
-            passed.filter(|passed| call.admits && asked_at - passed.asked_at < CHECK_AGE)
+            passed.filter(|passed| call.admits && sent_at - passed.sent_at < CHECK_AGE)
         {
             let answer = self.evaluate(call, b"safe", Some(line)).await;
             if let Some((_, reply)) = answer.map_err(|error| self.failure(error))? {
@@ -166,25 +166,25 @@ impl Keyspace {
             }
             answer => answer,
         };
-        self.note_check(call, asked_at, answer)
+        self.note_check(call, sent_at, answer)
     }
 
     /// For a server whose scripts can't run `INFO`.
     async fn evaluate_with_info(&self, call: &Call) -> Result<Reply, Failure> {
-        let asked_at = Instant::now();
+        let sent_at = Instant::now();
         let (line, info) = self.read_info_and_line().await?;
         let answer = self.evaluate(call, &info.for_script(), line).await;
-        self.note_check(call, asked_at, answer)
+        self.note_check(call, sent_at, answer)
     }
 
     /// Returns the reply, and remembers if it shows that the settings have passed.
-    fn note_check(&self, call: &Call, asked_at: Instant, answer: Answer) -> Result<Reply, Failure> {
+    fn note_check(&self, call: &Call, sent_at: Instant, answer: Answer) -> Result<Reply, Failure> {
         let answer = answer.map_err(|error| self.failure(error))?;
         let (line, reply) = answer.ok_or_else(Failure::replaced)?;
         // The script skips the check if it finds a response. These replies say "missing" and "stored".
         let is_new = matches!(&reply, Reply::List(fields) if fields.is_empty());
         if call.admits && (is_new || reply == Reply::Integer(1)) {
-            *self.passed.lock() = Some(Passed { line, asked_at });
+            *self.passed.lock() = Some(Passed { line, sent_at });
         }
         Ok(reply)
     }
@@ -236,7 +236,7 @@ impl Keyspace {
     /// Warns about the server, and about a prefix under which the records are shared or under which earlier ones are not.
     async fn inspect(&self) -> Result<(), Failure> {
         let info = self.read_info().await?;
-        match (self.origin, self.earlier_prefix()) {
+        match (self.origin, self.previous_prefix()) {
             (Origin::Missing, _) => {
                 tracing::warn!(
                     target: "tower_redlock::idempotency::store::redis::place",
@@ -244,18 +244,18 @@ impl Keyspace {
                 );
             }
             // In a cluster, the other prefix has another slot.
-            (Origin::Locks, Some(earlier)) if !info.is_cluster() => {
+            (Origin::Locks, Some(previous)) if !info.is_cluster() => {
                 let (index, now) =
-                    (Keys::new(&earlier).expiry(), format!("({}", unix_seconds(Duration::ZERO)));
+                    (Keys::new(&previous).expiry(), format!("({}", unix_seconds(Duration::ZERO)));
                 let live = ["ZRANGEBYSCORE", &index, &now, "+inf", "LIMIT", "0", "1"];
                 // The user may lack the permission for these keys.
                 let live = self.connection.call(live.map(Vec::from).into()).await;
                 if matches!(live, Ok(Reply::List(ids)) if !ids.is_empty()) {
                     tracing::warn!(
                         target: "tower_redlock::idempotency::store::redis::place",
-                        "Redis has idempotency records under the key prefix {earlier:?}, and `RedisRecords` uses that of the \
+                        "Redis has idempotency records under the key prefix {previous:?}, and `RedisRecords` uses that of the \
                          locks, {:?}: if these records are this service's, their retries are handled again until you set \
-                         `RedisRecords::key_prefix({earlier:?})`",
+                         `RedisRecords::key_prefix({previous:?})`",
                         self.prefix
                     );
                 }
@@ -299,7 +299,7 @@ impl Keyspace {
     }
 
     /// The prefix that the locks had if they have moved to a cluster, which needs a hash tag, or away from one.
-    fn earlier_prefix(&self) -> Option<String> {
+    fn previous_prefix(&self) -> Option<String> {
         match &*self.prefix {
             "" => Some(CLUSTER_PREFIX.into()),
             CLUSTER_PREFIX => Some(String::new()),

@@ -76,7 +76,7 @@ pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
 
 /// The server as the crate `redis` reads it. `None` if that crate refuses the URL, or if locks refuse its host. A mistyped
 /// host such as `17000` would lead to a stranger.
-fn earlier_meaning(url: &str) -> Option<ConnectionInfo> {
+fn meaning_in_0_2_2(url: &str) -> Option<ConnectionInfo> {
     let server = url.into_connection_info().ok()?;
     if let ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } = server.addr() {
         SharedConnection::to(&Server::new(host)).ok()?;
@@ -85,7 +85,7 @@ fn earlier_meaning(url: &str) -> Option<ConnectionInfo> {
 }
 
 fn pool(url: &str) -> Option<SharedConnection> {
-    let server = earlier_meaning(url)?.set_tcp_settings(TcpSettings::default().set_nodelay(true));
+    let server = meaning_in_0_2_2(url)?.set_tcp_settings(TcpSettings::default().set_nodelay(true));
     let manager = RedisConnectionManager::new(server).ok()?;
     Some(SharedConnection::through(Pool::builder().build_unchecked(manager)))
 }
@@ -109,12 +109,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_is_only_a_number_has_no_earlier_meaning() {
+    fn a_host_that_is_only_a_number_is_not_read_as_in_0_2_2() {
         for url in ["redis://127.0.0.1:7000@17000", "redis://6379/1?x=1", "valkey://0x4268#x"] {
-            assert!(earlier_meaning(url).is_none(), "{url}");
+            assert!(meaning_in_0_2_2(url).is_none(), "{url}");
         }
         for url in ["redis://10.0.0.1?x=1", "redis://[::1]:7000", "redis://1:2@a.b.", "unix:///s"] {
-            assert!(earlier_meaning(url).is_some(), "{url}");
+            assert!(meaning_in_0_2_2(url).is_some(), "{url}");
         }
     }
 }

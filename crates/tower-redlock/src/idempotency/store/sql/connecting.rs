@@ -59,7 +59,7 @@ pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
 pub(super) struct Refusals {
     /// SQLite refuses no connections.
     pub(super) is_postgres: bool,
-    next_question: Mutex<Option<Instant>>,
+    next_probe: Mutex<Option<Instant>>,
     last: Mutex<Option<(Instant, String)>>,
 }
 
@@ -77,7 +77,7 @@ impl Refusals {
         if !self.is_postgres {
             return connection.await;
         }
-        match select(pin!(connection), pin!(self.keep_asking(options))).await {
+        match select(pin!(connection), pin!(self.keep_probing(options))).await {
             Either::Left((connection, _)) => connection,
             Either::Right((never, _)) => match never {},
         }
@@ -106,18 +106,18 @@ impl Refusals {
         (since.elapsed() < VALID_FOR).then(|| reason.clone())
     }
 
-    async fn keep_asking(&self, options: &impl ConnectOptions<Connection: Sized>) -> Infallible {
+    async fn keep_probing(&self, options: &impl ConnectOptions<Connection: Sized>) -> Infallible {
         loop {
             sleep(DIAGNOSIS_DELAY).await;
-            if self.takes_turn() {
+            if self.is_probe_due() {
                 // Boxed, because the future is large and seldom needed.
-                let _late = timeout(INTERVAL, Box::pin(self.ask(options))).await;
+                let _late = timeout(INTERVAL, Box::pin(self.probe(options))).await;
             }
         }
     }
 
-    fn takes_turn(&self) -> bool {
-        let (now, mut next) = (Instant::now(), self.next_question.lock());
+    fn is_probe_due(&self) -> bool {
+        let (now, mut next) = (Instant::now(), self.next_probe.lock());
         let is_due = next.is_none_or(|next| next <= now);
         if is_due {
             *next = Some(now + INTERVAL);
@@ -125,7 +125,7 @@ impl Refusals {
         is_due
     }
 
-    async fn ask(&self, options: &impl ConnectOptions<Connection: Sized>) {
+    async fn probe(&self, options: &impl ConnectOptions<Connection: Sized>) {
         match options.connect().await {
             Ok(connection) => {
                 self.remember(None);

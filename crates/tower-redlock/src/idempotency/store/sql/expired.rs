@@ -13,13 +13,13 @@ use crate::BoxError;
 /// The smallest and the largest number of records that one statement deletes. With SQLite, requests and the cleanup
 /// share one connection and wait for each other. Large pieces would delay requests, and small pieces alone would fall
 /// behind.
-const PIECES: (i64, i64) = (100, 3_200);
+const BATCH_SIZES: (i64, i64) = (100, 3_200);
 
 /// After a statement that took longer, the next one deletes less, because the records may be large.
 const TARGET_DURATION: Duration = Duration::from_secs(1);
 
 /// The time limit for one statement.
-const PIECE_WAIT: Duration = Duration::from_secs(30);
+const BATCH_WAIT: Duration = Duration::from_secs(30);
 
 /// The pause after a statement, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 9;
@@ -32,18 +32,18 @@ pub(super) fn delete_sometimes(pool: &Pool, state: &Arc<State>) {
 /// Deletes the records that have expired by now, in pieces with pauses, so that requests have most of the time.
 async fn delete(pool: Pool, state: Weak<State>) -> Result<(), BoxError> {
     let now = row::now()?;
-    let (smallest, largest) = PIECES;
-    let mut piece = smallest;
+    let (smallest, largest) = BATCH_SIZES;
+    let mut batch = smallest;
     while let Some(state) = state.upgrade() {
         let started = Instant::now();
-        let deletes = pool.run(&state, row::delete_expired(now, piece));
-        let deleted = timeout(PIECE_WAIT, deletes).await??.changed;
+        let deletes = pool.run(&state, row::delete_expired(now, batch));
+        let deleted = timeout(BATCH_WAIT, deletes).await??.changed;
         drop(state);
         if deleted == 0 {
             break;
         }
         let took = started.elapsed();
-        piece = if took < TARGET_DURATION { 2 * piece } else { piece / 2 }.clamp(smallest, largest);
+        batch = if took < TARGET_DURATION { 2 * batch } else { batch / 2 }.clamp(smallest, largest);
         sleep(took * PAUSE_FACTOR).await;
     }
     Ok(())
