@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body::Body;
 use tower_service::Service;
 
@@ -75,35 +75,11 @@ where
             let (mut parts, body) = request.into_parts();
             let settings = settings.for_request(&parts);
             let rejected = |rejection| Ok(settings.reject(rejection).map(ResponseBody::rejected));
-            if !settings.methods.contains(&parts.method) {
-                settings.warn_if_key_is_ignored(&parts);
-                return pass(inner, parts, BufferedBody::unread(body)).await;
-            }
-            let early = match settings.source.needs_body() {
-                true => None,
-                false => match settings.ids(&parts, &Bytes::new()) {
-                    Ok(None) => return pass(inner, parts, BufferedBody::unread(body)).await,
-                    Ok(ids) => ids,
-                    Err(rejection) => return rejected(rejection),
-                },
-            };
-            // Reads the body before the lock is acquired, so that a slow upload holds no lock.
-            let (max, within) = (settings.max_request_body, settings.max_request_wait);
-            let (bytes, trailers) = match read_body::read(body, max, within).await {
-                Ok(body) => body.into_parts(),
+            let (record_ids, bytes, trailers) = match read_request(&settings, &parts, body).await {
+                Ok(Incoming::Keyed(record_ids, bytes, trailers)) => (record_ids, bytes, trailers),
+                Ok(Incoming::Unrecorded(body)) => return pass(inner, parts, body).await,
                 Err(rejection) => return rejected(rejection),
             };
-            let ids = match early {
-                Some(ids) => ids,
-                None => match settings.ids(&parts, &bytes) {
-                    Ok(None) => {
-                        return pass(inner, parts, BufferedBody::whole(bytes, trailers)).await;
-                    }
-                    Ok(Some(ids)) => ids,
-                    Err(rejection) => return rejected(rejection),
-                },
-            };
-            let record_ids = RecordIds::new(ids, &settings, &parts, &bytes);
             let (identity, found) = match look_up(&*store, record_ids, bytes.len()).await {
                 Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
@@ -145,6 +121,46 @@ where
             Ok(response)
         })
     }
+}
+
+/// The result of [`read_request`].
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the large variant is the usual one, and is unpacked at once"
+)]
+enum Incoming<B> {
+    /// The request gets a record. The variant has its ids, its whole body and its trailers.
+    Keyed(RecordIds, Bytes, HeaderMap),
+    /// The layer passes the request on with this body, and neither locks nor records it.
+    Unrecorded(BufferedBody<B>),
+}
+
+/// Reads the idempotency key and the body. This comes before the lock, so that a slow upload holds no lock.
+async fn read_request<B: Body<Error: Into<BoxError>>>(
+    settings: &Settings,
+    parts: &Parts,
+    body: B,
+) -> Result<Incoming<B>, Rejection> {
+    if !settings.methods.contains(&parts.method) {
+        settings.warn_if_key_is_ignored(parts);
+        return Ok(Incoming::Unrecorded(BufferedBody::unread(body)));
+    }
+    let mut ids = None;
+    if !settings.source.needs_body() {
+        ids = settings.ids(parts, &Bytes::new())?;
+        if ids.is_none() {
+            return Ok(Incoming::Unrecorded(BufferedBody::unread(body)));
+        }
+    }
+    let (max, within) = (settings.max_request_body, settings.max_request_wait);
+    let (bytes, trailers) = read_body::read(body, max, within).await?.into_parts();
+    if settings.source.needs_body() {
+        ids = settings.ids(parts, &bytes)?;
+    }
+    Ok(match ids {
+        Some(ids) => Incoming::Keyed(RecordIds::new(ids, settings, parts, &bytes), bytes, trailers),
+        None => Incoming::Unrecorded(BufferedBody::whole(bytes, trailers)),
+    })
 }
 
 /// Returns the identity and the entry of a request. These are the only calls that wait for admission.
