@@ -61,6 +61,7 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
         assert_eq!(warnings().len(), before + 1, "{path}, {usual:?}");
         let warning = warnings().remove(before);
         assert!(warning.contains("name=\"orders\"") && !warning.contains(path), "{warning}");
+        assert!(warning.contains(" tower_redlock::lock::long_hold: "), "{warning}");
         let held = redlock.held().remove(0);
         assert_eq!((held.name, held.held_for.as_secs()), ("orders", loud.as_secs()));
         request.abort();

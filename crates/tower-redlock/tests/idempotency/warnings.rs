@@ -58,6 +58,7 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
         assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{logged}");
         assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
     }
+    assert_eq!(log.lines(" tower_redlock::idempotency::entries::matching: ").len(), 1);
 }
 
 #[tokio::test]
@@ -143,4 +144,20 @@ async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_h
         assert!(warnings()[before..].iter().all(|line| line.contains(header)), "{}", log.text());
     }
     assert!(!log.text().contains("s3cret"));
+}
+
+/// Users filter their logs by target.
+#[test]
+fn each_event_of_a_renamed_module_has_its_released_target() {
+    for (source, module) in [
+        (include_str!("../../src/idempotency/record_ids/mod.rs"), "entries"),
+        (include_str!("../../src/idempotency/record_ids/alias.rs"), "entries::alias"),
+        (include_str!("../../src/idempotency/record_ids/legacy.rs"), "entries::earlier"),
+        (include_str!("../../src/idempotency/record_ids/matching.rs"), "entries::matching"),
+        (include_str!("../../src/idempotency/store/redis/keyspace.rs"), "store::redis::place"),
+    ] {
+        let target = format!("target: \"tower_redlock::idempotency::{module}\",");
+        let events = source.matches("tracing::").count();
+        assert!(events > 0 && source.matches(&target).count() == events, "{module}");
+    }
 }
