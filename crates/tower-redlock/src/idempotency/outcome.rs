@@ -8,7 +8,7 @@ use crate::rejection::RejectionKind;
 pub(super) enum Outcome {
     Handled,
     Replayed,
-    /// The response was replayed to a delivery that differs from the first one.
+    /// The response was replayed to a webhook that has the same event id as the first delivery, but other content.
     ReplayedToOtherContent,
     WithoutKey,
     Rejected(RejectionKind),
@@ -19,7 +19,8 @@ impl Outcome {
         self.add(1);
     }
 
-    /// Publishes the count of unknown outcomes while it is zero. Otherwise an alert on its increase misses the first one.
+    /// Publishes the counter for `outcome_unknown` with the value 0. If it first appeared with 1, an alert on its
+    /// increase would miss that request.
     pub(super) fn register() {
         Self::Rejected(RejectionKind::OutcomeUnknown).add(0);
     }

@@ -37,18 +37,19 @@ pub struct PendingRecord {
     pub(super) id: RecordId,
     pub(super) fingerprint: Fingerprint,
     pub(super) token: Option<FencingToken>,
-    /// The attempt whose outcome is unknown, if this request repeats one.
+    /// The unfinished attempt that was found in the store, if this request is the retry of an interrupted one.
     pub(super) interrupted: Option<Attempt>,
-    /// The note to store with the response.
+    /// The value of the internal header [`NOTE`] to store with the response. It labels the response to a request
+    /// without credentials.
     pub(super) note: Option<HeaderValue>,
-    /// `None` in a recovery, which has no handler.
+    /// Where the handler's calls such as `begin_work` are noted. `None` in a recovery, which has no handler.
     pub(super) work: Option<Work>,
     pub(super) settings: Arc<Settings>,
 }
 
 impl PendingRecord {
-    /// Returns whether a late write is safe. It is if retries are refused, or if the store can reject it by its fencing
-    /// token.
+    /// Returns whether a failed write may be repeated, even after the lock has ended. Such a write must not overwrite
+    /// the attempt of a retry. That holds if retries are refused, or if the retry's attempt has a larger fencing token.
     pub(super) fn may_be_written_late(&self) -> bool {
         match self.settings.on_unfinished {
             Unfinished::Refuse => true,
@@ -190,7 +191,8 @@ impl PendingRecord {
     #[must_use = "the handler has to return this response"]
     pub fn discard<B>(&self, mut response: Response<B>) -> Response<B> {
         if response.extensions().get() == Some(&RejectionKind::Lost) {
-            // The handler knows better than the rejection, which assumes that work was done.
+            // The rejection for a lost lock carries `Mark::Unfinished`, which would win over `Discarded`. Remove it,
+            // because the handler knows that it did no work.
             Mark::take(&mut response);
         }
         Mark::Discarded.set(&mut response);
@@ -236,8 +238,8 @@ impl PendingRecord {
         response
     }
 
-    /// Returns the record of the response. It is kept as long as an earlier attempt whose outcome was unknown would
-    /// have been, because that client may retry late.
+    /// Builds the record that stores this response. After an interrupted attempt, the record expires no sooner than
+    /// that attempt would have, because its client may retry late.
     pub(super) fn finished(
         &self,
         response: &response::Parts,
@@ -252,7 +254,8 @@ impl PendingRecord {
         record
     }
 
-    /// Returns the attempt to store. It keeps the start of the first attempt whose outcome is unknown.
+    /// Builds the attempt to store before the handler runs. The retry of an interrupted request keeps the original
+    /// `started_at`.
     pub(super) fn attempt(&self) -> Attempt {
         let now = unix_seconds(Duration::ZERO);
         let started_at = self.interrupted.map_or(now, |interrupted| interrupted.started_at);

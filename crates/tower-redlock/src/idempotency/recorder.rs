@@ -29,28 +29,29 @@ use crate::work::verdict::{Answer, Facts, Verdict};
 use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
-/// Handles one request and stores its response. The ids are a field, so that no request can
-/// run unrecorded because a layer in between lost them.
+/// The service that runs under the lock: it handles one request and stores its response. It gets the record ids in
+/// `recording`, and not in the request's extensions, where another layer could remove them.
 pub(super) struct Recorder<S, T> {
     pub(super) inner: S,
     pub(super) store: Arc<T>,
     pub(super) recording: Recording,
 }
 
-/// One request that has its lock.
+/// The state of one request while it holds the lock of its idempotency key.
 #[derive(Clone)]
 pub(super) struct Recording {
     pub(super) settings: Arc<Settings>,
     pub(super) record_ids: RecordIds,
-    /// The store had no entry before the lock was acquired.
+    /// Whether the lookup before the lock found no entry for this request.
     pub(super) is_new: bool,
-    /// The handler has begun, and its attempt was not removed.
+    /// Set when the handler is called. Cleared if the attempt is then removed, so that a retry may run.
     pub(super) may_have_worked: bool,
     pub(super) work: Work,
     pub(super) scope: LockScope,
 }
 
-/// Breaks with the response to a request whose handler must not run.
+/// The result of a step before the handler. `Break` has the response to send instead of calling the handler: a replay
+/// or a rejection.
 type Step<B, T> = ControlFlow<Response<BufferedBody<B>>, T>;
 
 impl<S, T, ReqBody, ResBody> Service<Request<ReqBody>> for Recorder<S, T>
@@ -90,12 +91,21 @@ where
 }
 
 impl Recording {
-    /// Decides whether the handler runs, and stores its attempt.
+    /// Decides under the lock whether the handler runs, and stores the attempt if so. A duplicate may have run since
+    /// the lookup before the lock, so the store is read again, in one of two ways:
+    ///
+    /// - A new request with a single id and a fencing token reads and stores its attempt in one call, `find_or_begin`.
+    ///   If that finds no entry, the handler runs.
+    /// - Any other request calls `find`, and stores its attempt in a second call. `Unfinished::Rerun` always takes this
+    ///   path, and stores no attempt.
+    ///
+    /// On both paths, a stored response is replayed, and `on_unfinished` decides about an interrupted attempt.
     async fn admit<T: RecordStore, B>(
         &mut self,
         store: &Arc<T>,
     ) -> Step<B, (Identity, PendingRecord)> {
-        // Before the rules are chosen, because the first lookup may have chosen the others.
+        // The lookup before the lock may have used another id, so trust its miss only if the request has a single id.
+        // Check that before `identify`, which can drop ids.
         let is_new = self.is_new && self.record_ids.is_one();
         let identity;
         (identity, self.record_ids) =
@@ -114,8 +124,8 @@ impl Recording {
             work: Some(work.clone()),
             settings: Arc::clone(settings),
         };
-        // Looks the entry up again, because a duplicate may have come before the lock was acquired. That is rare, so a
-        // new request begins in the same call.
+        // Read the entry again, because a duplicate may have run before this request got the lock. That is rare, so a
+        // new request saves a round trip and stores its attempt in the same call.
         let found = if is_new && stores_attempts && token.is_some() {
             match available(settings, begin_in_time(store, &record, false, scope).await)? {
                 Begun::Stored => return ControlFlow::Continue((identity, record)),
@@ -148,7 +158,8 @@ impl Recording {
         ControlFlow::Continue((identity, record))
     }
 
-    /// Answers a request whose attempt the store has not accepted.
+    /// Answers a request whose attempt was not stored because another request's entry is in the way. Replays that entry
+    /// if it is a response, and otherwise rejects the request.
     async fn superseded<B, C>(
         &self,
         store: &impl RecordStore,
@@ -161,11 +172,12 @@ impl Recording {
             self.settings.warnings.needs_token(record.id);
             return refuse(&self.settings, Rejection::outcome_unknown_of(record.id));
         }
-        // This request lost its lock.
+        // Another request has written the entry meanwhile, so this request must have lost its lock.
         refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
     }
 
-    /// Remembers that the store has the response. A retry gets it without the lock, so no client has to wait for the release.
+    /// Sets `Idempotency-Expires-In` after the response was stored. If the request has a single id, the response does
+    /// not wait for the release of the lock, because a retry gets its replay without locking.
     fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
         publish_expiry(expires_at, response);
         if self.record_ids.is_one() {
@@ -193,7 +205,7 @@ impl Recording {
         request.extensions_mut().insert(record.clone());
 
         let (route, has_route) = route(request.extensions());
-        // The attempt stays after an error or a panic, because part of the work may be done.
+        // If the handler returns `Err` or panics, the attempt stays in the store, because part of the work may be done.
         let mut response = work.watch(inner.call(request), Rejection::is_in).await?;
         let mut mark = Mark::take(&mut response);
         let (mut parts, body) = response.into_parts();
@@ -202,10 +214,12 @@ impl Recording {
             settings.warnings.waited_before_lock(route.as_deref());
         }
         if parts.headers.contains_key(EXPIRES_IN) {
-            // The handler reports to a layer below, which has found this response final.
+            // An inner `IdempotencyLayer` has stored this response. The handler's calls reach only that layer, so trust
+            // its decision that the response is final.
             work.set_aware();
         } else if work.is_recorded_below() && answer(&parts, None) == Answer::Failure {
-            // A timeout or a commit between the two layers has replaced the response of the layer below.
+            // An inner `IdempotencyLayer` has an entry for the request, but has not stored this failure. It may come
+            // from a timeout or a commit between the two layers, so it says nothing about the work.
             mark = mark.or(Some(Mark::KeptBelow));
         }
         let mut facts = Facts {
@@ -215,14 +229,16 @@ impl Recording {
             progress: work.progress(),
             mark,
             answer: answer(&parts, None),
-            // The application's function gets only responses that it can decide on.
+            // Call the application's `record_if` only if no mark on the response has already decided whether to store
+            // it.
             excluded: matches!(mark, None | Some(Mark::KeptBelow))
                 .then(|| settings.excluded(&parts, has_route, identity.owner))
                 .flatten(),
         };
         if facts.verdict() == Verdict::Store {
             body.read_for(settings.max_response_body, settings.max_response_wait).await;
-            // A stream of tonic ends with its status.
+            // Update the facts after reading the body, because a gRPC stream has its status and its mark in the
+            // trailers.
             (facts.mark, facts.progress) = (body.take_mark(), work.progress());
             facts.answer = answer(&parts, body.trailers());
         }
@@ -270,7 +286,8 @@ impl Recording {
         let expires_at = finished.expires_at;
         match end(store, &record, Some(finished), scope).await {
             Some(WriteResult::Stored) => self.note_stored(expires_at, &mut parts.headers),
-            // This handler may have found the work of an earlier attempt done, whose response is the right one.
+            // Another attempt of this request may have stored its response first. If that is a success, send it
+            // instead, because this handler may only have answered "already done".
             Some(WriteResult::Superseded) => {
                 if let Ok(Some(Entry::Finished(stored))) = in_time(store.find(&id)).await
                     && settings.mismatch(&identity, stored.fingerprint, Some(&stored)).is_none()
@@ -310,7 +327,7 @@ fn route(_: &Extensions) -> (Option<String>, bool) {
     (None, true)
 }
 
-/// Looks up an earlier request with this id, and goes on as [`replay`].
+/// Reads the entry of this request from the store, and passes it to [`replay`].
 async fn find<B>(
     store: &impl RecordStore,
     settings: &Settings,
@@ -321,8 +338,8 @@ async fn find<B>(
     replay(settings, request, found)
 }
 
-/// Breaks with the response to a duplicate, or with a rejection if the record can't be replayed. Continues with an
-/// attempt that has no response yet.
+/// If `found` is a stored response, breaks with its replay, or with a rejection if this request can't have it.
+/// Otherwise continues with the unfinished attempt, if there is one.
 pub(super) fn replay<B>(
     settings: &Settings,
     request: &Identity,
@@ -348,7 +365,7 @@ pub(super) fn replay<B>(
     ControlFlow::Break(response)
 }
 
-/// Continues with the answer of the store.
+/// Continues with the result of a call to the store, or breaks with a 503 if the call has failed.
 fn available<B, T>(settings: &Settings, answer: Result<T, BoxError>) -> Step<B, T> {
     match answer {
         Ok(answer) => ControlFlow::Continue(answer),

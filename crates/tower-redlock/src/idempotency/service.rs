@@ -85,7 +85,8 @@ where
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
             settings.outage.succeeded();
-            // An attempt without a response may still be running. If it is, its lock is held.
+            // An unfinished attempt is not refused yet. Only the lock shows whether it is still running or was
+            // interrupted.
             let is_new = match replay(&settings, &identity, found) {
                 ControlFlow::Continue(attempt) => attempt.is_none(),
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
@@ -93,7 +94,7 @@ where
             let keys = record_ids.lock_keys();
             let work = Work::new(settings.responder.refuses_with_503(), parts.extensions.get());
             parts.extensions.insert(work.clone());
-            // `Recorder` sets the final id.
+            // This id is provisional. `Recorder` chooses the id again under the lock, and replaces it.
             parts.extensions.insert(identity.id);
             let request = (parts, BufferedBody::whole(bytes, trailers));
             let mut is_locked = false;
@@ -106,7 +107,7 @@ where
                 Recorder { inner, store, recording }
             })
             .await?;
-            // Under the lock, `Recorder` counts the request.
+            // Count a refused lock in the metrics. `Recorder` counts the requests that got their lock.
             if !is_locked && let Some(kind) = response.extensions().get::<RejectionKind>() {
                 settings.count_rejection(*kind, None);
             }
@@ -115,7 +116,8 @@ where
         Box::pin(async move {
             let mut response = handled.await?;
             if is_outermost {
-                // Remove the mark: if a handler forwards this response, the layer around that handler must still store it.
+                // The mark says "do not store this response", and applies only to this request. Remove it, because the
+                // handler of another request may forward the response, which then has to be stored.
                 Mark::take(&mut response);
             }
             Ok(response)
@@ -163,7 +165,8 @@ async fn read_request<B: Body<Error: Into<BoxError>>>(
     })
 }
 
-/// Returns the identity and the entry of a request. These are the only calls that wait for admission.
+/// Looks the request up before it is locked. If the store is busy, this waits in the store's `Admission` queue. Later
+/// calls of the same request skip that queue.
 async fn look_up(
     store: &impl RecordStore,
     record_ids: RecordIds,

@@ -94,7 +94,7 @@ pub(super) type Payload = Arc<dyn Fn(&Parts, &Bytes) -> Vec<u8> + Send + Sync>;
 pub(super) struct Settings {
     pub(super) service: Arc<str>,
     pub(super) callers: Callers,
-    /// The layer has handled requests before it named their callers.
+    /// Set by `previously_without_caller`: the store may have records whose ids were computed without `caller`.
     pub(super) has_legacy_ids: bool,
     pub(super) is_for_webhooks: bool,
     pub(super) source: KeySource,
@@ -148,8 +148,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// `spelled` is the request in one spelling of its headers. The function of the application gets the request as it
-    /// was sent.
+    /// Computes the fingerprint of a request. `parts` is the request as sent, which the application's `payload`
+    /// function gets. The hashed headers come from `spelled`, which is either `parts` or its normalized copy.
     pub(super) fn fingerprint(&self, parts: &Parts, spelled: &Parts, body: &Bytes) -> Fingerprint {
         match &self.payload {
             Some(payload) => {
@@ -185,7 +185,7 @@ impl Settings {
         if !(self.record_if)(response) {
             return Some(Excluded::ByRecordIf);
         }
-        // During a deployment, another instance may have the route, and handles the retry.
+        // The router's own 404 is not stored. During a deployment, the retry may reach an instance that has the route.
         let is_unknown = response.status == StatusCode::NOT_FOUND && !has_route;
         let has_to_sign_in =
             owner.is_some_and(|owner| owner.has_to_sign_in(response.status, &response.headers));
@@ -206,11 +206,12 @@ impl Settings {
         Record::new(fingerprint, response.status, headers, body, expires_at).with_trailers(trailers)
     }
 
-    /// Builds the response to replay. Credentials are removed again, because the record may be older than the
-    /// setting.
+    /// Builds the response to replay. Credentials are removed again, because `unrecorded_headers` may have grown since
+    /// the record was stored.
     pub(super) fn replay<B>(&self, record: &Record) -> Option<Response<BufferedBody<B>>> {
         if record.body.is_none() && self.is_for_webhooks && !self.responder.is_grpc() {
-            // A sender needs only the status, and may switch the endpoint off after a 410.
+            // Replay the status with an empty body instead of a 410. The sender of a webhook needs only the status, and
+            // may disable the endpoint after a 410.
             let Record { fingerprint, status, expires_at, .. } = *record;
             let empty = Some(Bytes::new());
             return self.replay(&Record::new(
@@ -236,7 +237,7 @@ impl Settings {
         headers
     }
 
-    /// Returns the settings for a request, because gRPC requests get other responses.
+    /// Returns the settings to use for this request. A gRPC request gets a copy whose rejections are gRPC statuses.
     pub(super) fn for_request(self: Arc<Self>, request: &Parts) -> Arc<Self> {
         let responder = self.responder.to(request);
         match responder.is_grpc() {
@@ -251,7 +252,8 @@ impl Settings {
         rejection.logged(&self.outage).respond()
     }
 
-    /// `rejection` is `None` if the lock was refused.
+    /// Counts a rejected request in the metrics, and may warn if it is a webhook. `rejection` is `None` for a refused
+    /// lock, of which only the `kind` is known.
     pub(super) fn count_rejection(&self, kind: RejectionKind, rejection: Option<&Rejection>) {
         Outcome::Rejected(kind).count();
         if self.is_for_webhooks {

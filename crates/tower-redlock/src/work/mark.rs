@@ -1,7 +1,7 @@
-//! The marks of responses that the `IdempotencyLayer` does not store.
+//! Marks, by which a response tells the `IdempotencyLayer` not to store it.
 //!
-//! A mark is an extension of the response. A handler of tonic returns a `Status`, which keeps the headers of a response and
-//! not its extensions. So the response to a gRPC request has a header as well, until the layer removes it.
+//! A mark is an extension of the response. A tonic handler returns a `Status`, which keeps headers but drops
+//! extensions. So a gRPC response also carries its mark in a header, which the layer removes.
 
 use std::sync::LazyLock;
 
@@ -11,30 +11,32 @@ use crate::grpc;
 
 const HEADER: HeaderName = HeaderName::from_static("redlock-mark");
 
-/// Random, so that no mark of another process counts. A handler may pass on the response of another service.
+/// The number that encodes the first [`Mark`] in the header. It is random for each process, so that a mark is ignored
+/// if a handler forwards it with the response of another service.
 static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX - 1));
 
-/// The reason why a response is not stored. It belongs to the response and not to the request, so that another response is
-/// stored, for example after a failed commit.
+/// Tells the `IdempotencyLayer` why it should not store a response. The mark is on the response and not on the request,
+/// so it no longer applies if a middleware replaces the response, as after a failed commit.
 ///
-/// Only responses to recorded requests have a mark. Otherwise a handler could pass on the marked response of another
-/// service in this process, and its own work would count as not done.
+/// Layers mark only the responses to requests that are being recorded. Otherwise a handler could forward a marked
+/// response of another service in this process, and its own work would count as not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// A refusal suggests that the handler did no work. This lets a retry run, so it never replaces another mark.
+    /// The request was rejected, as for a refused lock, so the handler presumably did no work and a retry may run. This
+    /// is only an inference, so any other mark wins over it.
     NothingDone,
-    /// An `IdempotencyLayer` below has left the request unfinished.
+    /// An inner `IdempotencyLayer` has kept the request's attempt, and has not stored this response.
     KeptBelow,
-    /// The handler has said that it did no work. This replaces only the marks above.
+    /// The handler has called `discard`: it did no work. This wins over `NothingDone` and `KeptBelow`.
     Discarded,
-    /// The handler can't find out whether its work was done.
+    /// The work may or may not be done: the handler has called `leave_unfinished`, or has lost a lock.
     Unfinished,
-    /// The handler has saved the response itself.
+    /// The handler has saved the response in its own transaction, with `save_in`.
     #[cfg(feature = "sql")]
     Saved { expires_at: u64 },
 }
 
-/// The marks that a header can have, by their distance from [`FIRST`].
+/// The marks that a gRPC response can carry in its header. The header's value is [`FIRST`] plus the offset given here.
 const IN_HEADER: [(u64, Mark); 3] =
     [(0, Mark::NothingDone), (1, Mark::Unfinished), (2, Mark::Discarded)];
 
@@ -49,13 +51,13 @@ impl Mark {
         }
     }
 
-    /// Removes the extension and the header.
+    /// Removes the mark from the extensions and the headers of a response, and returns it.
     pub(crate) fn take<B>(response: &mut Response<B>) -> Option<Self> {
         let in_header = Self::take_from(response.headers_mut());
         Self::either(response.extensions_mut().remove(), in_header)
     }
 
-    /// Removes the header.
+    /// Removes the mark's header, and returns the mark if this process has set it.
     pub(crate) fn take_from(headers: &mut HeaderMap) -> Option<Self> {
         let value: u64 = headers.remove(HEADER)?.to_str().ok()?.parse().ok()?;
         IN_HEADER.into_iter().find_map(|(offset, mark)| (*FIRST + offset == value).then_some(mark))
@@ -70,7 +72,7 @@ impl Mark {
             #[cfg(feature = "sql")]
             Self::Saved { .. } => 3,
         };
-        // The last of equal ones is the maximum.
+        // `max_by_key` returns the last of equal elements, so `first` wins a tie.
         second.into_iter().chain(first).max_by_key(weight)
     }
 }

@@ -1,7 +1,12 @@
-//! Whether the handler of a request has done any work, and what [becomes of its record](verdict) for that reason.
+//! Tracks whether a handler may have done work, such as a charge. [`verdict`] then decides whether its response is
+//! stored.
 //!
-//! A handler whose first lock is refused has done none. Its error response gets the [`Mark`] for that, even if the
-//! application has built the response from its own error type. A handler that says when its work begins is believed instead.
+//! If the 423 for a handler's refused lock were stored, each retry would get that 423. So a handler whose *first* lock
+//! is refused is assumed to have done no work. Its error response gets [`Mark::NothingDone`], even if the application
+//! has built it from its own error type. The assumption ends when the handler calls `begin_work` or
+//! `Rejection::after_work`.
+//!
+//! The facts are the fields of [`Known`], each of which names who sets it.
 
 mod mark;
 pub(crate) mod verdict;
@@ -18,27 +23,29 @@ use parking_lot::Mutex;
 pub(crate) use self::mark::Mark;
 use crate::grpc;
 
-/// What is known about the work of one request. The `IdempotencyLayer` inserts it into each request that it records. The
-/// lock layers below and their rejections report to it.
+/// Tracks whether the handler of one request may have done work. The `IdempotencyLayer` puts it into the request's
+/// extensions, and `PendingRecord`, `LockScope` and `Rejection` update it through their clones.
 #[derive(Clone)]
 pub(crate) struct Work {
     known: Arc<Mutex<Known>>,
-    /// The client takes each 4xx as final, also a 4xx of a layer below.
+    /// Whether inner layers must send temporary rejections as 503. Set for webhooks, whose senders may not retry after
+    /// a 4xx.
     pub(crate) needs_503: bool,
 }
 
-/// An extension of the rejection for a lock that the handler has asked a `Redlock` for, without its scope.
+/// When a handler requested a lock directly from a `Redlock`, bypassing its `LockScope`. The rejection's response has
+/// this extension, so that [`Work::watch`] can tell whether the handler had awaited anything before the lock.
 #[derive(Clone, Copy)]
 pub(crate) struct OwnLockAskedAt(pub(crate) Instant);
 
-/// What the handler has said about its work.
+/// What the handler has told the layer about its work, through `PendingRecord`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// Nothing, so it may not have run at all.
+    /// The handler has called neither `unfinished_since` nor `begin_work`. It may not have run at all.
     Unaware,
-    /// It has asked for an earlier attempt, so its response takes that attempt into account.
+    /// The handler has called `unfinished_since`, so its response takes an interrupted attempt into account.
     Aware,
-    /// It has called `begin_work`, and not `finish`.
+    /// The handler has called `begin_work`, but not yet `finish`.
     Begun,
     Finished,
 }
@@ -51,25 +58,32 @@ impl Progress {
 
 #[derive(Default)]
 struct Known {
-    /// What an `IdempotencyLayer` around this one knows. The handler reports only to the nearest layer.
+    /// The state of the next outer `IdempotencyLayer`, if layers are nested. The handler's calls reach only the
+    /// innermost layer.
     outer: Option<Arc<Mutex<Self>>>,
-    /// The handler has asked for an earlier attempt.
+    /// Set by `PendingRecord::unfinished_since`: the handler has checked for an interrupted attempt. Also set if an
+    /// inner `IdempotencyLayer` has stored the response.
     is_aware: bool,
-    /// An `IdempotencyLayer` below has taken the request on, and has not removed its attempt.
+    /// An inner `IdempotencyLayer` records this request too. That layer sets the flag, and clears it if it removes its
+    /// attempt.
     is_recorded_below: bool,
-    /// The handler has said that its work has begun, so no refusal means that nothing was done.
+    /// Set by `PendingRecord::begin_work`. From then on, a refused lock no longer implies that the handler did no work.
     has_begun: bool,
-    /// The number of times that the handler has begun its work and not finished it.
+    /// The number of calls of `begin_work` that still lack their `WorkGuard::finish`.
     unfinished: usize,
-    /// The last lock that the handler asked for was its first one, and was refused.
+    /// Set by `LockScope` if the handler's first lock is refused. Cleared when the handler requests another lock, and
+    /// when `watch` reads the flag.
     is_refused: bool,
-    /// A rejection of this request was marked with `Rejection::after_work`.
+    /// Set by `Rejection::after_work`: the handler had done work before it was rejected.
     is_done: bool,
-    /// An argument of the handler is waiting for its lock.
+    /// Set by `LockScope` while a `Locked` argument waits for its lock, so that `watch` does not take that wait for
+    /// work.
     is_locking: bool,
-    /// The handler has asked for a lock in its body. An argument is refused before the handler begins.
+    /// Set when the handler calls `LockScope::lock` or `lock_all`. A `Locked` argument does not set it, because it is
+    /// locked before the handler begins.
     has_asked: bool,
-    /// The response says that nothing was done, although the handler had waited for something before its lock.
+    /// Set by `watch` if a retry may run, although the handler had awaited something before its lock was refused. That
+    /// may have been work, so the layer logs a warning.
     has_waited_before: bool,
 }
 
@@ -80,7 +94,7 @@ impl Work {
         Self { known: Arc::new(Mutex::new(Known { outer, ..Known::default() })), needs_503 }
     }
 
-    /// Records that the layer has removed the attempt of this request.
+    /// Tells the outer `IdempotencyLayer`, if there is one, that this layer has removed the request's attempt.
     pub(crate) fn set_removed(&self) {
         let outer = self.known.lock().outer.take();
         outer.iter().for_each(|outer| outer.lock().is_recorded_below = false);
@@ -101,7 +115,7 @@ impl Work {
         known.unfinished = known.unfinished.saturating_sub(1);
     }
 
-    /// Records that the handler knows of an earlier attempt, if there is one.
+    /// Notes that the handler has checked whether it repeats an interrupted attempt.
     pub(crate) fn set_aware(&self) {
         self.known.lock().is_aware = true;
     }
@@ -115,24 +129,27 @@ impl Work {
         }
     }
 
-    /// Records that the handler asks for a lock in its body, so an earlier refusal has not stopped it.
+    /// Notes that the handler requests a lock. If a previous lock was refused, the handler has continued and may have
+    /// done work, so that refusal is forgotten.
     pub(crate) fn goes_on(&self) {
         let mut known = self.known.lock();
         (known.is_refused, known.has_asked) = (false, true);
     }
 
-    /// Records whether an argument waits for its lock, which is no work.
+    /// Notes whether a `Locked` argument is waiting for its lock. That wait does not count as work of the handler.
     #[cfg(feature = "axum")]
     pub(crate) fn set_locking(&self, is_locking: bool) {
         self.known.lock().is_locking = is_locking;
     }
 
-    /// Returns whether a retry will repeat something that the handler has waited for, which may have been work.
+    /// Returns whether the handler awaited something before its first lock was refused. If that was work, the retry
+    /// will repeat it.
     pub(crate) fn has_waited_before_its_lock(&self) -> bool {
         self.known.lock().has_waited_before
     }
 
-    /// Records the rejection of the handler's first lock.
+    /// Notes that the handler's first lock was refused. `is_before_work` is `false` if the rejection says that work may
+    /// be done.
     pub(crate) fn refused(&self, is_before_work: bool) {
         self.known.lock().is_refused = is_before_work;
     }
@@ -146,19 +163,24 @@ impl Work {
             || (self.needs_503 && status == StatusCode::SERVICE_UNAVAILABLE)
     }
 
-    /// Runs the handler, and marks its response if that reports the refusal. Each layer calls this, and the one that is
-    /// nearest to the handler decides, because the others also wait for the release of its locks.
+    /// Runs the handler. If its first lock is refused and it returns an error for that, marks the response with
+    /// [`Mark::NothingDone`], so that a retry runs again. A `Pending` from the handler counts as a sign of work.
+    ///
+    /// Nested layers all call this, and the innermost one decides. Outer layers also see a `Pending` while inner locks
+    /// are released, and would take that for work.
     pub(crate) async fn watch<B, E>(
         &self,
         handler: impl Future<Output = Result<Response<B>, E>>,
         is_rejection: fn(&Response<B>) -> bool,
     ) -> Result<Response<B>, E> {
         let mut handler = pin!(handler);
-        // After the rejection, the handler may have ignored it and called another service.
+        // Whether the handler awaited something before it requested its first lock, and after that lock was refused.
+        // Either wait may have been work, such as a call to another service.
         let (mut waited_before, mut waited_after) = (false, false);
         let mut first_wait = None;
         let handled = poll_fn(|cx| {
-            // Before the poll, because another task of the handler may have asked for the lock.
+            // If the lock is already refused when a poll begins, the handler has waited since the refusal. Check here
+            // and not after the poll, because a task that the handler has spawned can be refused between two polls.
             waited_after |= self.known.lock().is_refused;
             let polled = handler.as_mut().poll(cx);
             let known = self.known.lock();
@@ -186,10 +208,10 @@ impl Work {
         }
         let mark = response.extensions().get::<Mark>().copied();
         let runs_again = if is_rejection(&response) {
-            // The response of a rejection tells by itself whether work was done.
+            // A `Rejection` marks its own response if no work was done.
             mark == Some(Mark::NothingDone)
         } else if mark.is_some() {
-            // The handler has decided.
+            // The handler has marked the response itself, as with `discard` or `leave_unfinished`.
             return Ok(response);
         } else if waited_after && !self.is_status_of_refusal(status) {
             drop(known);

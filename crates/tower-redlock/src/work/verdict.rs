@@ -1,14 +1,15 @@
-//! The one rule that decides what becomes of a record after its handler.
+//! Decides after the handler whether to store the response, keep the attempt, or remove the attempt.
 //!
-//! **Once work may have been done, only the handler ends the request.** Otherwise the error of an argument or of a
-//! middleware would be replayed for ever in place of a receipt, or would erase the only trace of a charge.
+//! **Once work may have been done, only a response of the handler itself finishes the request.** An error of an
+//! extractor or a middleware leaves the attempt in place. Storing that error would replay it instead of a receipt, and
+//! removing the attempt would erase the only trace of a charge.
 
 use http::{HeaderMap, StatusCode};
 
 use super::{Mark, Progress};
 use crate::grpc;
 
-/// What becomes of a record.
+/// What the layer does with the stored attempt after the handler has returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The handler has saved the response in its own transaction.
@@ -30,7 +31,7 @@ pub(crate) enum Answer {
     Refusal,
     /// A 5xx or a timeout, which says nothing about the work.
     Failure,
-    /// The rejection of a lock. Whatever its status is, it is no decision on the work.
+    /// A lock was refused. Even as a 4xx, this is not a final result like a declined card.
     RefusedLock,
 }
 
@@ -57,20 +58,21 @@ impl Answer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Excluded {
     ByRecordIf,
-    /// The 404 of a router, or a 401 for a caller that the layer has guessed.
+    /// The router has no such route (404), or the user has to sign in first (401, only without `caller`). A retry may
+    /// succeed.
     ByDefault,
 }
 
-/// A response that the handler has probably meant to be final, and whose request stays unfinished.
+/// Why a response was not stored although the handler probably meant it to be final. It selects the text of a warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Mistake {
-    /// A success after `begin_work` lacks `finish`.
+    /// The handler returned a success after `begin_work`, without calling `finish`.
     NotFinished,
-    /// A 5xx or a timeout follows `finish`.
+    /// The handler called `finish`, but the response is a 5xx or a timeout.
     Failure,
-    /// The layer does not want to store the response after `finish`.
+    /// The handler called `finish`, but `record_if` or a default of the layer excludes the response.
     Excluded,
-    /// The rejection of a lock follows `finish`.
+    /// The handler called `finish`, but the response is the rejection for a refused lock.
     RefusedLock,
 }
 
@@ -81,7 +83,7 @@ pub(crate) struct Facts {
     pub(crate) stores_attempts: bool,
     /// The policy is `Unfinished::Refuse`.
     pub(crate) refuses_retries: bool,
-    /// An earlier attempt is unfinished.
+    /// This request is the retry of an interrupted attempt, which may have done work.
     pub(crate) is_retry: bool,
     pub(crate) progress: Progress,
     pub(crate) mark: Option<Mark>,
@@ -90,7 +92,8 @@ pub(crate) struct Facts {
 }
 
 impl Facts {
-    /// The rule. The first case that matches decides.
+    /// Decides whether the response is stored, the attempt is kept, or the attempt is removed. The first matching case
+    /// applies.
     pub(crate) fn verdict(&self) -> Verdict {
         use Answer::{Failure, Refusal, Success};
         use Verdict::{Keep, Remove, Store};
@@ -101,7 +104,8 @@ impl Facts {
             _ if self.did_nothing() => return if self.is_retry { Keep } else { Remove },
             _ if self.progress == Progress::Begun => return Keep,
             None => {}
-            // The layer below has the attempt, and retries have to reach that layer.
+            // An inner `IdempotencyLayer` has kept its own attempt, and decides about retries. This layer excludes the
+            // response, so it may remove its attempt to let retries through.
             Some(Mark::KeptBelow) if self.excluded.is_some() => {}
             Some(_) => return Keep,
         }
@@ -110,18 +114,19 @@ impl Facts {
         match (self.answer, self.excluded) {
             (_, None) if !may_have_worked => Store,
             (_, Some(_)) if !may_have_worked => Remove,
-            // Released programs rely on the next two cases. This one lets a client try another card under the same key.
+            // The handler finished with a 4xx that `record_if` excludes, such as a declined card. The client may then
+            // try another card under the same key. Existing applications rely on this case and the next.
             (Refusal, Some(Excluded::ByRecordIf)) if has_finished_at_once => Remove,
-            // This one gives a final 5xx on purpose, because no retry could finish the request.
+            // A 5xx after `finish` is stored under `Refuse`. Keeping the attempt would only give each retry a 409.
             (Failure, None) if has_finished_at_once && self.refuses_retries => Store,
             (Success, None) => Store,
             (Refusal, None) if self.progress != Progress::Unaware => Store,
-            // Even after `finish`, a failure may be that of a commit in a middleware.
+            // The outcome is unknown. Even after `finish`, an error may come from a middleware whose commit has failed.
             _ => Keep,
         }
     }
 
-    /// Returns the mark for a layer around this one, if the response is not stored.
+    /// Returns the mark that tells an outer `IdempotencyLayer` why this layer has not stored the response.
     pub(crate) fn mark_for_outer_layer(&self) -> Option<Mark> {
         if self.did_nothing() {
             return Some(Mark::NothingDone);
@@ -144,14 +149,15 @@ impl Facts {
         }
     }
 
-    /// Returns whether a response that is stored may hide work that was done.
+    /// Returns whether the response is a 5xx or a timeout although the handler has finished its work. Once it is
+    /// stored, retries see a failure for work that may be done.
     pub(crate) fn may_hide_work(&self) -> bool {
         self.stores_attempts
             && self.progress == Progress::Finished
             && self.answer == Answer::Failure
     }
 
-    /// Returns whether this attempt has done nothing, whatever an earlier one has done.
+    /// Returns whether this run of the handler did no work. An interrupted attempt before it may still have done some.
     fn did_nothing(&self) -> bool {
         self.mark == Some(Mark::Discarded)
             || (self.mark == Some(Mark::NothingDone) && !self.progress.has_begun())

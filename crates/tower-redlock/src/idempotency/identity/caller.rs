@@ -17,20 +17,20 @@ pub(crate) enum Callers {
     Credentials,
     /// All requests have the same caller.
     Shared,
-    /// All requests have the caller of a request without credentials, as most webhooks have by default.
+    /// Credentials are ignored: each request gets the id that it would have without any. This is the default for
+    /// webhooks.
     Anonymous,
 }
 
-/// The hash of a caller. The tags in it are a part of stored ids, and must not change.
+/// The hash that identifies a caller. It includes a tag such as `b"tenant"`. Stored record ids depend on these tags, so
+/// they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Caller([u8; 32]);
 
 impl Callers {
-    /// Returns the caller that the application has decided on, or `None` if the credentials have to identify the
-    /// caller.
+    /// Returns the caller that the application has set, or `None` if the caller has to be guessed from the credentials.
     ///
-    /// The function of the application gets the request as it was sent, because it may know only the spelling of its
-    /// clients.
+    /// The application's function gets the headers as sent, because it may not recognize the normalized ones.
     pub(crate) fn known(&self, parts: &Parts) -> Result<Option<Caller>, KeyRejection> {
         Ok(match self {
             Self::Named(name) => name(parts)?.map(|name| Caller::of(b"tenant", [name.as_bytes()])),

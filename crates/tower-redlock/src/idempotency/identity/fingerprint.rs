@@ -30,7 +30,8 @@ impl Fingerprint {
         Self::with(parts, headers, b"given", b"", payload)
     }
 
-    /// The tags in `kind` are part of stored fingerprints and must not change.
+    /// Hashes the request. `kind` says how `payload` was derived. Stored fingerprints depend on its values, so they
+    /// must not change.
     fn with(
         parts: &Parts,
         headers: &[HeaderName],
@@ -42,7 +43,7 @@ impl Fingerprint {
         let request = [kind, parts.method.as_str().as_bytes(), path.as_bytes(), query, payload];
         let headers = headers.iter().flat_map(|name| {
             let values = parts.headers.get_all(name).iter().map(|value| match value.as_bytes() {
-                // The boundary is a parameter of the content type.
+                // Leave out the parameters of the content type, because a retry has a new multipart boundary.
                 value if kind == b"multipart" && *name == CONTENT_TYPE => {
                     value.split(|byte| *byte == b';').next().unwrap_or_default()
                 }
@@ -53,16 +54,18 @@ impl Fingerprint {
         Self(hash(request.into_iter().chain(headers)))
     }
 
-    /// Returns the fingerprint of this payload from this owner. Its first half is unchanged, and shows whether the
-    /// payload or the owner differs. Versions 0.2.0 and 0.2.1 see a different payload in this fingerprint, and refuse
-    /// the request.
+    /// Combines the fingerprint of a payload with the credentials `owner`. Bytes 0..16 stay unchanged, and bytes 16..32
+    /// also hash the owner. So `has_payload_of` can tell another payload from another owner.
+    ///
+    /// Versions 0.2.0 and 0.2.1 compare all 32 bytes with the payload's fingerprint, and therefore refuse the retry.
     pub(crate) fn owned_by(self, owner: &[u8]) -> Self {
         let mut owned = hash([&self.0[..], owner]);
         owned[..16].copy_from_slice(&self.0[..16]);
         Self(owned)
     }
 
-    /// Returns whether both have the same payload, whatever their owners are.
+    /// Returns whether both fingerprints come from the same payload. It ignores bytes 16..32, into which `owned_by`
+    /// hashes credentials.
     pub(crate) fn has_payload_of(self, other: Self) -> bool {
         self.0[..16] == other.0[..16]
     }

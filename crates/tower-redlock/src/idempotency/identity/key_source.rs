@@ -1,4 +1,4 @@
-//! The place of the key in a request.
+//! Reads the idempotency key from a header or from the body.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,11 +16,11 @@ use crate::key::idempotency_key::{HEADER, MAX_LEN, Named, in_header};
 
 type Find = Arc<dyn Fn(&Parts, &Bytes) -> Result<Option<String>, KeyRejection> + Send + Sync>;
 
-/// The place of the key in a request. Its `Display` is the name of the place in errors.
+/// Where a request has its idempotency key. `Display` names that header or field for error messages.
 #[derive(Clone)]
 pub(crate) enum KeySource {
     Header(HeaderName),
-    /// A function that needs the body, and the name of the place where it looks.
+    /// A description for error messages, and a function that extracts the key from the request and its body.
     Request(Arc<str>, Find),
 }
 
@@ -69,9 +69,10 @@ impl KeySource {
     }
 }
 
-/// Returns the key at this JSON pointer. `place` is its name in errors.
+/// Returns the idempotency key at this JSON pointer. `place` describes the field in errors.
 ///
-/// A body that can't be read may have a key, so it is an error. Otherwise an optional layer would handle it each time.
+/// Invalid JSON is an error and not a missing key. The body may contain a key, and a layer with `optional` would run
+/// each of its retries.
 fn in_json(
     parts: &Parts,
     body: &[u8],
@@ -84,7 +85,7 @@ fn in_json(
     let unreadable = |cause: &dyn fmt::Display| {
         KeyRejection::from(format!("{place} can't be read: {cause}; send valid JSON"))
     };
-    // Handlers accept other bytes in the fields that they skip.
+    // Tolerate invalid UTF-8, because a handler accepts it in the JSON fields that it skips.
     let text = String::from_utf8_lossy(body);
     let json = match (Json::new(&text), parts.headers.get(CONTENT_ENCODING)) {
         (Ok(json), _) => json,
@@ -111,7 +112,7 @@ fn in_json(
     match serde_json::from_str(value).map_err(|error| unreadable(&error))? {
         Value::Null => Ok(None),
         Value::String(text) => Ok(Some(text)),
-        // Two long numbers can have the same floating-point value.
+        // Accept only integers, because two different keys could round to the same `f64`.
         Value::Number(number) if !number.is_f64() => Ok(Some(number.to_string())),
         _ => Err(wrong_type()),
     }

@@ -37,8 +37,8 @@ use crate::key::normalized_path;
 #[derive(Clone, Copy)]
 pub struct RecordId {
     hash: [u8; 32],
-    /// Not part of the string form, because it identifies the caller. It is 0 in an id that was parsed, and comparisons
-    /// ignore it.
+    /// A hash of the caller, by which `MemoryRecords` groups its records. `Display` leaves it out, because it
+    /// identifies the caller. So it is 0 in a parsed id, and comparisons ignore it.
     caller_group: u64,
 }
 
@@ -51,7 +51,7 @@ impl RecordId {
         Self { hash, caller_group: caller.group() }
     }
 
-    /// The id has no caller group, like one that was parsed.
+    /// Creates an id from its hash. The caller is unknown, so `caller_group` is 0.
     pub(crate) fn from_bytes(hash: [u8; 32]) -> Self {
         Self { hash, caller_group: 0 }
     }

@@ -1,10 +1,13 @@
-//! The alias of a request whose credentials change, by which a retry with a refreshed token finds the first request.
+//! Aliases, which keep a retry with a refreshed access token from running a second time.
 //!
-//! The id of a record depends on the whole token, and released versions look for it there. The alias is a second entry,
-//! whose id depends on the [subject](crate::idempotency::identity::credentials::subject) of the token. Its fingerprint field holds the id of the record.
+//! Without `caller`, the id of a record hashes the whole access token, so such a retry has another id than its first
+//! request. That can't change, because released versions compute the same ids. So the layer stores a second entry, the
+//! alias. Its id hashes only the token's [subject](crate::idempotency::identity::credentials::subject), such as the
+//! user of a JWT, and its fingerprint field holds the id of the first request. The retry finds the alias, and is
+//! refused.
 //!
-//! An alias is an attempt until the request has a response, because a store replaces only attempts. The record decides
-//! whether the request has run, so an alias that a crash leaves behind does no harm.
+//! An alias is stored as an [`Attempt`] until the request has a response, because a store can replace only attempts. An
+//! alias that a crash leaves behind does no harm: it refuses nothing unless the entry that it points to exists.
 
 use http::{HeaderMap, StatusCode};
 use redlock_core::{Key, LostReason};
@@ -20,20 +23,20 @@ use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
 
-/// The start that marks an attempt as an alias: the end of the year 9999. A store lists it after all interrupted
-/// requests, and the recovery of a released version treats it as a recent attempt, and skips it.
+/// The `started_at` that marks an attempt as an alias: the end of the year 9999. Stores list the oldest attempts first,
+/// so aliases come last. A recovery that knows no aliases takes them for recent attempts, and skips them.
 const ALIAS_START: u64 = 253_402_300_799;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::idempotency) struct Alias(pub(in crate::idempotency) RecordId);
 
-/// The earlier request of the same subject with the same key.
+/// What an alias shows about a previous request that had the same user and idempotency key, but another access token.
 pub(in crate::idempotency) enum FirstRequest {
-    /// No earlier request with other credentials may have done work. The value says how to store the alias, and is
-    /// `None` if the alias is already stored.
+    /// There is no such request, or it did no work. The value is the argument for [`Alias::begin`], or `None` if the
+    /// alias is already stored.
     None(Option<Existing>),
     Finished,
-    /// With the id that its handler had.
+    /// The first request has begun and has no stored response. The value is the record id that its handler got.
     Interrupted(RecordId),
 }
 
@@ -42,7 +45,7 @@ impl Alias {
         attempt.started_at == ALIAS_START
     }
 
-    /// Returns the id of the request that this entry stands for, or `None` if the entry is no alias.
+    /// Returns the record id that this attempt points to if it is an alias, and `None` if it is an ordinary attempt.
     pub(in crate::idempotency) fn target_of(attempt: &Attempt) -> Option<RecordId> {
         Self::is(attempt).then(|| target(attempt.fingerprint))
     }
@@ -51,7 +54,8 @@ impl Alias {
         self.0.lock_key()
     }
 
-    /// Looks for a request other than `own`, under the lock of the alias.
+    /// Follows the alias, to learn whether the request was sent before under another id than `own`. The caller holds
+    /// the lock of the alias.
     pub(in crate::idempotency) async fn find(
         self,
         store: &impl RecordStore,
@@ -94,7 +98,8 @@ impl Alias {
         }
     }
 
-    /// Lets the alias expire with its record, or removes it if the request did no work.
+    /// Updates the alias after the handler. If a response is stored, the alias gets the same expiry. If the request did
+    /// no work, the alias is removed. The alias of an unfinished request stays.
     pub(in crate::idempotency) async fn end(
         self,
         store: &impl RecordStore,
@@ -106,7 +111,8 @@ impl Alias {
             let Some(Entry::Unfinished(alias)) = store.find(&self.0).await? else { return Ok(()) };
             match store.find(&target(alias.fingerprint)).await? {
                 Some(Entry::Unfinished(_)) => {}
-                // This policy stores no attempt, so a slow store may still be saving the response.
+                // `Rerun` stores no attempt, so a missing entry may mean that the response is still being saved. Keep
+                // the alias.
                 None if policy == Unfinished::Rerun => {}
                 Some(Entry::Finished(record)) if may_have_worked(&record) => {
                     let (status, headers) = (StatusCode::NO_CONTENT, HeaderMap::new());
@@ -128,9 +134,10 @@ pub(super) fn target(alias: Fingerprint) -> RecordId {
     RecordId::from_bytes(*alias.as_bytes())
 }
 
-/// A handler that has refused a token did no work, and the client refreshes the token for that reason.
+/// Returns `false` for a 401 or 403. The handler has then refused the access token and done no work, so a retry with a
+/// refreshed token may run.
 pub(super) fn may_have_worked(record: &Record) -> bool {
-    // gRPC has `PERMISSION_DENIED` and `UNAUTHENTICATED` for these.
+    // The gRPC codes 7 (`PERMISSION_DENIED`) and 16 (`UNAUTHENTICATED`) correspond to 403 and 401.
     let grpc = record.headers.get("grpc-status");
     !matches!(record.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
         && !grpc.is_some_and(|status| status == "7" || status == "16")

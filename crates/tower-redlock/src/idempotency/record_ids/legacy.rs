@@ -1,10 +1,31 @@
-//! The requests of a layer that has begun to name its callers, and whose ids have therefore changed.
+//! Keeps a request from running twice while a service adds `caller`, with `previously_without_caller`.
 //!
-//! A request that began under the earlier rules stays under them. Any other request is recorded under its new id. Its
-//! retry may still reach an instance with the earlier rules, so the earlier id gets a stand-in: an [`Alias`] of the new id
-//! while the request has no response, and then a copy of the record. Such an instance refuses the retry because of the
-//! alias, whose fingerprint fits no request, or replays the copy. A layer that names its callers ignores both, because
-//! both may belong to another caller.
+//! The id of a record hashes its caller, so setting `caller` changes all ids. During the deployment, old instances know
+//! only a request's *legacy id*. New instances also compute its *named id*, and lock both. A retry may reach either
+//! kind of instance, so new instances follow two rules:
+//!
+//! - A request that began under its legacy id keeps that id.
+//! - Any other request is recorded under its named id, and a *stand-in* is stored under its legacy id for old instances
+//!   to find. The stand-in is an [`Alias`] until the request has a response, and then a copy of the record.
+//!
+//! For example, Alice sends a payment and repeats it three times:
+//!
+//! | step | under the legacy id | under the named id |
+//! |---|---|---|
+//! | A new instance finds no entry, and calls `store_stand_in`. | alias | |
+//! | It stores the attempt, and calls the handler. | alias | attempt |
+//! | A retry reaches an old instance. The legacy id is locked: 423. | alias | attempt |
+//! | The handler returns 201, which is stored. | alias | 201 |
+//! | The new instance calls `finish_stand_in`, and unlocks. | copy of the 201 | 201 |
+//! | A retry reaches an old instance, which replays the copy. | copy of the 201 | 201 |
+//! | A retry reaches a new instance, which replays the original. | copy of the 201 | 201 |
+//!
+//! If the new instance crashes in the handler, the alias stays, and an old instance refuses the retry because of it. If
+//! the payment had reached an old instance first, its own entry would be under the legacy id. `has_request` would then
+//! tell a new instance to use that entry.
+//!
+//! A stand-in is never replayed to a named caller, because several callers can have the same legacy id, as when they
+//! differ only in their cookies.
 
 use http::HeaderValue;
 
@@ -20,12 +41,13 @@ use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
 
-/// The identities that a request had before the layer named its caller.
+/// The ids and fingerprints that an instance without `caller` computes for a request.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::idempotency) struct LegacyIds(pub(in crate::idempotency) Identities);
 
 impl LegacyIds {
-    /// Returns whether the request may have begun under these rules. `named` is its new id.
+    /// Returns whether the request may have begun under a legacy id, and so has to keep that id. `named` is its id with
+    /// `caller`. If a response is stored under `named`, the result is `false`.
     pub(in crate::idempotency) async fn has_request(
         self,
         store: &impl RecordStore,
@@ -39,7 +61,8 @@ impl LegacyIds {
         if find(id).await?.is_some_and(|entry| is_original(&entry)) {
             return Ok(true);
         }
-        // The request may have been sent with an earlier token.
+        // The client may have refreshed its access token, which changes the legacy id. The alias then points to the
+        // first request.
         let Some(Alias(alias)) = self.0.alias else { return Ok(false) };
         let first = match find(alias).await? {
             None => return Ok(false),
@@ -52,8 +75,10 @@ impl LegacyIds {
         })
     }
 
-    /// Stores the stand-in, before the attempt. After a crash between the two in the other order, both ids could be
-    /// continued.
+    /// Stores an alias under the legacy id, so that instances without `caller` do not run a retry of this request.
+    ///
+    /// Call this before the attempt is stored. In the opposite order, a crash between the two writes would leave the
+    /// legacy id free, and the request could then run once under each id.
     pub(in crate::idempotency) async fn store_stand_in(
         self,
         store: &impl RecordStore,
@@ -64,7 +89,8 @@ impl LegacyIds {
         let find = |id: RecordId| async move {
             in_time(store.find(&id)).await.map_err(Rejection::records_unavailable)
         };
-        // The stand-in of another caller stays, and keeps this request from running as well.
+        // Another caller with the same legacy id may have a stand-in here. It stays while that caller's entry exists.
+        // That is enough, because any stand-in keeps an instance without `caller` from running this request.
         let existing = match find(id).await? {
             None => Some(Existing::Keep),
             Some(Entry::Unfinished(alias)) if Alias::is(&alias) => {
@@ -85,8 +111,11 @@ impl LegacyIds {
         Ok(())
     }
 
-    /// Replaces the stand-in with a copy of the response, or removes it if the request did no work. After a failure it
-    /// stays, which is safe.
+    /// After the handler, replaces the alias under the legacy id with a copy of the response, for instances without
+    /// `caller` to replay. Removes the alias if the request left no entry under `named`, unless the store
+    /// `may_be_saving` one.
+    ///
+    /// If the store fails, the alias stays. That is safe, because those instances then refuse the retry.
     pub(in crate::idempotency) async fn finish_stand_in(
         self,
         store: &impl RecordStore,
@@ -120,7 +149,8 @@ impl LegacyIds {
     }
 }
 
-/// Returns whether a request that ran under the earlier rules has stored this entry, and may have done work.
+/// Returns whether this entry under a legacy id comes from a request that ran with that id and may have done work.
+/// Stand-ins (an alias, or a copied response) and a 401 do not count.
 fn is_original(entry: &Entry) -> bool {
     match entry {
         Entry::Finished(record) => {

@@ -1,4 +1,4 @@
-//! Finds the ids of a request, and decides whether a stored entry is its own.
+//! Computes the record ids of a request, and decides whether a stored entry belongs to that request.
 
 use std::ptr;
 use std::sync::Once;
@@ -19,8 +19,10 @@ use crate::idempotency::store::record::Record;
 use crate::rejection::Rejection;
 
 impl Settings {
-    /// Returns the ids of the record and those under the earlier rules, or `None` if the request is handled without a
-    /// record. The body may be empty, unless the source of the key needs it.
+    /// Returns the record ids of the request. With `previously_without_caller`, the second value has the ids that it
+    /// had before `caller` was set. Returns `None` if this layer does not record the request.
+    ///
+    /// `body` is used only if the idempotency key comes from the body.
     pub(in crate::idempotency) fn ids(
         &self,
         parts: &Parts,
@@ -51,7 +53,8 @@ impl Settings {
             _ => None,
         };
         let is_own = |id: &RecordId| ids.contains(id) || legacy.is_some_and(|ids| ids.contains(id));
-        // A request that has this id already is recorded by a layer around this one.
+        // If the extensions already have one of these ids, an outer `IdempotencyLayer` records the request, and this
+        // layer must not.
         if !parts.extensions.get::<RecordId>().is_some_and(is_own) {
             match self.callers {
                 Callers::Credentials => self.warnings.no_caller(),
@@ -61,7 +64,8 @@ impl Settings {
             return Ok(Some((ids, legacy)));
         }
         let record = parts.extensions.get::<PendingRecord>();
-        // The settings for gRPC are made for each request.
+        // The same layer twice is harmless, so warn only if the settings are another object. That test does not work
+        // for gRPC, where each request has its own copy of the settings.
         if !self.responder.is_grpc()
             && record.is_some_and(|record| !ptr::eq(&*record.settings, self))
         {
@@ -70,7 +74,7 @@ impl Settings {
         Ok(None)
     }
 
-    /// Returns the callers that the layer had before it named them.
+    /// Returns how the layer told callers apart before `caller` was set, or `None` without `previously_without_caller`.
     fn legacy_callers(&self) -> Option<Callers> {
         self.has_legacy_ids.then_some(match self.callers {
             Callers::Named(_) | Callers::Shared if self.is_for_webhooks => Callers::Anonymous,
@@ -78,14 +82,16 @@ impl Settings {
         })
     }
 
-    /// Returns the rejection of a request that does not repeat the stored one. `record` is `None` for an attempt.
+    /// Returns a rejection if the entry under this request's id came from another payload or other credentials.
+    /// `stored` is the fingerprint of that entry, and `record` is its response if it has one.
     pub(in crate::idempotency) fn mismatch(
         &self,
         request: &Identity,
         stored: Fingerprint,
         record: Option<&Record>,
     ) -> Option<Rejection> {
-        // A request for which `caller` returns `None` has the id under which the responses of named callers are copied.
+        // If `caller` returns `None`, the request gets a legacy id. That id may hold the copy of a signed-in user's
+        // response, which must not be replayed to a stranger.
         let is_of_another = matches!(self.callers, Callers::Named(_))
             && request
                 .owner
@@ -100,13 +106,14 @@ impl Settings {
         }
     }
 
-    /// Returns the rejection of a request that repeats an interrupted attempt, unless its handler may run.
+    /// Decides about a retry that has found an interrupted attempt. Returns its rejection, or `None` if the handler may
+    /// run.
     pub(in crate::idempotency) fn refusal(
         &self,
         interrupted: Attempt,
         request: &Identity,
     ) -> Option<Rejection> {
-        // An instance that names its callers has begun the request, under another id.
+        // If the attempt is an alias, an instance with `caller` has begun the request under the id `named`.
         let named = Alias::target_of(&interrupted);
         if named.is_none() || !self.compares_requests {
             let mismatch = self.mismatch(request, interrupted.fingerprint, None);
@@ -116,7 +123,7 @@ impl Settings {
         }
         self.warnings.interrupted(named.unwrap_or(request.id));
         Some(match named {
-            // Without the id, because it may be that of another caller.
+            // The response does not reveal the id `named`, because it may belong to another caller.
             Some(_) => Rejection::outcome_unknown(),
             None => Rejection::outcome_unknown_of(request.id),
         })

@@ -26,15 +26,18 @@ use crate::lock::LockScope;
 use crate::spelling;
 use crate::store_call::in_time;
 
-/// The ids of a request, before its body was read.
+/// The record ids of a request. Unlike its fingerprints, they can be computed as soon as the idempotency key is known.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ids {
     usual: RecordId,
-    /// `None` if the client uses the usual spelling of all headers.
+    /// The id for the headers exactly as sent, such as `bearer` for `Bearer`. `None` if normalizing the headers changes
+    /// nothing.
     as_sent: Option<RecordId>,
-    /// `None` unless the credentials identify the caller, and are known to change.
+    /// The id that stays the same when the access token is refreshed. Set only if the caller is guessed from a JWT or a
+    /// signature.
     alias: Option<Alias>,
-    /// `None` unless the credentials identify the caller.
+    /// Decides who gets a replay if the caller is guessed from the credentials. `None` if the application names the
+    /// caller.
     owner: Option<Owner>,
 }
 
@@ -62,12 +65,12 @@ impl Ids {
         })
     }
 
-    /// Returns whether the layer has guessed the caller.
+    /// Returns whether the caller was guessed from the credentials, because the application has not named one.
     pub(super) fn is_guessed(&self) -> bool {
         self.owner.is_some()
     }
 
-    /// Returns the ids under other rules, unless they are the same.
+    /// Returns `self`, or `None` if `other` has the same record id.
     pub(super) fn unless_same_as(self, other: &Self) -> Option<Self> {
         (self.usual != other.usual).then_some(self)
     }
@@ -77,19 +80,20 @@ impl Ids {
     }
 }
 
-/// The id and the fingerprint of a request, in one spelling of its headers.
+/// The id and the fingerprint of a request, computed either from its normalized headers or from the headers as sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) id: RecordId,
-    /// The fingerprint to store, which includes the owner if the request has one.
+    /// The fingerprint to store: `payload`, combined with credentials such as cookies if `owner` requires that.
     pub(super) fingerprint: Fingerprint,
-    /// The fingerprint without an owner.
+    /// The fingerprint of the request's content alone, without credentials.
     pub(super) payload: Fingerprint,
     pub(super) owner: Option<Owner>,
 }
 
 impl Identity {
-    /// Returns whether a stored entry belongs to this request. `record` is `None` for an attempt.
+    /// Returns whether the entry with the fingerprint `stored` belongs to this request. `record` is the entry's
+    /// response, if it has one.
     pub(super) fn fits(&self, stored: Fingerprint, record: Option<&Record>) -> bool {
         let headers = record.map(|record| &record.headers);
         self.owner.map_or(stored == self.payload, |owner| owner.fits(self.payload, stored, headers))
@@ -120,7 +124,8 @@ impl Identities {
         Self { usual, as_sent: as_sent.filter(|as_sent| *as_sent != usual), alias: ids.alias }
     }
 
-    /// Returns the id in the usual spelling. A caller that the application names has no other.
+    /// Returns the id that is computed from the normalized headers. If the application names the caller, this is the
+    /// only id.
     pub(super) fn id(&self) -> RecordId {
         self.usual.id
     }
@@ -137,16 +142,16 @@ impl Identities {
         self.other().is_none() && self.alias.is_none()
     }
 
-    /// The second identity, if it has an id of its own.
+    /// Returns the identity for the headers as sent, if its id differs from the id for the normalized headers.
     fn other(&self) -> Option<Identity> {
         self.as_sent.filter(|as_sent| as_sent.id != self.usual.id)
     }
 
-    /// Returns the identity that the store has. An interrupted attempt keeps its id, because the handler may have passed
-    /// it on to other services.
+    /// Chooses between the identity for the normalized headers and the one for the headers as sent. If the store has an
+    /// entry for one of them, that id is kept, because the handler may have passed it on to other services.
     ///
-    /// A new request gets the identity that version 0.2.0 gives it. If it is interrupted, an instance of that version does
-    /// not handle its retry again.
+    /// A new request gets the id for the headers as sent. Version 0.2.0 knows only that id, and has to find the attempt
+    /// if it gets the retry.
     pub(super) async fn stored(&self, store: &impl RecordStore) -> Result<Identity, BoxError> {
         let Some(as_sent) = self.as_sent else { return Ok(self.usual) };
         for id in [self.usual.id, as_sent.id] {
@@ -161,7 +166,7 @@ impl Identities {
         Ok(self.other().unwrap_or(self.usual))
     }
 
-    /// Brings the other entries of the request up to date, after its handler.
+    /// After the handler, copies the response to the request's second id and updates its alias, if it has either.
     pub(super) async fn end(
         &self,
         store: &impl RecordStore,
@@ -178,7 +183,8 @@ impl Identities {
     async fn copy(&self, store: &impl RecordStore, scope: &LockScope) {
         let Some(as_sent) = self.other() else { return };
         let copied = async {
-            // A full Redis returns an error for the identity that it does not have, and still stores the copy.
+            // Go on after a failed lookup. A full Redis fails the lookup of a missing id, but still returns the other
+            // record and stores its copy.
             let mut looked_up = Ok(());
             for (from, to) in [(self.usual, as_sent), (as_sent, self.usual)] {
                 match store.find(&from.id).await {

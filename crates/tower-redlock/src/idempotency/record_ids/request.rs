@@ -1,6 +1,7 @@
-//! All records of one request. A caller that the application has always named has a single one, and none of these steps
-//! calls the store for it. A guessed caller may have an [`Alias`], and a caller that was added later has
-//! [stand-ins](LegacyIds).
+//! All ids under which one request is locked and stored.
+//!
+//! Usually there is one id, and nothing here calls the store. There are more if the caller is guessed from the
+//! credentials (see [`Identities`] and [`Alias`]), and while a service adds `caller` (see [`LegacyIds`]).
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -19,11 +20,12 @@ use crate::rejection::Rejection;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::idempotency) struct RecordIds {
     identities: Identities,
-    /// `None` unless the request needs a stand-in for instances that do not name its caller.
+    /// The ids under which instances without `caller` look for this request. Set only with `previously_without_caller`.
     legacy: Option<LegacyIds>,
 }
 
-/// What is left to store after the attempt, so that a request that finds the alias finds the attempt too.
+/// The alias that still has to be stored, if any. It is stored after the attempt, so that a retry that follows the
+/// alias finds the attempt.
 #[must_use]
 pub(in crate::idempotency) struct AfterAttempt(Option<(Alias, Existing)>);
 
@@ -49,7 +51,8 @@ impl RecordIds {
         keys
     }
 
-    /// Returns the identity under which the store has the request, or is to have it, and the records that belong to it.
+    /// Chooses the id and the fingerprint under which the request is recorded. Also returns the ids to use from now on:
+    /// only the legacy ids if the request began before `caller` was set, and otherwise `self`.
     pub(in crate::idempotency) async fn identify(
         self,
         store: &impl RecordStore,
@@ -63,7 +66,9 @@ impl RecordIds {
         Ok((chosen.identities.stored(store).await?, chosen))
     }
 
-    /// Refuses a request that was sent before with an earlier token, and stores the stand-ins of any other.
+    /// Runs before the attempt is stored. Refuses the request if it was already sent with another access token.
+    /// Otherwise it stores a stand-in under the legacy id, if there is one, so that instances without `caller` do not
+    /// run a retry.
     pub(in crate::idempotency) async fn before_attempt(
         &self,
         store: &impl RecordStore,
@@ -82,8 +87,8 @@ impl RecordIds {
         Ok(AfterAttempt(alias))
     }
 
-    /// Brings the other records up to date, after the handler. `may_have_worked`: the handler has begun, and its attempt was
-    /// not removed.
+    /// After the handler, updates the aliases and copies under the request's other ids. `may_have_worked` says that the
+    /// handler was called and that its attempt was not removed.
     pub(in crate::idempotency) async fn end(
         &self,
         store: &impl RecordStore,
@@ -93,7 +98,7 @@ impl RecordIds {
     ) {
         self.identities.end(store, policy, scope).await;
         if let Some(legacy) = self.legacy {
-            // This policy stores no attempt, so a slow store may still be saving the response.
+            // `Rerun` stores no attempt, so a missing entry may mean that the response is still being saved.
             let may_be_saving = may_have_worked && policy == Unfinished::Rerun;
             legacy.finish_stand_in(store, self.identities.id(), may_be_saving, policy, scope).await;
         }
@@ -112,7 +117,8 @@ impl AfterAttempt {
     }
 }
 
-/// Returns how to store the alias, or `None` if it is stored already.
+/// Fails if the alias shows that the request was already sent with another access token. Otherwise returns the argument
+/// for [`Alias::begin`], or `None` if the alias is already stored.
 async fn check_alias(
     alias: Alias,
     store: &impl RecordStore,
@@ -121,11 +127,12 @@ async fn check_alias(
     match alias.find(store, record.id).await.map_err(Rejection::records_unavailable)? {
         FirstRequest::None(existing) => Ok(existing),
         FirstRequest::Finished => Err(Rejection::other_credentials()),
-        // Refused even with `PassToHandler`, because the handler would get another id, and could not look up the
-        // earlier work.
+        // Refused even with `PassToHandler`. The new access token gives the retry another record id, with which the
+        // handler could not look up the work of the first request.
         FirstRequest::Interrupted(first) => {
             record.settings.warnings.interrupted(first);
-            // Without the id, because the token that has led to it is not verified.
+            // The response does not reveal the id. The layer does not verify access tokens, so anybody can claim to be
+            // this user.
             Err(Rejection::outcome_unknown())
         }
     }

@@ -1,11 +1,12 @@
-//! The queue of new requests in front of a store.
+//! Admission control: the queue in which new requests wait while the store is busy.
 //!
-//! A request calls the store three times: for its lookup, its attempt and its response. If all calls shared one queue, the
-//! lookups would use up an overloaded store, and the attempts after them would time out. So only the lookup waits here,
-//! and the queue of the store itself stays short.
+//! A request calls the store three times: to look up its record, to store its attempt, and to store its response. Under
+//! overload, the lookups of new requests would crowd out the writes, and no request would finish. So concurrent lookups
+//! are limited here, and writes go straight to the store.
 //!
-//! Apart from the bounds on memory, only a request that has waited is refused. A short queue would refuse bursts that the store can
-//! finish, and a rule that refuses while the store is slow lets all retries in whenever the store has caught up.
+//! A request is refused only after it has waited, or if the queue reaches its memory limits. A short queue would refuse
+//! bursts that the store can handle. Refusing whenever the store is slow would oscillate, because all retries come in
+//! as soon as it has caught up.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,27 +20,30 @@ use crate::BoxError;
 use crate::rejection::Overloaded;
 use crate::store_call::{STORE_WAIT, no_answer};
 
-/// A request waits for this many periods of [`STORE_WAIT`], as long as its three calls may wait in the store. A longer
-/// wait would admit requests whose clients are about to leave.
+/// A request waits in the queue for at most this many times [`STORE_WAIT`], which is what its three calls to the store
+/// may take together. After a longer wait, its client would be about to give up.
 const WAITS: u32 = 3;
 
-/// The time that a lookup should take at most. It leaves the later calls room below [`STORE_WAIT`].
+/// The target latency of a lookup, to which the concurrency limit adapts. It is well below [`STORE_WAIT`], so that the
+/// writes of admitted requests do not time out.
 const TARGET: Duration = Duration::from_secs(2);
 
-/// The lookups that may run beyond those that fit into [`TARGET`]. They keep a store in use that is slow for other
-/// reasons.
+/// Added to the concurrency limit that is computed from the latency. So some lookups still run if the store is slow
+/// even without load.
 const SPARE: usize = 2;
 
-/// The limit before the store has answered.
+/// The initial limit on concurrent lookups, before any latency was measured.
 const FIRST_LIMIT: usize = 16;
 
-/// The most waiting requests. It only bounds the memory.
+/// The maximum number of waiting requests. It only bounds the memory.
 const MAX_WAITING: usize = 100_000;
 
-/// While the bodies of the waiting requests are larger than this together, only small requests may join them.
+/// While the bodies of all waiting requests exceed this many bytes, only requests with at most [`SMALL_BODY`] may join
+/// the queue.
 const MAX_WAITING_BYTES: usize = 256 << 20;
 
-/// The largest body of a small request. Uploads that fill the queue must not keep ordinary payments out.
+/// A body of up to this size is exempt from [`MAX_WAITING_BYTES`], so that large uploads can't keep ordinary payments
+/// out of the queue.
 const SMALL_BODY: usize = 16 << 10;
 
 /// The queue in which new requests wait while a [`RecordStore`](crate::idempotency::RecordStore) is busy.
@@ -54,24 +58,24 @@ pub struct Admission {
 
 #[derive(Default)]
 struct Queue {
-    /// The number of requests that may have a turn at present.
+    /// The current limit on concurrent lookups. It adapts to the latency of the store.
     limit: usize,
-    /// The number of requests that have one.
+    /// The number of requests that are admitted and have not finished their lookup.
     running: usize,
-    /// By the order of arrival.
+    /// The waiting requests, by their sequence number of arrival.
     waiting: BTreeMap<u64, Waiter>,
-    /// The size of their bodies together.
+    /// The total size of the bodies of the waiting requests.
     waiting_bytes: usize,
     arrivals: u64,
-    /// For each request that has given up, the newest one goes first once. Otherwise a long queue would only admit
-    /// requests whose clients are about to leave.
+    /// How many of the next permits go to the newest waiter instead of the oldest. Each waiter that gives up adds one.
+    /// In strict FIFO order, a long queue would admit only requests whose clients are about to give up.
     given_up: usize,
     /// The number of lookups that have succeeded.
     answers: u64,
 }
 
 struct Waiter {
-    /// The request gets the number of turns, including its own.
+    /// Wakes the request when it is admitted. The value is the number of running lookups, including its own.
     admitted: oneshot::Sender<usize>,
     body_bytes: usize,
 }
@@ -111,7 +115,7 @@ impl Admission {
             }
             let earlier = std::mem::replace(&mut answers, self.queue.lock().answers);
             if answers == earlier {
-                // The store is down, not busy.
+                // No lookup has succeeded during this wait, so report an outage and not overload.
                 return Err(no_answer(STORE_WAIT));
             }
         }
@@ -125,7 +129,8 @@ impl fmt::Debug for Admission {
     }
 }
 
-/// The place of one request. It goes to the next request when it is dropped.
+/// A request's position in the queue, and then its permission to look up its record. Dropping it admits the next
+/// request.
 pub(crate) struct Permit<'a> {
     admission: &'a Admission,
     stage: Stage,
@@ -135,9 +140,10 @@ pub(crate) struct Permit<'a> {
 
 #[derive(Clone, Copy)]
 enum Stage {
-    /// With the number of its arrival. The request may have been admitted without having noticed it.
+    /// The value is the request's key in `Queue::waiting`. If that key is gone, the request was admitted and has not
+    /// been polled since.
     Waiting(u64),
-    /// With the number of turns at its start.
+    /// The value is the number of lookups that were running when this request was admitted, including its own.
     Running(usize),
 }
 
@@ -146,12 +152,13 @@ impl<'a> Permit<'a> {
         Self { admission, stage, since: Instant::now(), is_answered: false }
     }
 
-    /// Some requests have several lookups. The duration of one shows how busy the store is.
+    /// Restarts the latency measurement. A request may need several lookups, and the concurrency limit adapts to the
+    /// duration of a single one.
     pub(crate) fn begin_last_lookup(&mut self) {
         self.since = Instant::now();
     }
 
-    /// Ends the turn after its lookups have succeeded.
+    /// Releases the permit after a successful lookup, which may raise the concurrency limit by one.
     pub(crate) fn answered(mut self) {
         self.is_answered = true;
     }
@@ -174,8 +181,9 @@ impl Drop for Permit<'_> {
                     queue.answers += 1;
                     queue.limit = self.admission.max_lookups.min(queue.limit + 1);
                 }
-                // The size of a pool is too high a limit if other instances use the database as well, and a pipeline has
-                // no size. If so many lookups took this long, a proportional number fits into the target.
+                // Lower the limit to the concurrency at which a lookup would take `TARGET`: if 40 concurrent lookups
+                // took twice that long, 20 fit. A fixed limit such as the pool's size would be too high when other
+                // instances load the database too.
                 let fit = running as f64 * TARGET.div_duration_f64(took);
                 queue.limit = queue.limit.min((fit as usize).saturating_add(SPARE));
             }
@@ -201,7 +209,7 @@ impl Queue {
             self.waiting_bytes -= next.body_bytes;
             self.given_up = self.given_up.saturating_sub(1);
             self.running += 1;
-            // A request that is being dropped passes the turn on.
+            // The send fails if the request is being dropped. The drop of its `Permit` then admits the next request.
             let _may_be_gone = next.admitted.send(self.running);
         }
         if self.waiting.is_empty() {

@@ -10,7 +10,7 @@ use crate::BoxError;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The cleanup that a store shares with its clones. Dropping it ends its task.
+/// The schedule and the task of a periodic cleanup, which the clones of a store share. Dropping it aborts the task.
 #[derive(Debug, Default)]
 pub(crate) struct Cleanup {
     pub(crate) next: Option<Instant>,

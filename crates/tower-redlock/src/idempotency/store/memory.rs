@@ -51,7 +51,8 @@ pub struct MemoryRecords {
 struct Records {
     by_id: HashMap<RecordId, StoredEntry>,
     callers: HashMap<u64, Share>,
-    /// The total cost of each caller with its number, sorted to find the largest.
+    /// Pairs of a caller's total cost and its key in `callers`. Eviction begins with the caller that uses the most
+    /// memory.
     by_cost: BTreeSet<(usize, u64)>,
     by_expiry: BTreeSet<(u64, RecordId)>,
     cost: usize,
@@ -62,9 +63,10 @@ struct Records {
 struct StoredEntry {
     entry: Entry,
     token: Option<FencingToken>,
-    /// The caller of the first write. An id that was parsed from text has none.
+    /// The `caller_group` of the id that created this entry. Later writes keep it, because an id that was parsed from a
+    /// string has lost its group.
     caller: u64,
-    /// Counts the writes, to find the oldest entry.
+    /// The sequence number of the write, by which eviction finds the oldest entry.
     number: u64,
     cost: usize,
 }
@@ -72,7 +74,7 @@ struct StoredEntry {
 #[derive(Default)]
 struct Share {
     cost: usize,
-    /// By the number of the record.
+    /// The ids of this caller's entries by their sequence number, so the oldest comes first.
     records: BTreeMap<u64, RecordId>,
 }
 
@@ -80,7 +82,8 @@ struct Share {
 const OVERHEAD: usize = 512;
 
 impl MemoryRecords {
-    /// Warns once if the store `T` is this one. Call it if other processes can lock the same keys.
+    /// Warns once if `T` is `MemoryRecords`. Call it if the locks are on real servers, which suggests production with
+    /// several instances.
     pub(crate) fn warn_if_they_are<T: 'static>() {
         static WARNED: Once = Once::new();
         if [TypeId::of::<Self>(), TypeId::of::<Arc<Self>>()].contains(&TypeId::of::<T>()) {
@@ -111,11 +114,12 @@ impl MemoryRecords {
     /// Default: 64 MiB.
     #[must_use]
     pub fn max_bytes(self, bytes: usize) -> Self {
-        // The sum of all costs, which are rounded up, must not overflow.
+        // The upper bound keeps the sum of the records' sizes from overflowing, even after they are rounded up.
         Self { max_bytes: bytes.clamp(OVERHEAD, usize::MAX / 4), ..self }
     }
 
-    /// The minimum cost of a record. With it, a limit on the total cost enforces both limits.
+    /// The minimum number of bytes that a record counts as: about `max_bytes / max_records`. So one limit on the total
+    /// enforces both `max_bytes` and `max_records`.
     fn min_cost(&self) -> usize {
         self.max_bytes.div_ceil(self.reachable_records())
     }
@@ -170,7 +174,7 @@ impl RecordStore for MemoryRecords {
     ) -> Result<WriteResult, BoxError> {
         let mut record = compact(record);
         if size(&record) > self.max_bytes {
-            // The status is sufficient for a 410.
+            // Keep only the status, which is enough to stop a retry from running again.
             (record.body, record.headers, record.trailers) = Default::default();
         }
         Ok(written(&self.write(id, Entry::Finished(record), Existing::Replace, token)))
@@ -205,7 +209,8 @@ impl RecordStore for MemoryRecords {
 }
 
 impl MemoryRecords {
-    /// Writes an entry, unless the existing one must stay. `attempts` decides about an existing attempt.
+    /// Writes an entry, or returns the existing one if that must stay. A response always stays. An attempt is replaced
+    /// only if `attempts` is `Replace` and its fencing token is not larger than `token`.
     fn write(
         &self,
         id: &RecordId,
@@ -293,8 +298,8 @@ impl Records {
         }
     }
 
-    /// Evicts records until the total cost is within the limit. The record that was just saved is never
-    /// evicted. Returns whether any record was.
+    /// Evicts the oldest records of the callers that use the most memory, until the total is within `max_cost`. Never
+    /// evicts `saved`. Returns whether it has evicted anything.
     fn evict(&mut self, max_cost: usize, saved: &RecordId) -> bool {
         let before = self.by_id.len();
         while self.cost > max_cost {

@@ -286,9 +286,10 @@ impl Attempt {
         Duration::from_secs(unix_seconds(Duration::ZERO).saturating_sub(self.idle_since()))
     }
 
-    /// Returns a time after which no attempt has begun, as of now.
+    /// Returns the Unix time at which the latest attempt began, or an upper bound for it if `latest_at` is not stored.
     pub(super) fn idle_since(&self) -> u64 {
-        // Each attempt of each version moves the expiry at least this far ahead.
+        // All versions set the expiry at least `KEEP_UNFINISHED` after the start of an attempt, so no attempt began
+        // later than this.
         let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
         let bound = by_expiry.min(unix_seconds(Duration::ZERO));
         self.latest_at.unwrap_or(bound).max(self.started_at)

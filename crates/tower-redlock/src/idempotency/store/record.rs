@@ -59,13 +59,14 @@ impl Record {
         self.expires_at <= unix_seconds(Duration::ZERO)
     }
 
-    /// Returns whether the handler reports an error, which gRPC does in a header or a trailer.
+    /// Returns whether the response is a 5xx, or has a gRPC status other than OK in its headers or trailers.
     pub(crate) fn is_error(&self) -> bool {
         let grpc = [&self.headers, &self.trailers].map(|fields| fields.get("grpc-status"));
         self.status.is_server_error() || grpc.into_iter().flatten().any(|status| status != "0")
     }
 
-    /// Returns whether this is the stored copy of another record. A store may limit the expiry to its largest number.
+    /// Returns whether this record, as read from a store, equals `other`. Expiries are capped at `i64::MAX` first, as a
+    /// SQL store caps them.
     pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         let expires_at = |record: &Self| i64::try_from(record.expires_at).unwrap_or(i64::MAX);
         self.fingerprint == other.fingerprint

@@ -1,7 +1,12 @@
-//! The owner of a record: the credentials that are not a part of its id, such as cookies.
+//! Decides who gets a replay if the application has not set `caller`.
 //!
-//! Cookies may change between a request and its retry. If cookies were part of the id, such a retry would get a new id
-//! and run again. So they are part of the fingerprint, and a request with different cookies is refused.
+//! The record id then includes only the credentials in `Authorization` and `X-Api-Key`. Two users who sign in with
+//! cookies and choose the same idempotency key have the same id, and must not get each other's responses.
+//!
+//! So all other credentials are hashed into the fingerprint, and a request with different ones is refused. They can't
+//! be part of the id: cookies may change before a retry, which would then get a new id and run again.
+//!
+//! They are not compared if the idempotency key is random, because no other user can know such a key.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +17,7 @@ use super::random_key::is_random;
 use crate::idempotency::identity::fingerprint::{Fingerprint, hash};
 use crate::idempotency::identity::key_source::KeySource;
 
-/// A header has credentials if its name has one of these strings.
+/// A header counts as a credential if its name contains one of these strings.
 const CREDENTIALS: [&str; 17] = [
     "account",
     "auth",
@@ -37,29 +42,34 @@ const CREDENTIALS: [&str; 17] = [
 const NOT_CREDENTIALS: [&str; 7] =
     ["captcha", "csrf", "fencing", "idempotency", "sec-fetch", "user-agent", "xsrf"];
 
-/// The header in which a record has a note for this layer, because stores have no field for one. It is not replayed,
-/// except by the versions up to 0.2.2, which know no notes. Its name and its values are a stored format.
+/// The stored header in which the layer labels a record as [`OF_GUEST`] or [`COPY`], because stores have no field for
+/// that. It is removed before a replay, except by versions up to 0.2.2. Its name and its values must not change.
 pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 
-/// The note of a response to a request without any credentials. Its fingerprint covers only the payload, so that older versions
-/// replay the response. The note is needed because 0.2.1 has stored such fingerprints also for users with cookies.
+/// The value of [`NOTE`] if the request had no credentials at all. It keeps the response from being replayed to a user
+/// with cookies.
+///
+/// The fingerprint can't show that. A guest's fingerprint covers only the payload, and version 0.2.1 stored such
+/// fingerprints for users with cookies too, whose retries still have to match.
 const OF_GUEST: &str = "guest";
 
-/// The note of the response to a named caller, under the id that its request had [earlier](crate::idempotency::record_ids::legacy).
+/// The value of [`NOTE`] in the copy of a response that is stored under its [legacy
+/// id](crate::idempotency::record_ids::legacy), for instances without `caller`.
 pub(crate) const COPY: &str = "copy";
 
 pub(crate) fn has_note(record: &HeaderMap, note: &str) -> bool {
     record.get(NOTE).is_some_and(|stored| stored == note)
 }
 
-/// The requests that a response is replayed to, among those with its id.
+/// The facts about a request's credentials that decide whether it may get the response that is stored under its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
-    /// The hash of the credentials that are not a part of the id.
+    /// The hash of the credentials that are not part of the record id, such as cookies. `None` if the request has none.
     others: Option<[u8; 32]>,
-    /// Whether the id has credentials.
+    /// Whether the request has `Authorization` or `X-Api-Key`, which are hashed into the record id.
     is_in_id: bool,
-    /// A random key proves that its sender has sent the first request.
+    /// Whether the idempotency key looks random. Only the sender of the first request knows such a key, so cookies and
+    /// similar credentials need not match.
     has_random_key: bool,
 }
 
@@ -81,7 +91,8 @@ impl Owner {
         Self {
             others: (!credentials.is_empty()).then(|| hash(credentials.into_iter().flatten())),
             is_in_id,
-            // Without credentials in the id, nothing but the key keeps the response from other users.
+            // A key such as `buy-<uuid>` may be guessable, because the UUID may name a product. So it counts as random
+            // only if credentials in the record id separate the users as well.
             has_random_key: is_random(key, is_in_id),
         }
     }
@@ -90,13 +101,14 @@ impl Owner {
         self.others.filter(|_| !self.has_random_key)
     }
 
-    /// Returns the fingerprint to store.
+    /// Returns the fingerprint to store. It combines `payload` with credentials such as cookies, unless the idempotency
+    /// key is random.
     pub(crate) fn fingerprint(self, payload: Fingerprint) -> Fingerprint {
         self.bound_to().map_or(payload, |credentials| payload.owned_by(&credentials))
     }
 
-    /// Returns whether an entry with the id of this request is its own. `record` is the headers of the stored response, and
-    /// `None` for an attempt.
+    /// Returns whether a request with this owner and `payload` is a retry of the entry whose fingerprint is `stored`.
+    /// `record` has the headers of the stored response, and is `None` for an attempt.
     pub(crate) fn fits(
         self,
         payload: Fingerprint,
@@ -104,26 +116,29 @@ impl Owner {
         record: Option<&HeaderMap>,
     ) -> bool {
         if self.has_random_key {
-            // Version 0.2.2 knows fewer forms of random keys, and has bound the others to their credentials.
+            // Compare only the payload. Version 0.2.2 recognized fewer keys as random, so it may have hashed
+            // credentials into `stored`.
             return stored.has_payload_of(payload);
         }
         let is_of_guest = record.is_some_and(|record| has_note(record, OF_GUEST));
         stored == self.fingerprint(payload) || (stored == payload && !is_of_guest)
     }
 
-    /// Returns whether the record with these headers belongs to a named caller, and the key does not prove that this caller has sent this request.
+    /// Returns whether a replay could leak a signed-in user's response. That is so if `record` has the headers of a
+    /// [`COPY`], and the idempotency key is not random, so that another user may have chosen it too.
     pub(crate) fn may_not_be_caller_of(self, record: &HeaderMap) -> bool {
         has_note(record, COPY) && !self.has_random_key
     }
 
-    /// Returns the note to store with the response.
+    /// Returns the value of the header [`NOTE`] to store with the response: [`OF_GUEST`] if the request has neither
+    /// credentials nor a random key.
     pub(crate) fn note(self) -> Option<HeaderValue> {
         let is_guest = self.others.is_none() && !self.is_in_id && !self.has_random_key;
         is_guest.then(|| HeaderValue::from_static(OF_GUEST))
     }
 
-    /// Returns whether the response asks the user to sign in, and the retry after that would have the same id. Such a
-    /// response is not stored.
+    /// Returns whether the response is a 401, and signing in may leave the record id unchanged, as with cookies. Such a
+    /// response is not stored, because it would block the retry after the user has signed in.
     pub(crate) fn has_to_sign_in(self, status: StatusCode, headers: &HeaderMap) -> bool {
         (self.others.is_some() || !self.is_in_id) && is_unauthenticated(status, headers)
     }

@@ -1,4 +1,4 @@
-//! The errors of Redis, each with its next step.
+//! The errors of the Redis store. Their messages tell the operator what to do.
 
 use std::error::Error;
 use std::fmt;
@@ -19,9 +19,11 @@ pub(super) struct Failure {
 pub(super) enum Kind {
     /// Nothing was written.
     Refused,
-    /// Nothing was written, because the client of the locks does not work with this server. That of a pool may.
+    /// Nothing was written, because the built-in Redis client does not support this server. A `bb8-redis` pool may
+    /// work.
     Unsuitable,
-    /// Nothing was written, because another server has the records. A new connection may lead there.
+    /// Nothing was written, because this server is not the primary for the records. A new connection may reach the
+    /// right one.
     WrongServer,
     /// The connection is broken, so the call may or may not have run.
     Disconnected,
@@ -48,7 +50,7 @@ impl Failure {
         }
     }
 
-    /// `EVICTS` is a code of `records.lua`.
+    /// Converts an error reply of Redis. The code `EVICTS` comes from `records.lua`, and all others are Redis's own.
     fn of_server(code: &str, cause: &str, has_pool: bool) -> Self {
         let refused = |message: &str| Self::new(Kind::Refused, message);
         match code {
@@ -80,7 +82,7 @@ impl Failure {
             | "NOREPLICAS" => {
                 refused(&format!("Redis has refused a command of the store of records: {cause}"))
             }
-            // A command that is forbidden inside a script has no code of its own.
+            // This may be a missing permission: inside a script, Redis reports that with a generic error code.
             _ => Self::new(
                 Kind::Unknown,
                 format!(

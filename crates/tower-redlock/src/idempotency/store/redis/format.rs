@@ -21,7 +21,7 @@ const VERSION: &str = "1";
 
 const REPAIR: &str = "find out whether the request was handled, then delete the key of this record";
 
-/// The fields of one hash. It is empty if the entry is missing.
+/// The names and values of the Redis hash that stores an entry. Empty if the entry does not exist.
 pub(super) struct Fields(pub(super) Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Fields {
@@ -37,7 +37,8 @@ impl Fields {
         self.0.iter_mut().find(|field| field.0 == name.as_bytes()).map(|field| take(&mut field.1))
     }
 
-    /// Returns no fields if the entry counts as missing, by the rule of `live_entry` in `records.lua`.
+    /// Returns `self`, or no fields if the entry is missing or has expired. This must agree with `live_entry` in
+    /// `records.lua`.
     pub(super) fn if_live(self) -> Self {
         let exists = ["version", "state", "expires_at"].iter().any(|name| self.get(name).is_some());
         let expires_at = self.get("expires_at").and_then(parse::<u64>);
@@ -46,17 +47,18 @@ impl Fields {
     }
 }
 
-/// The beginning of all keys of a store.
+/// Builds the Redis keys of a store from their common prefix.
 #[derive(Clone, Debug)]
 pub(super) struct Keys(Arc<str>);
 
 impl Keys {
-    /// `{redlock}` is the hash tag, unless the prefix has one. No lock can have a key that contains it.
+    /// Appends `{redlock}:records:` to the prefix. Unless the prefix has its own hash tag, `{redlock}` keeps all
+    /// records in one cluster slot. Lock keys may not contain `{redlock}`, so they never collide with records.
     pub(super) fn new(prefix: &str) -> Self {
         Self(format!("{prefix}{{redlock}}:records:").into())
     }
 
-    /// Returns the key of the index of all entries.
+    /// Returns the key of the sorted set that indexes all entries by their expiry.
     pub(super) fn expiry(&self) -> String {
         [&self.0, "expiry"].concat()
     }
@@ -83,8 +85,8 @@ pub(super) fn has_token(fields: &Fields, expected: Option<FencingToken>) -> bool
     fields.get("token").is_some_and(|stored| *stored == *token(expected))
 }
 
-/// Returns the names and values of all fields in turn. Fields that do not apply are empty, so that a single `HSET`
-/// replaces the whole entry. `records.lua` relies on their order.
+/// Returns the arguments for `HSET`: alternating names and values. Unused fields are written as empty, so that one
+/// `HSET` replaces the whole entry. `records.lua` relies on the order.
 pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<Bytes> {
     let (state, fingerprint, started_at, record) = match entry {
         Entry::Unfinished(attempt) => {
@@ -96,7 +98,8 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         }
     };
     let of_record = |field: fn(&Record) -> Bytes| record.map(field).unwrap_or_default();
-    // A field of its own would keep an outdated time when an earlier version begins another attempt.
+    // An attempt stores `latest_at` in the field `body`. Versions that do not know `latest_at` clear `body` with each
+    // new attempt, whereas they would leave a stale time in a separate field.
     let body = match entry {
         Entry::Unfinished(attempt) => attempt.latest_at.map(|time| time.to_string().into()),
         Entry::Finished(record) => record.body.clone(),
@@ -116,8 +119,8 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
     fields.into_iter().flat_map(|(name, value)| [name.into(), value]).collect()
 }
 
-/// Returns the entry in a hash. A hash that can't be read is an error and never a missing entry, because the request
-/// would be handled again.
+/// Decodes the entry in a Redis hash. A damaged hash is an error: if it counted as missing, its request would be
+/// handled again.
 pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, DamagedRecord> {
     if fields.is_empty() {
         return Ok(None);
@@ -143,7 +146,7 @@ pub(super) fn no_hash(id: &RecordId) -> DamagedRecord {
     DamagedRecord::new(id, format!("the record {id} in Redis is not a hash: {REPAIR}"))
 }
 
-/// Reads a member of the index of attempts.
+/// Parses a member of the sorted set `unfinished` as a record id.
 pub(super) fn indexed_id(member: &[u8]) -> Result<RecordId, DamagedRecord> {
     parse(member).ok_or_else(|| {
         let member = member.escape_ascii();
@@ -154,7 +157,7 @@ pub(super) fn indexed_id(member: &[u8]) -> Result<RecordId, DamagedRecord> {
     })
 }
 
-/// The error is the name of the field that can't be read.
+/// Decodes the fields of a Redis hash. The error is the name of a missing or invalid field.
 fn entry(mut fields: Fields) -> Result<Entry, &'static str> {
     let body = fields.take("body");
     let bytes = |name: &'static str| fields.get(name).ok_or(name);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::error::{Failure, Kind};
 
-/// The beginnings of the lines that the script reads.
+/// The prefixes of the lines of `INFO` that `records.lua` checks.
 const SCRIPT_FIELDS: [&str; 2] = ["role:", "maxmemory"];
 
 /// The reply to `INFO`. It is empty if the server forbids the command.
@@ -20,15 +20,16 @@ impl Info {
         self.field("cluster_enabled") == Some("1")
     }
 
-    /// The fields for a script that can't run `INFO` itself. The result is never empty.
+    /// Returns the lines of `INFO` to pass to `records.lua`, on servers that forbid `INFO` in scripts. The result is
+    /// never empty, because an empty argument tells the script to run `INFO` itself.
     pub(super) fn for_script(&self) -> Bytes {
         let is_read = |line: &&str| SCRIPT_FIELDS.iter().any(|field| line.starts_with(field));
         let lines: Vec<&str> = self.0.lines().filter(is_read).collect();
         format!("\n{}", lines.join("\r\n")).into()
     }
 
-    /// Refuses a server at the start, as `records.lua` does for new requests. The script can't run yet, because it has
-    /// to declare a key, and the key prefix is still unknown.
+    /// Fails if the server is a replica or may evict records. This repeats the check of `records.lua` for `connect`,
+    /// which can't run the script because the key prefix is still unknown.
     pub(super) fn check(&self) -> Result<(), Failure> {
         // A replica in a cluster is a good seed, because it redirects to its primary.
         if self.field("role") == Some("slave") && !self.is_cluster() {
@@ -51,7 +52,7 @@ impl Info {
         }
     }
 
-    /// The refusal and the warnings, each after its name in the report of `redlock doctor`.
+    /// Returns the server's problems for the report of `redlock doctor`, as pairs of a short name and a message.
     pub(super) fn diagnose(&self) -> Vec<(&'static str, String)> {
         let refusal = self.check().err().map(|failure| {
             let is_replica = failure.kind == Kind::WrongServer;

@@ -36,13 +36,14 @@ use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::idempotency::identity::record_id::RecordId;
 
-/// The most entries that one script reads or deletes. Redis runs no other command meanwhile.
+/// The maximum number of entries that one script call reads or deletes, because a script blocks Redis while it runs.
 const PAGE: usize = 250;
 
 /// The pause after each page of a cleanup, as a multiple of the time that the page took.
 const PAUSE_FACTOR: u32 = 3;
 
-/// The most lookups of new requests at a time. The connection has room for twice as many calls.
+/// The maximum number of concurrent lookups of new requests. The connection allows twice as many calls, which leaves
+/// room for writes.
 const MAX_LOOKUPS: usize = 512;
 
 /// A store of records in Redis or Valkey. It needs the feature `bb8-redis`.
@@ -65,10 +66,10 @@ const MAX_LOOKUPS: usize = 512;
 /// failovers and clusters, and the stored format.
 #[derive(Clone, Debug)]
 pub struct RedisRecords {
-    /// Used until there is a prefix.
+    /// The keyspace without a key prefix, which is used until `prefixed` is set.
     unprefixed: Arc<Keyspace>,
-    /// Set by `from_redlock` or `key_prefix`, or else by the first layer. Clones share it, so that they find the records of
-    /// that layer.
+    /// The keyspace with the key prefix. It is set by `from_redlock` or `key_prefix`, or else by the first layer that
+    /// gets this store. Clones share it, so that they find the records of that layer.
     prefixed: Arc<OnceLock<Keyspace>>,
     /// `None` if the store keeps expired records.
     cleanup: Option<Arc<Mutex<Cleanup>>>,
@@ -219,7 +220,8 @@ impl RedisRecords {
     /// [when the locks move](crate::guide::redis_records#when-the-locks-move).
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
-        // A clone with another prefix has other records to delete, and in a cluster they may be on another node.
+        // Do not share the keyspace and the cleanup with the clones of `self`. Another prefix has other records, which
+        // in a cluster may be on another node.
         let prefixed = Arc::new(OnceLock::from(
             self.unprefixed.with_prefix(prefix.as_ref(), Origin::Application),
         ));
@@ -305,11 +307,12 @@ impl RedisRecords {
         Call { admits: matches!(entry, Entry::Unfinished(_)), ..write }
     }
 
-    /// Starts the tasks that requests cause. They come before the read, which fails on a full server, because the cleanup
-    /// may be what makes room there.
+    /// Starts the deletion of expired records and the count of overdue requests, if they are due. Call this before a
+    /// lookup: on a full server the lookup fails, and only the deletion may free memory.
     fn start_due_tasks(&self) {
         if let Some(cleanup) = &self.cleanup {
-            // The task gets a clone without the cleanup, so that it does not keep itself alive.
+            // `cleanup` owns the task, so the task gets a clone of the store without `cleanup`. That avoids a reference
+            // cycle.
             cleanup.lock().start_if_due(|| self.clone().keep_expired().delete_slowly());
         }
         self.overdue.count_if_due(self);
@@ -364,8 +367,9 @@ impl RecordStore for RedisRecords {
         let run = async || self.keyspace().run(&begin).await;
         let (reply, is_repeated) = match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
-            // The first try may have stored the attempt. So a refusal of the second one must not become the result, and only
-            // a token tells this attempt from the attempt of another request.
+            // The first try may have stored the attempt before the connection broke. Repeat it only with a fencing
+            // token, by which we recognize our own attempt. If the second try fails too, return the first error, which
+            // says that the outcome is unknown.
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) if token.is_some() => {
                 (run().await.map_err(|_| lost)?, true)
             }
@@ -387,12 +391,13 @@ impl RecordStore for RedisRecords {
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
         let save = self.write_call(id, &Entry::Finished(record), "replace", token);
-        // The connection may have been closed while the handler ran, and the layer does not repeat every save.
+        // Try a second time if the connection was closed while the handler ran. The layer's own retries do not cover
+        // every response.
         let run = async || reply::write_result(&self.keyspace().run(&save).await?);
         Ok(match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => run().await?,
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) => match run().await? {
-                // The first try may be the reason, so the result is unknown.
+                // The record in the way may be our own from the first try, so report the outcome as unknown.
                 WriteResult::Superseded => return Err(lost.into()),
                 stored => stored,
             },

@@ -21,7 +21,7 @@ local operation, settings, now = ARGV[1], ARGV[2], tonumber(ARGV[3])
 -- Returns an error if this server may not have the latest records, or may evict records.
 local function unsafe_settings()
   if settings == 'safe' then return nil end
-  -- Returns a table if scripts can't run INFO.
+  -- Returns the text of an INFO section, or an error table if the server forbids INFO in scripts.
   local function info(section) return settings == '' and redis.pcall('INFO', section) or settings end
   local function field(text, name) return string.match(text, '\n' .. name .. ':([^\r]*)') end
   local replication = info('replication')
@@ -30,14 +30,15 @@ local function unsafe_settings()
   local memory = info('memory')
   local policy = field(memory, 'maxmemory_policy') or ''
   if policy == '' or policy == 'noeviction' or string.sub(policy, 1, 9) == 'volatile-' then return nil end
-  -- Other servers have other names for policies that evict any key. A server that does not report its limit may have one.
+  -- Of the remaining policies, only `allkeys-*` with `maxmemory` 0 is safe. An unknown policy or an unreported limit
+  -- may evict records.
   if string.sub(policy, 1, 8) ~= 'allkeys-' or field(memory, 'maxmemory') ~= '0' then
     return redis.error_reply('EVICTS ' .. policy)
   end
 end
 
--- Fails if a new request could not be stored, removed or replayed after its handler has run. No command here
--- changes anything, because no id is empty.
+-- Tries the commands that are needed after the handler, so that a full server or a missing permission fails the request
+-- before any work is done. Nothing changes, because the empty id is in no index and DEL runs only on a missing key.
 local function rehearse_the_end()
   -- The first write fails if the server is full or read-only.
   call('ZADD', expiry, 'XX', '0', '')
@@ -60,25 +61,26 @@ local function live_entry()
   return state, token
 end
 
--- Lets the later writes of this script exceed `maxmemory`. Redis checks the limit only at the first write of a script,
--- and always allows a removal. This one changes nothing, because no id is empty.
+-- Lets the later writes of this script exceed `maxmemory`. Redis checks the limit only at a script's first write, and
+-- always allows ZREM. This ZREM removes nothing, because no id is empty.
 local function ignore_memory_limit()
   call('ZREM', expiry, '')
 end
 
 if operation == 'find' then
   local state = live_entry()
-  -- A stored response never changes, so any server may replay it.
+  -- Check the server unless a response was found. A response never changes, so even a replica may replay it.
   if not state or state == 'attempt' then
     local refusal = unsafe_settings()
     if refusal then return refusal end
   end
-  -- A server that has become a replica since the check of its settings refuses this write.
+  -- The check of the role was skipped. This no-op write fails if the server has become a replica since the last check.
   if state == 'attempt' and settings == 'safe' then ignore_memory_limit() end
   if state then return call('HGETALL', entry) end
-  -- The handler may run next.
+  -- There is no entry, so the handler may run next. Make sure that its response can be stored.
   rehearse_the_end()
-  -- HSET always changes something, so it can't be rehearsed, and `Unfinished::Rerun` stores no attempt. Redis 7 can be asked.
+  -- With `Unfinished::Rerun`, the first HSET comes after the handler, too late to notice a missing permission. HSET has
+  -- no harmless form to try, so ask the ACL, which works from Redis 7 on.
   local is_known, is_allowed = pcall(function() return redis.acl_check_cmd('HSET', entry, 'state', '') end)
   if is_known and not is_allowed then return redis.error_reply('NOPERM the user may not run HSET') end
   return {}
@@ -90,7 +92,8 @@ if operation == 'write' then
   -- The names and values of the fields follow, in the order of `format::encode`.
   local begins, new_token, expires_at, started_at = ARGV[9] == 'attempt', ARGV[11], ARGV[13], ARGV[17]
   local state, token = live_entry()
-  -- A response is stored and replayed whatever the settings are, because its work is done.
+  -- Check the server's settings only before an attempt is stored. A response is saved even on an unsafe server, because
+  -- its work is done.
   local refusal = begins and (not state or state == 'attempt') and unsafe_settings()
   if refusal then return refusal end
   if existing == 'find' then
@@ -132,8 +135,8 @@ if operation == 'read' then
   return entries
 end
 
--- The clock of the server has to agree. Otherwise an instance whose clock is far ahead would delete live records. Some
--- servers do not tell their time.
+-- Returns the time up to which records may be deleted: the smaller of the client's time and the server's. So a client
+-- whose clock is far ahead deletes no live records. If TIME is forbidden, the client's time applies.
 local function expired_until()
   return math.min(now, tonumber(redis.pcall('TIME')[1]) or now)
 end

@@ -28,7 +28,7 @@ pub(super) fn strings(reply: Reply) -> Result<Vec<Vec<u8>>, Failure> {
     list(reply)?.into_iter().map(string).collect()
 }
 
-/// Reads the names and values of a hash, which come in turn.
+/// Parses the reply to `HGETALL`, in which names and values alternate.
 pub(super) fn fields(reply: Reply) -> Result<Fields, Failure> {
     let mut strings = strings(reply)?.into_iter();
     let mut fields = Vec::with_capacity(strings.len() / 2);

@@ -1,8 +1,8 @@
-//! The drivers for new connections, and the reason why PostgreSQL accepts none.
+//! Installs the drivers of SQLx, and finds out why PostgreSQL refuses connections.
 //!
-//! A pool of SQLx hides three reasons: the connection limit, a server that starts or stops, and a closed port. The pool
-//! tries again until its timeout. So while a statement waits for a connection, the store tries to connect itself, and
-//! learns the reason.
+//! A SQLx pool silently retries until its timeout if the server is at its connection limit, is starting or stopping, or
+//! does not listen. So while a statement waits for the pool, the store probes with a connection of its own, and reports
+//! the error.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -19,22 +19,23 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::BoxError;
 use crate::store_call::STORE_WAIT;
 
-/// The time for which a statement waits for a connection before the store asks for the reason.
+/// How long a statement waits for the pool before the store opens a probe connection to find out why.
 const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 
-/// The shortest time between two extra connections of a store, and the time limit for each.
+/// The minimum time between two probe connections of a store, and the timeout of each.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a reason is reported after it was learned.
+/// For how long the error of a probe connection is reported as the reason for slow reads.
 const VALID_FOR: Duration = Duration::from_secs(10);
 
-/// The time after which a read fails with the reason. The layer would soon give up, without a reason.
+/// After this time, a read fails with the reason why PostgreSQL refuses connections, if one is known. That is just
+/// before the layer's own timeout, whose error names no reason.
 const READ_WAIT: Duration = STORE_WAIT.saturating_sub(Duration::from_millis(500));
 
 /// Installs the default drivers of SQLx, unless the application has installed its own.
 ///
-/// SQLx panics in that case, and has no function that tells whether there are drivers. Installing a list of this crate instead
-/// would make a later `install_default_drivers` of the application panic.
+/// SQLx panics if other drivers are installed, and offers no way to check first, so the panic is caught. It has to be
+/// the default list: after any other, the application's own call of `install_default_drivers` would panic.
 pub(super) fn install_drivers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| _ = catch_unwind(sqlx::any::install_default_drivers));
@@ -54,10 +55,10 @@ pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
     }
 }
 
-/// The reason why PostgreSQL accepts no connection, which the clones of a store share.
+/// Finds out and caches why PostgreSQL refuses connections. The clones of a store share it.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// SQLite refuses no connections.
+    /// `false` for SQLite, which never refuses a connection and so needs no probes.
     pub(super) is_postgres: bool,
     next_probe: Mutex<Option<Instant>>,
     last: Mutex<Option<(Instant, String)>>,
@@ -83,7 +84,8 @@ impl Refusals {
         }
     }
 
-    /// Runs a read of a request. It fails with the reason if it is late and PostgreSQL refuses connections.
+    /// Runs `read`. If it takes longer than [`READ_WAIT`] while PostgreSQL is known to refuse connections, fails with
+    /// the reason for that.
     pub(super) async fn read<T>(
         &self,
         read: impl Future<Output = Result<T, BoxError>>,
@@ -145,7 +147,8 @@ impl Refusals {
     }
 }
 
-/// Explains an error after which a pool tries again. `None` for the others, which the pool returns.
+/// Explains a connection error that a SQLx pool hides by retrying. Returns `None` for other errors, which the pool
+/// reports itself.
 fn hidden_reason(error: &sqlx::Error) -> Option<String> {
     let explanation = match error {
         sqlx::Error::Io(error) if error.kind() == ErrorKind::ConnectionRefused => {

@@ -34,9 +34,11 @@ use crate::idempotency::identity::record_id::RecordId;
 /// The time after which an idle connection to PostgreSQL is closed. Some firewalls forget it after four minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates the table in PostgreSQL. `CREATE INDEX IF NOT EXISTS` waits for all writers and blocks new ones, even if the
-/// index exists. Concurrent `CREATE TABLE IF NOT EXISTS` statements can fail, so this acquires an advisory lock until
-/// its end. The number has the ASCII bytes of `redlock`. The check looks for the index that is created last.
+/// Creates the table and its indexes in PostgreSQL, unless the last index already exists. Without that check,
+/// `CREATE INDEX IF NOT EXISTS` would block all writers at each start.
+///
+/// Concurrent `CREATE TABLE IF NOT EXISTS` statements can fail, so an advisory lock serializes them. Its number is
+/// `redlock` in ASCII.
 const CREATE: &str = concat!(
     "SET LOCAL lock_timeout = '10s'; DO $$ BEGIN \
      IF to_regclass('idempotency_records_unfinished') IS NULL THEN \
@@ -187,11 +189,12 @@ impl SqlRecords {
         connecting::install_drivers();
         let options = AnyPoolOptions::new();
         let pool = if is_sqlite_in_memory(url) {
-            // The database ends with its connection, so the pool never closes it.
+            // An in-memory database is lost when its connection closes, so the pool must keep that connection open.
             let one = options.max_connections(1).min_connections(1);
             one.idle_timeout(None).max_lifetime(None).connect("sqlite::memory:").await
         } else if url.starts_with("sqlite:") {
-            // Requests queue for one connection in a fair order. The file lock of SQLite has no such order.
+            // Use one connection, because the pool's queue is fair. Several connections would compete for SQLite's file
+            // lock, which is not.
             options.max_connections(1).connect(&created_if_missing(url)).await
         } else {
             let options =
@@ -264,7 +267,7 @@ impl SqlRecords {
     ///
     /// The future may be dropped at any time.
     pub async fn loses_prepared_statements(&self) -> Result<bool, sqlx::Error> {
-        // The first statement finds it out.
+        // The store probes for a pooler before its first statement, so make sure that one has run.
         self.run(Statement::script("SELECT 1")).await?;
         Ok(self.state.loses_statements())
     }
@@ -348,7 +351,7 @@ impl RecordStore for SqlRecords {
             Ok(WriteResult::Superseded) => {
                 Ok(self.find(id).await?.map_or(Begun::Superseded, Begun::Found))
             }
-            // A database that accepts no writes still replays responses.
+            // The write was refused, as by a read-only database. A stored response can still be read and replayed.
             Err(error) if is_refused(&error) => match self.find(id).await {
                 Ok(Some(entry)) => Ok(Begun::Found(entry)),
                 _ => Err(error),
@@ -383,8 +386,9 @@ impl RecordStore for SqlRecords {
     }
 }
 
-/// Lets PostgreSQL end a statement soon after its connection was closed. Without this, statements that wait for a locked table
-/// would use up its connections. Before version 14, it refuses that.
+/// Tells PostgreSQL to cancel a statement soon after its client has disconnected. Otherwise abandoned statements that
+/// wait for a locked table would use up the server's connections. PostgreSQL before 14 rejects the setting, and that
+/// error is ignored.
 async fn notice_closed(connection: &mut AnyConnection) -> Result<(), sqlx::Error> {
     let setting = connection.execute("SET client_connection_check_interval = '5s'").await;
     match setting {

@@ -54,8 +54,8 @@ impl Pool {
         }
     }
 
-    /// Returns whether each connection has a separate database. SQLx gives all connections of a `SqlitePool` the same
-    /// one.
+    /// Returns whether the pool has several connections that each open their own in-memory SQLite database. That
+    /// happens only with an `AnyPool`, because the connections of a `SqlitePool` share one.
     pub(super) fn has_databases_in_memory(&self) -> bool {
         match self {
             Self::Any(pool) => {

@@ -11,18 +11,21 @@ use tokio::time::timeout;
 
 use super::statement::{Preparation, RunStatement, Statement};
 
-/// No other statement has these arguments, so that no other one can be run in its place.
+/// The statement that tests whether prepared statements survive. Its parameter list is unusual on purpose: if a pooler
+/// confuses it with another prepared statement, that one fails instead of running.
 const PROBE: &str = "SELECT $1, $2, $3, $4, $5, $6, $7";
 
-/// A pooler under load may by chance return the same process.
+/// How often the probe is repeated, because a pooler may pick the same PostgreSQL backend twice by chance.
 const PROBES: u32 = 3;
 
-/// A pooler with a single process lets the second connection wait.
+/// The time limit for each step of the probe. The probe uses two connections, so it would hang behind a pooler with
+/// only one backend.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
 
-/// Also returns `false` if the database can't be asked. The store then notices lost statements by their errors.
+/// Returns whether a pooler loses prepared statements. Returns `false` if the probe can't connect or times out. The
+/// store then notices such a pooler later, when a statement fails.
 pub(super) async fn loses_statements<DB>(options: &Options<DB>) -> bool
 where
     DB: Database<Connection: RunStatement>,
@@ -38,9 +41,9 @@ where
             Ok(Err(error)) => return error.as_database_error().is_some(),
             Err(_) => return false,
         }
-        // This transaction occupies the process that has prepared the statement.
+        // Occupy the backend that has prepared the statement, so that a pooler has to give `one` another backend.
         let Ok(Ok(transaction)) = timeout(DEADLINE, other.begin()).await else { return false };
-        // Outside of a transaction, SQLx prepares a lost statement again, unless another one has its name.
+        // Run the probe in a transaction. Outside of one, SQLx would silently prepare a lost statement again.
         let again = async {
             let mut inside = one.begin().await?;
             inside.run(&probe, Preparation::Kept).await?;
@@ -49,7 +52,7 @@ where
         match timeout(DEADLINE, again).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => return error.as_database_error().is_some(),
-            // A busy pooler has no other process for this connection.
+            // The pooler has no free backend, so the probe can't tell.
             Err(_) => return false,
         }
         if !matches!(timeout(DEADLINE, transaction.rollback()).await, Ok(Ok(()))) {

@@ -27,7 +27,8 @@ macro_rules! select {
     };
 }
 
-/// Returns a row for a missing entry too. It shows that this statement was run, and whether the server is read-only.
+/// Looks up an entry. The `LEFT JOIN` returns a row even if the entry is missing. That row says whether the server is
+/// read-only, and proves that a pooler has not run another prepared statement instead.
 const FIND: &str = select!(
     "current_setting('transaction_read_only')",
     "FROM (SELECT 1) AS one LEFT JOIN idempotency_records ON id = $1 AND expires_at > $2"
@@ -47,9 +48,11 @@ const UNFINISHED: &str = select!(
 const ABORT: &str = "DELETE FROM idempotency_records \
     WHERE id = $1 AND token = $2 AND unfinished_since IS NOT NULL";
 
-/// Few rows at a time, because SQLite has a single writer. The first conditions keep a record that a request replaces
-/// meanwhile, because PostgreSQL does not run the inner query again. The clock of the database has to agree, because an
-/// instance whose clock is far ahead would delete the records of all others.
+/// Deletes up to `$2` expired rows. The batch is limited because SQLite has a single writer.
+///
+/// The outer `WHERE` repeats the conditions of the subquery. If a request replaces a row meanwhile, PostgreSQL rechecks
+/// only the outer ones. A row must also have expired by the database's clock, so that an instance whose clock is far
+/// ahead deletes no live records.
 macro_rules! delete_expired {
     ($database_time:literal) => {
         concat!(
@@ -62,8 +65,9 @@ macro_rules! delete_expired {
     };
 }
 
-/// Inserts a row. Replaces an existing row if the rules of `RecordStore` allow that, or if the row comes from an earlier run of
-/// this statement, whose answer was lost.
+/// Inserts a row. It replaces an existing row that has expired (`$11` is the current time), or that is an attempt with
+/// a token of at most `$12`. If the statement is repeated after a lost reply (`$13 = 1`), it also replaces its own row,
+/// and so reports success.
 const WRITE: &str = "INSERT INTO idempotency_records \
     (id, fingerprint, status, headers, body, trailers, kept, token, unfinished_since, expires_at) \
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) \
@@ -85,7 +89,7 @@ pub(super) fn find(id: &RecordId) -> Result<Statement, BoxError> {
     Ok(find.text(id.to_string()).number(now()?))
 }
 
-/// Returns the row in the answer to [`find`].
+/// Returns the entry in the result of [`find`]. That query always returns a row, so an empty result is an error.
 pub(super) fn found(mut rows: Vec<Stored>) -> Result<Option<Decoded>, BoxError> {
     let lost =
         "the database has not run the query of the store: a pooler loses prepared statements";
@@ -116,7 +120,8 @@ pub(crate) fn write(
     token: Option<FencingToken>,
 ) -> Result<Statement, BoxError> {
     let token = number(token)?;
-    // The largest token of an attempt that this row may replace. No token is negative.
+    // An existing attempt is replaced if its token is at most this value. Tokens are never negative, so -1 replaces
+    // none.
     let max_replaced = match existing {
         Existing::Keep => -1,
         Existing::Replace => token,
@@ -140,13 +145,15 @@ pub(crate) fn write(
             .bytes(Vec::new())
             .bytes(Vec::new())
             .bytes(Vec::new())
-            // Earlier versions ignore `kept` in an attempt, and reset it with each of theirs, so it is never outdated.
+            // An attempt stores `latest_at` in the column `kept`. Versions that do not know `latest_at` reset that
+            // column with each new attempt, so it never holds a stale time.
             .number(attempt.latest_at.map_or(0, saturated))
             .number(token)
             .number(saturated(attempt.started_at)),
     };
     let write = write.number(expires_at).number(now()?).number(max_replaced);
-    // Only a token tells the row of an earlier run from the row of another request.
+    // Repeat the write after a lost reply only if it has a fencing token. Without one, it can't tell its own row from
+    // that of another request.
     Ok(if token == 0 { write.number(0) } else { write.repeatable() })
 }
 
@@ -165,7 +172,7 @@ fn saturated(seconds: u64) -> i64 {
 
 type Decoded = Result<(RecordId, Entry), DamagedRecord>;
 
-/// A row of the table, or none with this id.
+/// One row of a query's result. `entry` is `None` if the table has no live entry with the requested id.
 #[derive(Debug)]
 pub(super) struct Stored {
     pub(super) entry: Option<Decoded>,
@@ -173,7 +180,8 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Returns whether the primary may have another entry. A record never changes, so it is replayed from any server.
+    /// Returns whether this row comes from a read-only server that may lag behind the primary. A stored response never
+    /// changes, so it is never outdated.
     pub(super) fn may_be_outdated(&self) -> bool {
         self.is_read_only && !matches!(self.entry, Some(Ok((_, Entry::Finished(_)))))
     }
@@ -223,7 +231,8 @@ where
     if let Some(since) = row.try_get::<Option<i64>, _>("unfinished_since")? {
         let since = u64::try_from(since).map_err(|_| "its `unfinished_since` is negative")?;
         let attempt = Attempt::new(fingerprint, since, expires_at);
-        // 0 and 1 are the values for a response, and no times.
+        // In an attempt, `kept` holds `latest_at`. The values 0 and 1 are the column's boolean values, and mean that no
+        // time is stored.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
         return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at)));
     }
@@ -244,7 +253,7 @@ where
 mod tests {
     use super::*;
 
-    /// Otherwise the handler could run again.
+    /// If an empty result counted as a missing record, the handler could run again.
     #[test]
     fn an_answer_without_a_row_is_an_error_and_not_a_missing_record() {
         let missing = Stored { entry: None, is_read_only: false };

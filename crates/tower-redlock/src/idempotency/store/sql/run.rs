@@ -18,19 +18,21 @@ use crate::BoxError;
 use crate::idempotency::store::cleanup::Cleanup;
 use crate::idempotency::store::overdue::Overdue;
 
-/// Runs of one statement, the first one included.
+/// The maximum number of tries of one statement, including the first.
 const MAX_RUNS: u32 = 5;
 
-/// The time in which no connections are replaced after new ones were read-only as well.
+/// If even new connections reach a read-only server, the store stops reconnecting for this long.
 const READ_ONLY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The time without an answer after which the idle connections are closed. It is over before a request gets its 503.
+/// If a statement gets no reply for this long, the pool's idle connections are presumed dead and are closed. It is
+/// shorter than the layer's timeout, so the client's retry gets a new connection.
 const SILENCE: Duration = Duration::from_secs(4);
 
-/// The longest time for a late answer.
+/// How long the connection of an abandoned statement may wait for its reply before it is closed.
 const LATE_ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// Each statement is atomic by itself, so no isolation level makes it safer, and others make it fail.
+/// Begins a transaction for one statement. Each statement is atomic by itself, so a stricter isolation level would only
+/// add serialization failures.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
 const READ_ONLY: &str = "this PostgreSQL server is read-only, like a standby, an old primary, or a managed \
@@ -41,7 +43,7 @@ const READ_ONLY: &str = "this PostgreSQL server is read-only, like a standby, an
 pub(super) struct State {
     is_checked: OnceCell<()>,
     loses_statements: AtomicBool,
-    /// The whole database is read-only, and not only old connections.
+    /// Until this time, a read-only error causes no reconnect, because new connections have just been read-only too.
     read_only_until: Mutex<Option<Instant>>,
     pub(super) cleanup: Mutex<Cleanup>,
     pub(super) overdue: Overdue,
@@ -72,11 +74,12 @@ pub(super) async fn run<DB>(
 where
     DB: Database<Connection: RunStatement>,
 {
-    // A write that may have run must not end with an error that says that nothing was written.
+    // The error of a try whose write may have been applied. It is returned instead of a later try's error, which could
+    // wrongly say that nothing was written.
     let mut unknown_write = None;
     let answer = {
         let mut answer = pin!(run_until_answered(pool, state, &mut statement, &mut unknown_write));
-        // A SQLite database in memory ends with its connection.
+        // Never close idle SQLite connections, because an in-memory database would be lost.
         if !state.refusals.is_postgres {
             answer.await
         } else if let Ok(answer) = timeout(SILENCE, &mut answer).await {
@@ -161,7 +164,7 @@ where
         if runs == MAX_RUNS {
             return Err(error);
         }
-        // Statements that have disturbed each other should not meet again.
+        // A random pause makes it unlikely that two conflicting statements collide again.
         sleep(Duration::from_millis(fastrand::u64(0..5 * u64::from(runs)))).await;
     }
 }
@@ -179,24 +182,27 @@ where
     Ok(answer)
 }
 
-/// Closes the idle connections of a pool after one of them was silent, or led to a server that has become read-only. The
-/// others are probably no better, and the pool would keep them for up to half an hour.
+/// Closes the idle connections of a pool, after one connection has timed out or has reached a read-only server. The
+/// others probably go to the same server, and the pool would keep them for up to half an hour.
 fn close_idle<DB: Database>(pool: &Pool<DB>) {
     while let Some(mut connection) = pool.try_acquire() {
         connection.close_on_drop();
     }
 }
 
-/// A connection of the pool. If nobody waits for its answer any more, it keeps its place in the pool for [`LATE_ANSWER_WAIT`], and is then
-/// closed. The pool would wait without a limit, and a database that died without closing its connections would use it up.
-/// But a server that only stalls runs the statement of a closed connection to its end, and each request would leave one there.
+/// A pooled connection that is running a statement. If it is dropped before the reply, a task waits up to
+/// [`LATE_ANSWER_WAIT`] for that reply, and closes the connection if none comes.
+///
+/// SQLx would wait without a limit, so a dead server would exhaust the pool. Closing at once is no better: a stalled
+/// server keeps running the statements of closed connections, and each request would add one.
 struct Lent<DB: Database<Connection: RunStatement>> {
     pool: Pool<DB>,
     connection: Option<PoolConnection<DB>>,
 }
 
 impl<DB: Database<Connection: RunStatement>> Lent<DB> {
-    /// Takes a connection. With `needs_ping`, it has just answered, or as many as the pool holds have not.
+    /// Takes a connection from the pool. With `needs_ping`, it discards connections that fail a ping, up to the size of
+    /// the pool.
     async fn acquire(&mut self, needs_ping: bool) -> Result<&mut DB::Connection, sqlx::Error> {
         let options = self.pool.options();
         if needs_ping && !options.get_test_before_acquire() {
@@ -209,15 +215,15 @@ impl<DB: Database<Connection: RunStatement>> Lent<DB> {
                 }
             }
         }
-        // `try_acquire` would save the ping of any pool, but also skips the application's `before_acquire`, which may select
-        // a schema or a role.
+        // `try_acquire` would be faster because it skips the pool's ping. But it also skips the application's
+        // `before_acquire`, which may select a schema or a role.
         Ok(self.connection.insert(self.pool.acquire().await?))
     }
 }
 
 impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
     fn drop(&mut self) {
-        // A SQLite database in memory ends with its connection.
+        // Never close a SQLite connection, because an in-memory database would be lost.
         let Some(mut late) = self.connection.take().filter(|late| late.is_postgres()) else {
             return;
         };
@@ -228,7 +234,8 @@ impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
             if !matches!(answered, Ok(Ok(Ok(())))) {
                 drop(late.detach());
             }
-            // The client may have left before the silence was long enough.
+            // The server does not reply. `run` closes the idle connections in that case, but may have been dropped
+            // before its timeout.
             if matches!(answered, Ok(Err(_))) {
                 close_idle(&pool);
             }
@@ -239,9 +246,9 @@ impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
 /// The reason why PostgreSQL has not run a statement, if another run may succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refusal {
-    /// The server only reads, because another one has taken its place.
+    /// The server is read-only, like an old primary after a failover.
     ReadOnly,
-    /// Another transaction was in the way.
+    /// A serialization failure or a deadlock with another transaction.
     Conflict,
     /// A pooler has sent the statement to a process that has not prepared it.
     LostStatement,
@@ -254,23 +261,24 @@ impl Refusal {
             "25006" => Some(Self::ReadOnly),
             "40001" | "40P01" => Some(Self::Conflict),
             "26000" | "42P05" => Some(Self::LostStatement),
-            // Poolers use this code for their own errors too, after which the outcome is unknown. Only PostgreSQL names
-            // the statement.
+            // 08P01 is any protocol violation, and poolers also use it for errors with an unknown outcome. It means a
+            // lost statement only if the message names a prepared statement of SQLx.
             "08P01" if error.message().contains("sqlx_s_") => Some(Self::LostStatement),
             _ => None,
         }
     }
 }
 
-/// Returns whether the connection has ended. An error code may still arrive: a connection failure (08) or a shutdown (57P).
+/// Returns whether the connection has ended: an I/O error, or a SQLSTATE for a connection failure (08…) or a shutdown
+/// (57P…).
 fn is_disconnected(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(|error| error.code());
     matches!(error, sqlx::Error::Io(_))
         || code.is_some_and(|code| code.starts_with("08") || code.starts_with("57P"))
 }
 
-/// Returns whether the database has certainly not run a statement. The outcome is unknown if the connection has ended, and
-/// with the code 40003.
+/// Returns whether the error proves that the statement had no effect. A lost connection and SQLSTATE 40003
+/// (`statement_completion_unknown`) do not.
 pub(crate) fn is_refused(error: &BoxError) -> bool {
     let error = error.downcast_ref::<sqlx::Error>().filter(|error| !is_disconnected(error));
     let code = error.and_then(sqlx::Error::as_database_error).and_then(|error| error.code());

@@ -78,7 +78,8 @@ impl Statement {
         self.with(Argument::Bytes(bytes.into()))
     }
 
-    /// Adds an argument that is 1 if an earlier run may have succeeded, and otherwise 0. With it, a write may be repeated.
+    /// Allows this write to be repeated after a lost connection. It adds a parameter that is 0 at first, and 1 once a
+    /// previous try may have succeeded.
     pub(super) fn repeatable(self) -> Self {
         self.with(Argument::IsRepeated(false))
     }
@@ -109,7 +110,8 @@ impl Statement {
         let sql = if is_postgres { self.postgres } else { self.sqlite };
         match preparation {
             Preparation::Kept => sql.into_sql_str(),
-            // SQLx would find a text that this connection has prepared before, and run that statement by its name.
+            // SQLx caches prepared statements by their SQL. The added space avoids a cached statement, which a pooler
+            // may have lost.
             Preparation::Once => AssertSqlSafe(format!("{sql} ")).into_sql_str(),
         }
     }
@@ -163,7 +165,7 @@ pub struct StatementResult {
 }
 
 impl StatementResult {
-    /// Returns whether the primary may have another answer.
+    /// Returns whether a row comes from a read-only server, and may be stale.
     pub(super) fn may_be_outdated(&self) -> bool {
         self.rows.iter().any(Stored::may_be_outdated)
     }
@@ -177,8 +179,8 @@ impl StatementResult {
 pub trait RunStatement: Send {
     fn is_postgres(&self) -> bool;
 
-    /// Returns how a statement is prepared in a transaction of the application. If the application keeps no
-    /// statements in this connection, a pooler may be the reason.
+    /// Returns how to prepare a statement in the application's transaction. If the connection has no cached statements,
+    /// the application may avoid them because of a pooler, so the store avoids them too.
     fn preparation(&self) -> Preparation;
 
     fn run(
@@ -188,7 +190,8 @@ pub trait RunStatement: Send {
     ) -> impl Future<Output = Result<StatementResult, sqlx::Error>> + Send;
 }
 
-/// The same steps for each kind of connection, whose queries and rows have different types.
+/// Implements `RunStatement::run` for one database. It is a macro because queries and rows have different types in
+/// each.
 macro_rules! run {
     ($database:ty) => {
         async fn run(
@@ -228,7 +231,8 @@ impl RunStatement for sqlx::AnyConnection {
         self.backend_name() == "PostgreSQL"
     }
 
-    /// This kind of connection does not tell whether it has prepared any statements.
+    /// `AnyConnection` does not report its cached statements, so assume that PostgreSQL is behind a pooler that loses
+    /// them.
     fn preparation(&self) -> Preparation {
         if self.is_postgres() { Preparation::Once } else { Preparation::Kept }
     }
