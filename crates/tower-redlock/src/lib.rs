@@ -169,7 +169,7 @@ mod cause;
 pub mod client;
 pub mod fencing;
 mod grpc;
-// Its examples need the feature `axum`.
+// The examples in the guides need the feature `axum`, so their doctests are skipped without it.
 #[cfg(any(not(doctest), feature = "axum"))]
 pub mod guide;
 pub mod idempotency;
@@ -275,7 +275,8 @@ pub use self::rejection::Rejection;
 pub use self::serve::{Serve, serve, stop_signal};
 pub use redlock_core;
 
-// These paths are released, so they stay. The reference shows each item in its module.
+// Released versions export these names from the crate root, so they stay. The API docs show each item only in its
+// module.
 #[cfg(feature = "axum")]
 #[doc(hidden)]
 pub use self::extract::{Exclusive, LockAccess, LockedRejection, Permits, Read, Write};

@@ -82,7 +82,8 @@ fn needs_encoding(byte: u8) -> bool {
 
 #[cfg(feature = "axum")]
 fn raw(parts: &Parts) -> &str {
-    // A nested router strips its prefix, so /eu/orders and /us/orders would share a lock.
+    // Use the original URI, because a nested router strips its prefix. Otherwise /eu/orders and /us/orders would share
+    // a lock.
     let original = parts.extensions.get::<axum::extract::OriginalUri>();
     original.map_or_else(|| parts.uri.path(), |uri| uri.0.path())
 }

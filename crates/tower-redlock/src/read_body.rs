@@ -196,7 +196,7 @@ impl<S: fmt::Debug, F> fmt::Debug for ReadBodyService<S, F> {
     }
 }
 
-/// The error of a body that a server ends because it stops.
+/// The error with which `serve` ends an incomplete request body during a shutdown.
 #[derive(Debug)]
 pub(crate) struct ServiceStops;
 
@@ -213,7 +213,7 @@ fn broken_body(error: BoxError) -> Rejection {
     let mut causes = successors(Some(first), |&error| error.source());
     let known = causes.find_map(|cause| match cause {
         _ if cause.is::<ServiceStops>() => Some(Rejection::closing()),
-        // The limit of a layer outside of this one.
+        // The body has exceeded the size limit of an outer layer.
         _ if cause.is::<LengthLimitError>() => Some(Rejection::body_over_limit()),
         _ => None,
     });

@@ -1,5 +1,5 @@
-//! The usual spelling of the headers of a request. Clients send one value in different ways, and all of them must lead
-//! to the same lock, caller and record.
+//! Normalizes the headers of a request. Clients spell the same value in different ways, such as `bearer` and `Bearer`,
+//! and all must give the same lock, caller and record. The normalized form is called the *usual* spelling.
 
 use std::borrow::Cow;
 
@@ -7,9 +7,9 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 
-/// The schemes of `Authorization` in their usual spelling. Their case has no meaning (RFC 9110, section 11.1).
+/// The known schemes of `Authorization` in their usual spelling. Schemes are case-insensitive (RFC 9110, section 11.1).
 ///
-/// The text before the first space of another value may be a part of a secret, so its case counts.
+/// An unknown first word is not normalized, because it may be part of a case-sensitive secret.
 const SCHEMES: [&str; 18] = [
     "ApiKey",
     "AWS4-HMAC-SHA256",
@@ -48,7 +48,7 @@ pub(crate) fn usual(parts: &Parts) -> Cow<'_, Parts> {
     Cow::Owned(usual)
 }
 
-/// Returns the usual spelling of a value that has another one.
+/// Returns the normalized header value, or `None` if `value` is already normalized.
 fn other(name: &HeaderName, value: &HeaderValue) -> Option<HeaderValue> {
     let text: Cow<'_, str> = match std::str::from_utf8(value.as_bytes()) {
         Ok(text) => text.into(),

@@ -1,4 +1,4 @@
-//! Decides whether a response is final.
+//! Decides whether the client returns a response or retries the request.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,7 @@ use super::body::ResponseBody;
 use crate::BoxError;
 use crate::idempotency::{EXPIRES_IN, REPLAYED};
 
-/// The size in bytes of the largest problem details that are read.
+/// The maximum size in bytes of an `application/problem+json` body that the client parses.
 const MAX_PROBLEM: usize = 4096;
 
 pub(super) enum RetryDecision<B> {
@@ -30,15 +30,16 @@ where
 {
     let mut response = response.map(ResponseBody::new);
     let headers = response.headers();
-    // The service sends a stored response to each request with this key.
+    // A retry is useless if the service has stored this response, because it would be replayed.
     let is_stored = headers.contains_key(EXPIRES_IN) || headers.contains_key(REPLAYED);
-    // With a key, the service can continue the work of a handler that it has stopped.
+    // A 500 is retried only with an idempotency key, and only if its problem type says below that the handler was
+    // stopped.
     let may_continue = has_key && response.status() == StatusCode::INTERNAL_SERVER_ERROR;
     if is_stored || !may_continue && !is_temporary(response.status()) {
         return Ok(RetryDecision::Final(response));
     }
     let problem = problem(&mut response).await?;
-    // The service chooses the part of the URI before the name.
+    // Compare only the name at the end of the problem's `type`, because each service can set its own base URI.
     let is_of_name = |character: char| character.is_ascii_alphanumeric() || character == '-';
     let uri = problem["type"].as_str().unwrap_or_default();
     let kind = uri.rsplit(|character| !is_of_name(character)).next();
@@ -101,7 +102,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     Some(date(RETRY_AFTER)?.duration_since(now).unwrap_or_default())
 }
 
-/// A number that exceeds the type means "never".
+/// Converts seconds to a `Duration`. A value that is too large becomes `Duration::MAX`, which prevents the retry.
 fn seconds(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }

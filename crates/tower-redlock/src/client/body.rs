@@ -18,15 +18,16 @@ use crate::BoxError;
 /// The size in bytes of the largest body that is read before its response is returned.
 const MAX_SMALL: usize = 64 * 1024;
 
-/// How long a body of unknown length is read. It may be a stream, and the caller may be waiting for its first part.
+/// How long the layer buffers a response body of unknown length. The time is short, because the body may be a stream
+/// whose first part the caller is waiting for.
 const UNKNOWN_LENGTH_WAIT: Duration = Duration::from_millis(250);
 
 /// The content types of bodies that are streams.
 const STREAMS: [&[u8]; 2] = [b"text/event-stream", b"application/x-ndjson"];
 
-/// Reads a small body for up to `limit`, so that a connection that ends in the middle of the body leads to a retry.
-/// Returns `true` if a body that is known to be small did not arrive in time. The body still yields all of its frames
-/// afterwards.
+/// Buffers a small response body for up to `limit`, so that the request can be retried if the connection breaks within
+/// the body. Returns `true` if a body of known, small length did not arrive in time. The caller can still read the
+/// whole body afterwards.
 pub(super) async fn read_if_small<B>(
     response: &mut Response<ResponseBody<B>>,
     limit: Duration,
@@ -44,7 +45,7 @@ where
         None if STREAMS.iter().any(|stream| kind.starts_with(stream)) => return Ok(false),
         None => limit.min(UNKNOWN_LENGTH_WAIT),
     };
-    // `peek` counts a byte for each frame as well.
+    // Twice the size, because `peek` counts one extra byte for each frame, and each frame may have only one byte.
     match timeout(limit, response.body_mut().peek(2 * MAX_SMALL)).await {
         Ok(read) => read.map(|_| false).map_err(Into::into),
         Err(_) => Ok(length.is_some()),
@@ -65,7 +66,7 @@ impl<B> ResponseBody<B> {
 }
 
 impl<B: Body<Data = Bytes> + Unpin> ResponseBody<B> {
-    /// Returns a copy of the data. `None` if there are more than `max` bytes.
+    /// Buffers the body and returns a copy of its data, without consuming it. Returns `None` if it exceeds `max` bytes.
     pub(super) async fn peek(&mut self, max: usize) -> Result<Option<Vec<u8>>, B::Error> {
         let mut data = Vec::new();
         while let Some(rest) = &mut self.rest {

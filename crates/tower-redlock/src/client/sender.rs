@@ -77,7 +77,8 @@ impl<S> Sender<S> {
             // Hides the key in the `Debug` of errors and extensions.
             key.set_sensitive(true);
         }
-        // A body of unknown length may depend on the response, so it can't be read in advance.
+        // A request body of unknown length may be a stream that waits for the response. It can't be buffered for
+        // retries, so it is sent once.
         let length = body.size_hint().exact();
         if !may_repeat || length.is_none_or(|length| length > self.settings.max_body as u64) {
             let response =
@@ -95,7 +96,8 @@ impl<S> Sender<S> {
                 Ok(RetryDecision::Final(mut response)) => {
                     let read = read_if_small(&mut response, limit.saturating_sub(began.elapsed()));
                     match while_locked(lease, read).await {
-                        // The response is final, even if the lock has ended since.
+                        // `Err` means that the lock ended while the body was read. The service has already answered, so
+                        // return its response.
                         Ok(Ok(false)) | Err(_) => return Ok(response),
                         Ok(Ok(true)) => (Ok(response), Duration::ZERO),
                         Ok(Err(cut)) => (Err(cut), Duration::ZERO),
@@ -148,7 +150,8 @@ impl<S> Sender<S> {
 }
 
 fn add_fencing_token(parts: &mut Parts, lease: Option<&Lease>) {
-    // The tokens of several holders of a key have no common order.
+    // Send no token if the lease is one slot of a shared key, such as a permit. The tokens of its concurrent holders
+    // are not ordered.
     let token = lease.filter(|lease| lease.slot().is_none()).and_then(Lease::fencing_token);
     if let Some(token) = token.or_else(|| parts.extensions.get::<FencingToken>().copied()) {
         parts.headers.insert(fencing::HEADER, token.get().into());
@@ -173,7 +176,8 @@ fn add_key(parts: &mut Parts, methods: &[Method]) -> Result<bool, BoxError> {
     Ok(true)
 }
 
-/// Stops the work when the lock is lost or released. Without a lock the work does not begin.
+/// Runs `work` until `lease` is lost or released. If the lease has already ended, `work` never begins. Without a
+/// `lease`, it runs to its end.
 async fn while_locked<T>(
     lease: Option<&Lease>,
     work: impl Future<Output = T>,
@@ -188,7 +192,7 @@ async fn while_locked<T>(
             lease.changed(state).await;
         }
     };
-    // `select` polls the first future first.
+    // `select` polls `end` first, so `work` is not polled after the lease has ended.
     match select(pin!(end), pin!(work)).await {
         Either::Left((error, _)) => Err(error),
         Either::Right((output, _)) => Ok(output),

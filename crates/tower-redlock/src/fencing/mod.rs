@@ -88,8 +88,8 @@ use crate::rejection::Rejection;
 /// The request header with the fencing token in decimal digits, such as `Fencing-Token: 1764000000000000`.
 pub const HEADER: HeaderName = HeaderName::from_static("fencing-token");
 
-/// Tokens are smaller than this, so that they are exact in JSON. A larger one would lock out all other
-/// clients.
+/// All real tokens are below 2^53, so that they are exact in JSON. A larger token is rejected, because once stored it
+/// would make all real tokens stale.
 const LIMIT: u64 = 1 << 53;
 
 /// Reads the fencing token of a request.

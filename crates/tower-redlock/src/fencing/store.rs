@@ -82,7 +82,8 @@ pub struct MemoryFences(Mutex<Tokens>);
 #[derive(Default)]
 struct Tokens {
     largest: HashMap<Key, FencingToken>,
-    /// The largest token of an evicted resource.
+    /// The largest token of all evicted resources. A resource that is not in `largest` is checked against it, so
+    /// eviction lets no stale token in.
     evicted: Option<FencingToken>,
 }
 

@@ -13,7 +13,7 @@ pub const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 /// The maximum length of a key.
 pub(crate) const MAX_LEN: usize = 255;
 
-/// The name of a header in errors.
+/// Formats the name of a header for error messages.
 pub(crate) struct Named<'n>(pub(crate) &'n HeaderName);
 
 impl fmt::Display for Named<'_> {

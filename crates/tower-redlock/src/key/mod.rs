@@ -19,11 +19,11 @@ pub use self::resource::{IntoResourceKey, KeyRejection};
 pub use crate::path::normalized as normalized_path;
 use crate::spelling;
 
-/// A function that returns a part of a request. `Keys` is `Option<Key>` or `Vec<Key>`.
+/// A function that derives lock keys, a tenant or a caller from a request. `Keys` is `Option<Key>` or `Vec<Key>`.
 pub(crate) type KeyFn<Keys = Option<Key>> =
     Arc<dyn Fn(&Parts) -> Result<Keys, KeyRejection> + Send + Sync>;
 
-/// The first part of the keys of tenants.
+/// The prefix of each lock key that belongs to a tenant.
 const TENANT: &str = "tenant:";
 
 /// Returns whether a layer applies to this method. By default it applies to all but `OPTIONS`, because a CORS
@@ -32,10 +32,10 @@ pub(crate) fn is_selected(methods: Option<&[Method]>, method: &Method) -> bool {
     methods.map_or(method != Method::OPTIONS, |methods| methods.contains(method))
 }
 
-/// Returns the keys for the request as it was sent, and for the request with its headers in their usual spelling.
+/// Calls `key_fn` with the headers as sent and with normalized headers (`Bearer` for `bearer`), and returns the keys of
+/// both calls. Fails only if both calls fail.
 ///
-/// The first keys exclude instances of version 0.2.0, which do not normalize headers. The key function may reject one
-/// of the two spellings, and the keys for the other spelling then apply.
+/// The keys for the headers as sent are needed because instances of version 0.2.0 lock only those.
 pub(crate) fn in_each_spelling<Keys: IntoIterator<Item = Key>>(
     key_fn: &KeyFn<Keys>,
     parts: &Parts,

@@ -54,7 +54,8 @@ where
     K: IntoResourceKey,
 {
     move |parts| {
-        // The extractor needs parts that it may change, and reads only their extensions. It never waits.
+        // axum's `Path` extractor needs `&mut Parts` but reads only the extensions, so give it a copy of those. Its
+        // future is ready at once.
         let (mut copy, ()) = Request::new(()).into_parts();
         copy.extensions.clone_from(&parts.extensions);
         match Path::<T>::from_request_parts(&mut copy, &()).now_or_never() {
@@ -69,7 +70,8 @@ fn rejected(parts: &Parts, rejection: &PathRejection) -> KeyRejection {
     let is_routed = parts.extensions.get::<OriginalUri>().is_some();
     match (is_routed, parts.extensions.get::<MatchedPath>()) {
         (false, None) => before_the_router(),
-        // `Router::layer` also applies to the fallback, and an unknown path is no mistake of the service.
+        // No route has matched, and the layer runs for the router's fallback. That is the client's 404, and not a
+        // misplaced layer.
         (true, None) => KeyRejection::new(StatusCode::NOT_FOUND, "no route matches the path"),
         (_, Some(route)) if rejection.status().is_server_error() => {
             let (route, cause) = (route.as_str(), rejection.body_text());

@@ -12,10 +12,10 @@ use crate::rejection::Rejection;
     reason = "only the sealed part of `LockAccess` has it, which needs the feature `axum`"
 )]
 pub enum Access {
-    /// Excludes all other locks that are exclusive.
+    /// An ordinary lock, which excludes other ordinary locks on the same key.
     #[default]
     Exclusive,
-    /// One of up to this many holders.
+    /// One permit of a semaphore with this many permits.
     Permits(u32),
     /// Excludes writers.
     Read,
@@ -24,12 +24,12 @@ pub enum Access {
 }
 
 impl Access {
-    /// Returns whether a request that holds a key in this way needs no other lock for `wanted`.
+    /// Returns whether holding a key as `self` already grants the access `wanted`, as a write lock grants reading.
     pub(super) fn includes(self, wanted: Self) -> bool {
         self == wanted || (self, wanted) == (Self::Write, Self::Read)
     }
 
-    /// Returns whether nobody gets a key as `wanted` while a request holds it in this way.
+    /// Returns whether holding a key as `self` blocks every request for the access `wanted`.
     pub(super) fn excludes(self, wanted: Self) -> bool {
         matches!(
             (self, wanted),
@@ -57,7 +57,7 @@ impl Access {
         }
     }
 
-    /// Selects the response to a request that was not granted this access.
+    /// Adapts the rejection for a locked key to this kind of lock: a semaphore answers 429 instead of 423.
     pub(super) fn rejected(self, rejection: Rejection) -> Rejection {
         match self {
             Self::Permits(_) => rejection.without_permit(),

@@ -1,4 +1,4 @@
-//! The acquisition of locks: on the servers, or by the policy for unavailable servers.
+//! Acquires locks on the servers, and falls back to the [`OnUnavailable`] policy during an outage.
 
 use std::time::Duration;
 
@@ -13,35 +13,37 @@ use crate::rejection::{Rejection, RejectionKind};
 
 /// The keys that a request does not hold yet.
 pub(super) struct Missing {
-    /// Each key once.
+    /// The keys to lock, without duplicates.
     pub(super) keys: Vec<Key>,
     pub(super) access: Access,
     pub(super) wait: Duration,
     pub(super) coverage: Coverage,
 }
 
-/// Where the locks of a request are. The first lock decides for all of them.
+/// Whether an acquisition uses the lock servers or the [`OnUnavailable`] fallback. A request never mixes both, so its
+/// first lock decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Coverage {
     Servers,
-    /// On the servers, unless no majority votes and the policy of the layer replaces them.
+    /// Try the servers, and use the layer's fallback if no majority of them is available.
     Replaceable,
-    /// The policy has replaced earlier locks of the request.
+    /// The request already runs under the fallback, so the servers are not asked.
     Replaced,
 }
 
 /// Locks that were acquired together.
 #[derive(Default)]
 pub(super) struct Locks {
-    /// Each key once, in the order of the request.
+    /// The keys in the order in which they were requested, without duplicates.
     pub(super) keys: Vec<Key>,
     pub(super) access: Access,
-    // Dropped before the guards. Otherwise the next request could hold the server locks and find a process lock
-    // taken.
+    // Declared before `guards`, so that it is dropped first. Otherwise the next request could get the locks on the
+    // servers, and find the in-process lock still taken.
     pub(super) process: Vec<ProcessLock>,
-    /// One for each key, sorted by the keys. A writer has several, and the first is the one that only writers have.
+    /// The locks on the servers, sorted by key. A key has one guard, except that a write lock has several, of which the
+    /// first is the lock that only writers take.
     pub(super) guards: Vec<Guard>,
-    /// The policy that has replaced the locks on the servers.
+    /// The fallback that was used because the servers were unavailable. `guards` is then empty.
     pub(super) fallback: Option<OnUnavailable>,
 }
 
@@ -89,7 +91,8 @@ impl Settings {
                 Err(error) => return Err(access.rejected(error.into())),
             },
         };
-        // Needed even while the servers vote, because a handler that began during an outage may still run.
+        // Take the in-process locks even while the servers are available. A handler that began during an outage may
+        // still run, and holds only those.
         let process = match self.on_unavailable {
             OnUnavailable::ThisProcessOnly => {
                 let left = wait.saturating_sub(began.elapsed());
@@ -111,8 +114,8 @@ impl Settings {
         wait: Duration,
     ) -> Result<Guards, LockError> {
         let request = |wait| self.lock_request(keys.to_vec(), access, ttl).wait(wait);
-        // With a fallback, only the first requests of an outage wait for a majority. Later ones try once, and wait
-        // only if the key is locked.
+        // During a known outage, try the servers once without waiting, so that the fallback is not delayed. Wait only
+        // if they answer that the key is locked.
         if self.on_unavailable != OnUnavailable::Refuse && self.state.outage.is_on() {
             match request(Duration::ZERO).await {
                 Err(error) if error.is_contended() && !wait.is_zero() => {}
@@ -122,19 +125,22 @@ impl Settings {
         request(wait).await
     }
 
-    /// Returns whether the policy applies to a lock of this many keys that failed with this error.
+    /// Returns whether the `on_unavailable` fallback applies after an acquisition of `keys` keys has failed with this
+    /// error.
     fn falls_back(&self, keys: usize, access: Access, error: &LockError) -> bool {
-        // The error comes from one group of servers. Another group may vote, and its keys may be locked.
-        // Each holder of a shared key has a key of its own on the servers.
+        // The error proves an outage of only one group of servers. If the lock spans several groups, a healthy group
+        // may have a holder, so there is no fallback. Even one semaphore or read-write lock can span groups, because it
+        // has several keys on the servers.
         let is_one_key = keys == 1 && access == Access::Exclusive;
-        // A key that moves needs two groups, and the error comes from only one group.
+        // While keys migrate from the `previous` servers, even a single key may be locked in two groups.
         let config = self.redlock.config();
         let is_one_group =
             (is_one_key || config.groups().count() == 1) && config.previous().next().is_none();
         self.on_unavailable != OnUnavailable::Refuse && is_one_group && has_no_majority(error)
     }
 
-    /// Sets the time of a rejection because of these locked keys. Other rejections stay as they are.
+    /// Sets the `Retry-After` of a rejection for locked keys, and warns if their holder is unusually slow. Other
+    /// rejections stay unchanged.
     pub(super) fn with_retry_after(&self, rejection: Rejection, keys: &[Key]) -> Rejection {
         if !matches!(rejection.kind(), RejectionKind::Locked | RejectionKind::TooManyRequests) {
             return rejection;

@@ -20,7 +20,7 @@ use super::warnings::watch_hold;
 use crate::rejection::{RejectionBody, why_lost};
 use crate::{BoxError, BoxFuture};
 
-/// A client that reads nothing for this long does not keep a server from stopping.
+/// A graceful shutdown stops waiting for a response body if its client reads nothing for this long.
 const READ_WAIT: Duration = Duration::from_secs(5);
 
 pin_project! {
@@ -39,7 +39,7 @@ pin_project! {
     enum Kind<B> {
         Rejected { body: RejectionBody },
         Inner {
-            // Dropped before the lock, so that the lock outlives the body.
+            // Declared before `held`, so that the body is dropped before its locks are released.
             #[pin]
             body: B,
             held: Option<HeldLocks>,
@@ -52,13 +52,15 @@ struct HeldLocks {
     lost: Option<BoxFuture<LostReason>>,
     watches_hold: BoxFuture<Infallible>,
     owner: ScopeOwner,
-    /// Whether the client has to read before the server asks for the next frame. Dropped last, because a server that stops
-    /// then closes the lock service.
+    /// `true` from when a frame is handed out until the next poll, which is while the body waits for its client.
+    /// Declared last, because dropping it lets a graceful shutdown close the `Redlock`, and the locks must be dropped
+    /// before that.
     is_unread: watch::Sender<bool>,
 }
 
 impl HeldLocks {
-    /// Records that the client has read all earlier frames. A server that stops waits for the body from now on.
+    /// Notes that the body is polled again, so its client is reading. If the graceful shutdown had stopped tracking the
+    /// body as stalled, it tracks the body again.
     fn read(&self) {
         if self.is_unread.is_closed() && self.owner.has_locks() {
             Detached::track_body(is_sent(self.is_unread.subscribe()));
@@ -67,11 +69,11 @@ impl HeldLocks {
     }
 }
 
-/// Ends with the body, or when its client reads nothing.
+/// Resolves when the response body has ended or was dropped, or when its client has read nothing for [`READ_WAIT`].
 async fn is_sent(mut is_unread: watch::Receiver<bool>) {
     while is_unread.wait_for(|is_unread| *is_unread).await.is_ok() {
         let reads = is_unread.wait_for(|is_unread| !is_unread);
-        // An error inside: the body was dropped.
+        // `Err` means that the client has stalled, and `Ok(Err)` that the body was dropped.
         if !matches!(timeout(READ_WAIT, reads).await, Ok(Ok(_))) {
             return;
         }
@@ -87,7 +89,8 @@ impl<B> ResponseBody<B> {
         Self { kind: Kind::Inner { body, held: None } }
     }
 
-    /// The body must not be at its end. hyper would not poll it, so it would never release the locks.
+    /// Creates a body that holds the locks of `owner` until it ends. `body` must not have ended already: hyper would
+    /// not poll it, so no poll would release the locks.
     pub(super) fn held(body: B, owner: ScopeOwner) -> Self {
         let lost = (owner.settings().on_lost == Lost::Abort)
             .then(|| -> BoxFuture<LostReason> { Box::pin(owner.lost()) });

@@ -6,7 +6,8 @@ use std::sync::LazyLock;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// The handlers of all layers in this process, because the server that stops does not know its layers.
+/// The background tasks of all layers in this process. It is global because `serve` has to wait for them, and can't see
+/// the layers inside its router.
 static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
 /// The background tasks of a layer: handlers that run in their own tasks because of [`Disconnect::Detach`], and

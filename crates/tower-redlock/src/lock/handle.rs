@@ -57,7 +57,7 @@ where
     let service = service(&scope);
     parts.extensions.insert(scope.clone());
     let method = parts.method.clone();
-    // A layer with internal keys watches the work itself.
+    // `Requester::Internal` is the `IdempotencyLayer`, which calls `Work::watch` itself.
     let work = scope.work().filter(|_| by != Requester::Internal).cloned();
     let is_watched = work.is_some();
     let handler = match call(service, Request::from_parts(parts, body), &owner).await {
@@ -129,8 +129,8 @@ where
 
 /// Runs the handler until it returns or loses a lock, and releases the locks.
 ///
-/// A detached handler may run longer than the layers `around` this one, and needs their locks as well. `is_watched`: a
-/// layer around this one has to learn the result of the work.
+/// `around` keeps the locks of outer layers for a detached handler, which may outlive those layers. `is_watched` says
+/// that an outer `IdempotencyLayer` records the response.
 async fn run<F, B, E>(
     owner: ScopeOwner,
     around: Vec<ScopeOwner>,
@@ -150,9 +150,10 @@ where
             biased;
             reason = owner.lost(), if owner.settings().on_lost == Lost::Abort => Err(Rejection::lost(reason)),
             reason = lost_around(&around), if !around.is_empty() => Err(Rejection::lost(reason)),
-            // Nothing stops a handler that blocks its thread.
+            // Check the locks again, because a handler that blocks its thread can lose one and still finish.
             result = handler => match lost_by_now(once(&owner).chain(&around)) {
-                // The work is done. After an error in place of its response, a retry might do it again.
+                // Keep the response, so that the `IdempotencyLayer` stores it. The work is done, and after an error a
+                // retry might repeat it.
                 Some(reason) if is_watched => {
                     let _logged = owner.scope().reject_lost(Rejection::finished_after_loss(reason));
                     Ok(result)
@@ -165,7 +166,8 @@ where
         }
     };
     running.end();
-    // A shutdown waits for the release. A body that is sent under the locks has a wait of its own.
+    // `_counted` makes a graceful shutdown wait until the locks are released below. A body that keeps the locks is
+    // tracked separately.
     let _counted = owner.scope().held().responded();
     let result = match outcome {
         Ok(Ok(mut response)) => {
@@ -184,7 +186,7 @@ where
     result
 }
 
-/// Resolves when one of these layers loses a lock and must not let its handler continue.
+/// Resolves when one of these outer layers loses a lock, if that layer has `Lost::Abort`.
 async fn lost_around(around: &[ScopeOwner]) -> LostReason {
     let needed = around.iter().filter(|owner| owner.settings().on_lost == Lost::Abort);
     let lost: Vec<_> = needed.map(|owner| Box::pin(owner.lost())).collect();
@@ -194,14 +196,16 @@ async fn lost_around(around: &[ScopeOwner]) -> LostReason {
     select_all(lost).await.0
 }
 
-/// Resolves at the end of `max_hold` if the request runs without locks on the servers. No lease would end then.
+/// Resolves when a request has run for `max_hold` under the `on_unavailable` fallback. Usually the lease enforces
+/// `max_hold`, but such a request has no lease.
 async fn max_hold_without_lease(owner: &ScopeOwner) {
     let settings = owner.settings();
     let applies =
         settings.on_unavailable != OnUnavailable::Refuse && settings.on_lost == Lost::Abort;
     let Some(max_hold) = settings.max_hold.filter(|_| applies) else { return pending().await };
     loop {
-        // An argument of the handler may request the first lock later.
+        // The time counts from the start of the fallback, which a `Locked` argument may cause later. So check again
+        // after each sleep.
         let passed = owner.scope().held().replaced_for().unwrap_or_default();
         if passed >= max_hold {
             return;
@@ -210,7 +214,7 @@ async fn max_hold_without_lease(owner: &ScopeOwner) {
     }
 }
 
-/// The reason why one of these layers has lost a lock that its handler needs.
+/// Returns the reason if one of these layers has `Lost::Abort` and has already lost a lock.
 fn lost_by_now<'o>(owners: impl Iterator<Item = &'o ScopeOwner>) -> Option<LostReason> {
     let mut needed = owners.filter(|owner| owner.settings().on_lost == Lost::Abort);
     needed.find_map(|owner| owner.scope().held().lost())

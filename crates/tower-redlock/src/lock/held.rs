@@ -22,26 +22,28 @@ use crate::rejection::Rejection;
 pub(super) struct Held {
     layer: Locks,
     handler: Vec<Locks>,
-    /// The place of each key in `handler`, or `None` for `layer`. A client may choose the number of keys, so no step
-    /// searches all keys for each one.
+    /// For each held key, the index of its `Locks` in `handler`, or `None` if it is in `layer`. A client may choose the
+    /// number of keys, so a linear search would let it cause quadratic work.
     indexes: BTreeMap<Key, Option<usize>>,
-    /// The largest key in `handler`.
+    /// The largest key in `handler`. The request waits only for larger keys, which prevents deadlocks.
     last: Option<Key>,
     /// The number of keys that count for `max_keys`.
     key_count: usize,
-    /// The policy that has replaced the locks on the servers.
+    /// The fallback under which the request runs, if the lock servers were unavailable.
     fallback: Option<OnUnavailable>,
-    /// Whether a handler has requested a lock in its body. It may have done some work since, with or without it.
+    /// Whether the handler has called `LockScope::lock` or `lock_all`. It may have done work since then, even if that
+    /// lock was refused.
     handler_has_called: bool,
-    /// The writes that the locks of the layer have to outlive, each with the longest wait for it.
+    /// The writes to the idempotency store that delay the release of the layer's locks. Each has a channel that closes
+    /// when the write ends, and the maximum delay.
     pub(super) writes: Vec<(oneshot::Receiver<()>, Duration)>,
-    /// The response does not wait for the release of the locks of the layer.
+    /// If set, the response is sent without waiting for the servers to confirm the release of the layer's locks.
     pub(super) releases_in_background: bool,
-    /// The time of the first lock on the servers.
+    /// When the request got its first lock on the servers.
     since: Option<Instant>,
-    /// The time at which the policy for unavailable servers replaced the first lock.
+    /// When the request began to run under the `on_unavailable` fallback.
     replaced_at: Option<Instant>,
-    /// Set if [`serve`](crate::serve()) has received the request.
+    /// The stop signal of the HTTP server, if the request came through [`serve`](crate::serve()).
     pub(super) server: Option<ServerStops>,
     /// A shutdown waits until this is dropped.
     counted: Option<TaskTrackerToken>,
@@ -53,10 +55,10 @@ pub(super) struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     Layer,
-    /// A layer with keys of its own, which the application has not chosen. They are exclusive and on the servers,
-    /// whatever the settings are. They have no tenant, and do not count for `max_keys`.
+    /// The `IdempotencyLayer`, which locks record ids. These locks are always exclusive and never use the
+    /// `on_unavailable` fallback. They have no tenant, and do not count for `max_keys`.
     Internal,
-    /// An argument of a handler that has not begun.
+    /// A `Locked` argument, which is extracted before the handler begins.
     #[cfg(feature = "axum")]
     Argument(Access),
     Handler,
@@ -98,7 +100,7 @@ impl Held {
         self.locks().all(|locks| locks.guards.is_empty() && locks.process.is_empty())
     }
 
-    /// Whether the request has got a lock, or runs without one by the policy for unavailable servers.
+    /// Returns whether the request has acquired a key, on the servers or through the `on_unavailable` fallback.
     pub(super) fn has_begun(&self) -> bool {
         self.locks().any(|locks| !locks.keys.is_empty())
     }
@@ -110,7 +112,7 @@ impl Held {
         }
     }
 
-    /// Records that the handler has returned. A shutdown waits until the result is dropped.
+    /// Notes that the handler has returned. A graceful shutdown waits until the returned token is dropped.
     pub(super) fn responded(&mut self) -> Option<TaskTrackerToken> {
         self.has_responded = true;
         self.counted.take()
@@ -128,7 +130,7 @@ impl Held {
         self.ended
     }
 
-    /// Records that a handler requests a lock in its body. Returns whether it is the first time.
+    /// Notes that the handler calls `LockScope::lock` or `lock_all`. Returns whether this is its first call.
     pub(super) fn handler_locks(&mut self) -> bool {
         !mem::replace(&mut self.handler_has_called, true)
     }
@@ -152,7 +154,8 @@ impl Held {
         self.replaced_at.map(|since| since.elapsed())
     }
 
-    /// The leases of the layer, in the order of its key function. `None` if that returned no key.
+    /// Returns the leases of the layer's own keys, in the order of its key function, or `None` if that function
+    /// returned no key.
     pub(super) fn of_layer(&self) -> Option<Vec<Lease>> {
         let has_keys = self.ended || !self.layer.keys.is_empty();
         has_keys.then(|| self.leases(&self.layer.keys))
@@ -198,8 +201,8 @@ impl Held {
                 }
             }
         }
-        // Two requests that wait in opposite orders would deadlock. The locks of the layer are acquired first, so
-        // their keys do not count.
+        // Wait only for keys that sort after all keys that the handler holds, because two requests that wait in
+        // opposite orders would deadlock. The layer's own keys are always locked first, so they are not compared.
         let is_in_order = missing.iter().all(|key| self.last.as_ref() < Some(key));
         let wait = if is_in_order { settings.wait } else { Duration::ZERO };
         let coverage = match self.fallback() {
@@ -212,7 +215,7 @@ impl Held {
         Ok(Missing { keys: missing, access, wait, coverage })
     }
 
-    /// Returns whether one of these locks keeps everybody from locking one of the keys.
+    /// Returns whether this request holds one of the keys in a way that blocks the access `wanted`.
     pub(super) fn exclude(&self, keys: &[Key], wanted: Access) -> bool {
         keys.iter().any(|key| {
             let locks = self.locks_of(key).filter(|locks| locks.access.excludes(wanted));
@@ -221,7 +224,8 @@ impl Held {
     }
 
     pub(super) fn add(&mut self, locks: Locks, by: Requester) {
-        // Closing drops the handler, and not the threads and tasks that it has started.
+        // Closing the `Redlock` must not release these locks. It stops the handler, but threads and tasks that the
+        // handler has started may still be working.
         locks.guards.iter().for_each(Guard::keep_on_close);
         if !locks.guards.is_empty() {
             self.since.get_or_insert_with(Instant::now);
@@ -249,13 +253,13 @@ impl Held {
         mem::replace(self, Self { ended: true, ..Self::default() })
     }
 
-    /// Takes the locks of the layer on the servers.
+    /// Removes and returns the guards of the layer's own keys. The handler's guards stay.
     pub(super) fn take_guards_of_layer(&mut self) -> Vec<Guard> {
         mem::take(&mut self.layer.guards)
     }
 
-    /// Releases the locks within this process, and returns those on the servers. The next request acquires its
-    /// own in the opposite order.
+    /// Releases the in-process locks, and returns the guards of the locks on the servers. In this order, the next
+    /// request that gets the locks on the servers finds the in-process locks free.
     pub(super) fn into_guards(self) -> Vec<Guard> {
         iter::once(self.layer).chain(self.handler).flat_map(|locks| locks.guards).collect()
     }

@@ -1,4 +1,4 @@
-//! The first argument of the layers.
+//! The conversion to a `Redlock` that the constructors of the layers accept.
 
 use redlock_core::Redlock;
 

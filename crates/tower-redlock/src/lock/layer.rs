@@ -616,10 +616,10 @@ impl RedlockLayer {
         self
     }
 
-    /// Changes a setting that the configuration of the [`Redlock`] restricts.
+    /// Changes a setting, and fails if the configuration of the [`Redlock`] does not allow the new value.
     fn try_set(self, set: impl FnOnce(&mut Settings)) -> Result<Self, LockError> {
         let layer = self.set(set);
-        // The result is the same for every key.
+        // The check does not depend on the key, so any key will do.
         let settings = &layer.settings;
         settings.lock_request(vec![Key::hashed("check")], settings.access, None).check()?;
         Ok(layer)

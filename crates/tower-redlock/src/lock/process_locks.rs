@@ -1,4 +1,4 @@
-//! Locks within this process, for the time in which no majority of the lock servers votes.
+//! In-process locks, which `OnUnavailable::ThisProcessOnly` relies on while the lock servers are unavailable.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout};
 /// The number of requests that may wait for one key. It equals the default of [`redlock_core`].
 const MAX_WAITERS: usize = 1024;
 
-/// The semaphore permits of each key. One of N holders takes `PERMITS / N`. The number is large, so the remainder
-/// never fits another holder.
+/// The size of each key's semaphore. If a key allows N holders, each takes `PERMITS / N` permits. The size is so large
+/// that the remainder of that division is never enough for one more holder.
 const PERMITS: u32 = 1 << 24;
 
 type Keys = Mutex<HashMap<Key, Requests>>;
@@ -24,7 +24,7 @@ type Keys = Mutex<HashMap<Key, Requests>>;
 #[derive(Clone, Default)]
 pub(super) struct ProcessLocks(Arc<Keys>);
 
-/// The requests for one key.
+/// The semaphore of one key, and the number of requests that hold it or wait for it.
 struct Requests {
     semaphore: Arc<Semaphore>,
     count: usize,
@@ -91,7 +91,7 @@ impl Drop for ProcessLock {
     }
 }
 
-/// Keys may be confidential.
+/// Shows only the number of keys, because keys may be confidential.
 impl fmt::Debug for ProcessLocks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ProcessLocks").field("keys", &self.0.lock().len()).finish()

@@ -9,13 +9,15 @@ use tokio::time::Instant;
 
 use crate::rejection::{Rejection, RejectionKind, is_ours};
 
-/// A request is told to wait for at least the age of the lock divided by this number.
+/// The estimated `Retry-After` is at least the lock's age divided by this number, so that clients back off from a
+/// holder that hangs.
 const PART_OF_AGE: u32 = 4;
 
 /// The number of locked keys whose age a layer remembers.
 const MAX_KEYS: usize = 128;
 
-/// A key counts as locked between two refused requests that are this close, plus half of its age.
+/// A key is assumed to have stayed locked between two refusals if their gap is at most this time plus half of the
+/// lock's estimated age.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// The `Retry-After` of the response to a request whose key is locked, or has no free permit.
@@ -46,7 +48,8 @@ pub enum RetryAfter {
 }
 
 impl RetryAfter {
-    /// Sets the time of a rejection because of a lock with this `age`, unless the time is unknown.
+    /// Sets the `Retry-After` of a rejection by this policy. `age` says for how long the key has been locked. If the
+    /// lock's expiry is unknown, the rejection stays unchanged.
     pub(super) fn of(
         self,
         rejection: Rejection,
@@ -69,8 +72,8 @@ impl RetryAfter {
     }
 }
 
-/// The keys for which a layer has refused requests, because the servers do not know the age of a lock. A key replaces an
-/// earlier one in the same place, so the memory is bounded.
+/// Estimates for how long keys have been locked from the times of refused requests, because the servers do not store a
+/// lock's age. It is a hash table of fixed size, in which a colliding key replaces the previous one.
 #[derive(Debug)]
 pub(super) struct LockedKeys {
     hasher: RandomState,
@@ -93,13 +96,14 @@ impl Default for LockedKeys {
 }
 
 impl LockedKeys {
-    /// Records that a request has got these keys.
+    /// Forgets the refusals for these keys, because a request has just acquired them.
     pub(super) fn granted(&self, keys: &[Key]) {
         let (hash, bucket) = self.bucket(keys);
         bucket.lock().take_if(|refusals| refusals.hash == hash);
     }
 
-    /// Records that a request has found these keys locked. Returns for how long they have been.
+    /// Notes that a request has found these keys locked. Returns the time since the first of their consecutive
+    /// refusals.
     pub(super) fn refused(&self, keys: &[Key]) -> Duration {
         let ((hash, bucket), now) = (self.bucket(keys), Instant::now());
         let mut bucket = bucket.lock();
@@ -129,9 +133,11 @@ struct HoldTime {
 }
 
 impl HoldTimes {
-    /// The weights come from RFC 6298, section 2.
+    /// Adds a hold time to the moving averages, with the weights that TCP uses for round-trip times (RFC 6298, section
+    /// 2).
     pub(super) fn add(&self, held: Duration) {
-        // A sample is enough for an estimate, so that requests do not wait for each other here.
+        // Skip this sample if the mutex is busy. The estimate does not need every sample, and requests should not wait
+        // here.
         let Some(mut recent) = self.0.try_lock() else { return };
         *recent = Some(match *recent {
             None => HoldTime { mean: held, deviation: held / 2 },

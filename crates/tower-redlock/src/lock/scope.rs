@@ -77,11 +77,13 @@ struct Shared {
     settings: Arc<Settings>,
     /// The scope of the layer around this one.
     outer: Option<LockScope>,
-    /// Whether handlers lock in the outer scope, with the settings of its layer. This one has only internal keys.
+    /// Whether the handler's locks are forwarded to `outer`, so that they get the settings of that layer. Set for an
+    /// `IdempotencyLayer` inside another layer.
     locks_outside: bool,
-    /// The layer, and the detached handlers below it. The last of them releases the locks.
+    /// The number of [`ScopeOwner`]s: one for the layer, and one for each detached handler of an inner layer. The last
+    /// owner releases the locks.
     owners: AtomicUsize,
-    /// Selects the responses for this request.
+    /// Builds the response if this request is rejected.
     responder: Responder,
     /// The tenant of this request, or the reason why it can't lock anything.
     tenant: Result<Option<Key>, KeyRejection>,
@@ -216,7 +218,8 @@ impl LockScope {
         ttl: Option<Duration>,
         access: Access,
     ) -> Result<Vec<Lease>, Rejection> {
-        // A middleware may have taken a lock and worked under it.
+        // A middleware may already have locked through this scope and done work. A refusal then does not mean that
+        // nothing was done.
         let is_first = !self.held().handler_has_called();
         self.work().inspect(|work| work.set_locking(true));
         let locked = self.lock_keys(keys, ttl, Requester::Argument(access)).await;
@@ -224,7 +227,8 @@ impl LockScope {
         locked.map_err(|rejection| self.refuse(rejection, is_first))
     }
 
-    /// Reports the rejection of a lock that a handler has asked for.
+    /// Tells the `IdempotencyLayer`, if there is one, that a lock of the handler was refused. Only the refusal of the
+    /// first lock implies that no work was done.
     fn refuse(&self, rejection: Rejection, is_first: bool) -> Rejection {
         let Some(work) = self.work() else { return rejection };
         if is_first {
@@ -233,7 +237,7 @@ impl LockScope {
         rejection.reporting_to(work)
     }
 
-    /// Returns `None` unless a layer wants to know whether the handler has done any work.
+    /// Returns the tracker of the handler's work, or `None` if no `IdempotencyLayer` records this request.
     pub(super) fn work(&self) -> Option<&Work> {
         self.shared.responder.work()
     }
@@ -252,7 +256,7 @@ impl LockScope {
             return Box::pin(outer.lock_keys(keys, ttl, by)).await;
         }
         let keys = if by == Requester::Internal { keys } else { self.of_tenant(keys)? };
-        // No handler runs while the layer acquires its locks.
+        // The layer needs no mutex for its own keys, because it locks them before any handler can use this scope.
         let _acquiring = if matches!(by, Requester::Layer | Requester::Internal) {
             None
         } else {
@@ -268,14 +272,15 @@ impl LockScope {
             let rejection = if is_own { Rejection::locked_by_another_layer() } else { rejection };
             self.reject(rejection, &keys)
         })?;
-        // Declared after the locks, so that it is unlocked before they are dropped.
+        // Declared after `locks`, so that an early return unlocks the mutex before it drops those locks.
         let mut held = held.lock();
         if held.has_ended() {
             return Err(self.with_responder(Rejection::request_ended()));
         }
         held.add(locks, by);
         if matches!(by, Requester::Layer | Requester::Internal) {
-            // The layer begins to watch its locks later, and needs no leases.
+            // For the layer's own keys, nobody needs the leases or a notification: `ScopeOwner::lost` is called only
+            // afterwards.
             return Ok(Vec::new());
         }
         let leases = held.leases(&keys);
@@ -301,16 +306,16 @@ impl LockScope {
         self.leases().iter().find(|lease| lease.key() == key)?.fencing_token()
     }
 
-    /// Keeps the locks of the layer during a write, for at most this time after the end of the request. The write ends
-    /// when the returned value is dropped.
+    /// Delays the release of the layer's locks until the returned sender is dropped, so that a write to the store can
+    /// finish under them. The delay ends `at_most` after the end of the request.
     pub(crate) fn keep_until_dropped(&self, at_most: Duration) -> oneshot::Sender<()> {
         let (writes, written) = oneshot::channel();
         self.shared.held.lock().writes.push((written, at_most));
         writes
     }
 
-    /// Lets the response go out as soon as the locks of the layer are being released. It still waits for the release
-    /// of the handler's locks.
+    /// Lets the response be sent without waiting for the servers to confirm the release of the layer's locks. The
+    /// response still waits for the release of the handler's locks.
     pub(crate) fn release_in_background(&self) {
         self.shared.held.lock().releases_in_background = true;
     }
@@ -379,7 +384,7 @@ impl ScopeOwner {
         let outer = parts.extensions.get::<LockScope>().cloned();
         let tenant = match (&settings.tenant, &outer) {
             (Some(tenant), _) => tenant(parts),
-            // A layer around this one has set the tenant of all locks of the request.
+            // Without a `tenant` function of its own, a layer inherits the tenant of the outer layer.
             (None, Some(outer)) => outer.shared.tenant.clone(),
             (None, None) => Ok(None),
         };
@@ -410,13 +415,13 @@ impl ScopeOwner {
         !self.0.shared.held.lock().is_empty()
     }
 
-    /// Whether a detached handler below this layer keeps the locks as well.
+    /// Returns whether a detached handler of an inner layer also owns these locks.
     pub(super) fn is_shared(&self) -> bool {
         self.0.shared.owners.load(Ordering::Acquire) > 1
     }
 
-    /// Returns owners of the locks of all layers around this one, for a handler that may run longer than these
-    /// layers. The locks are released after the last owner was dropped.
+    /// Returns a new owner for the locks of each outer layer. A detached handler keeps them, so that those locks stay
+    /// held even if the outer layers are dropped.
     pub(super) fn around(&self) -> Vec<Self> {
         let outer = |scope: &LockScope| scope.shared.outer.clone();
         let around = successors(outer(&self.0), outer);
@@ -431,11 +436,12 @@ impl ScopeOwner {
         let scope = self.scope();
         async move {
             let shared = &scope.shared;
-            // Both are kept when a guard is added, because a handler may add many.
+            // These live outside of the loop, so that each new lock adds one future instead of rebuilding all.
             let (mut leases, mut losses) = (Vec::<Lease>::new(), FuturesUnordered::new());
             loop {
                 let mut added = pin!(shared.added.notified());
-                // From now on, so that no guard is missed.
+                // Register for the notification before reading the guards, so that a guard that is added in between is
+                // not missed.
                 added.as_mut().enable();
                 for guard in shared.held.lock().guards().skip(leases.len()) {
                     let lease = guard.lease().clone();
@@ -443,7 +449,8 @@ impl ScopeOwner {
                     losses.push(async move { lease.lost().await });
                 }
                 let any_lost = poll_fn(|cx| {
-                    // Each poll reads the clock, because no timer has noticed a loss right after a suspension of the process.
+                    // Check each lease against the clock at every poll. Right after the process was suspended, a lease
+                    // may have expired although its timer has not fired yet.
                     let lost = leases.iter().find_map(|lease| match lease.state() {
                         LeaseState::Lost(reason) => Some(reason),
                         _ => None,
@@ -483,7 +490,7 @@ impl ScopeOwner {
             let guards = held.take_guards_of_layer();
             self.settings().state.detached.spawn(async move {
                 let writes = writes.into_iter().map(|(written, at_most)| timeout(at_most, written));
-                // A lease ends at `max_hold`.
+                // Stop waiting for the writes once all locks are lost anyway, as at `max_hold`.
                 let lost = join_all(guards.iter().map(|guard| guard.lease().lost()));
                 select(pin!(join_all(writes)), pin!(lost)).await;
                 join_all(guards.into_iter().map(Guard::release)).await;
@@ -493,7 +500,7 @@ impl ScopeOwner {
             if held.releases_in_background { held.take_guards_of_layer() } else { Vec::new() };
         let guards = held.into_guards();
         for guard in unawaited {
-            // The first poll sends the release.
+            // One poll is enough to send the release. Nobody waits for the reply.
             _ = guard.release().now_or_never();
         }
         guards
@@ -503,7 +510,8 @@ impl ScopeOwner {
 impl Drop for ScopeOwner {
     fn drop(&mut self) {
         if self.0.shared.owners.fetch_sub(1, Ordering::AcqRel) == 1 {
-            // The guards are dropped after the mutex is unlocked.
+            // Dropping the guards releases the locks in the background. `end` has already unlocked the mutex `held` by
+            // then.
             drop(self.end());
         }
     }

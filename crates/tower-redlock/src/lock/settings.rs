@@ -138,7 +138,7 @@ impl Settings {
         }
     }
 
-    /// `ttl` overrides the TTL of the layer.
+    /// Builds a lock request with the settings of the layer. `ttl` overrides the layer's TTL.
     pub(crate) fn lock_request(
         &self,
         keys: Vec<Key>,
@@ -156,7 +156,7 @@ impl Settings {
         request
     }
 
-    /// The fields of an event about a lock with these keys.
+    /// Returns the log fields for a lock: the layer's name, and the keys if `log_keys` is set.
     pub(super) fn about<'k>(&self, keys: &'k [Key]) -> About<'k> {
         About { name: self.name, keys: if self.log_keys { keys } else { &[] } }
     }

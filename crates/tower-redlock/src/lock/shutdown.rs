@@ -19,18 +19,19 @@ use tokio::sync::SetOnce;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
-/// The requests and the servers that a shutdown waits for.
+/// The requests and the HTTP servers that a graceful shutdown waits for.
 #[derive(Default)]
 pub(crate) struct Shutdown {
     /// The requests that acquire a lock, and those whose handlers run under one.
     pub(crate) handlers: TaskTracker,
-    /// Set when the last server has stopped. No further request gets its first lock.
+    /// Set when the last HTTP server has stopped. From then on, only requests that already hold a lock can acquire
+    /// more.
     pub(crate) closing: SetOnce<()>,
     #[cfg(feature = "serve")]
     pub(crate) servers: watch::Sender<Servers>,
 }
 
-/// The numbers of servers of a `Redlock`.
+/// How many of the HTTP servers that share a `Redlock` are in each phase.
 #[cfg(feature = "serve")]
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Servers {
@@ -42,6 +43,6 @@ pub(crate) struct Servers {
     pub(crate) finishing: usize,
 }
 
-/// An extension of each request of a server. It is set when that server is asked to stop.
+/// A request extension that `serve` inserts. Its cell is set when the HTTP server is asked to stop.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServerStops(pub(crate) Arc<SetOnce<()>>);

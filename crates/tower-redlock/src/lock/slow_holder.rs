@@ -7,7 +7,8 @@ use redlock_core::Key;
 use super::last_warning::warn_if_due;
 use super::settings::Settings;
 
-/// A hold is unusually long from this time on, and from this multiple of the layer's estimate.
+/// A holder is reported as slow once it has held its lock for this long, and also for `TIMES_THE_ESTIMATE` times the
+/// layer's usual hold time.
 pub(super) const MIN_SLOW_HOLDER_AGE: Duration = Duration::from_secs(10);
 const TIMES_THE_ESTIMATE: u32 = 4;
 

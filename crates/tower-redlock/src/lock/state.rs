@@ -1,4 +1,4 @@
-//! What requests change while they run: the state of one layer, and the state of all layers of one `Redlock`.
+//! The mutable state of one layer, and the state that all layers of one `Redlock` share.
 
 use std::collections::BTreeMap;
 use std::ptr;
@@ -43,13 +43,14 @@ impl State {
 pub(crate) struct Registry {
     pub(crate) shutdown: Shutdown,
     pub(super) process_locks: ProcessLocks,
-    /// Keeps another `Redlock` from getting the address by which this value is found.
+    /// Registries are looked up by the memory address of the `Redlock`'s configuration. This clone keeps that address
+    /// from being reused.
     _redlock: Redlock,
 }
 
 impl Registry {
     pub(crate) fn of(redlock: &Redlock) -> Arc<Self> {
-        // Clones share their configuration.
+        // The clones of a `Redlock` share one `Config`, so its memory address identifies them.
         static BY_CONFIG: Mutex<BTreeMap<usize, Weak<Registry>>> = Mutex::new(BTreeMap::new());
         let config = ptr::from_ref(redlock.config()).addr();
         let mut by_config = BY_CONFIG.lock();

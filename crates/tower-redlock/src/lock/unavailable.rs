@@ -64,7 +64,7 @@ impl OnUnavailable {
         HeaderValue::from_static(self.name())
     }
 
-    /// The meaning of an outage for requests, in the words of the log.
+    /// Describes for the log what happens to requests during an outage under this policy.
     pub(super) const fn effect(self) -> &'static str {
         match self {
             Self::Refuse => "requests are refused",
@@ -84,8 +84,8 @@ impl OnUnavailable {
     }
 }
 
-/// Returns whether fewer than a majority of the servers voted. An error of the same kind may also mean that the
-/// votes differ, and then the key may be locked.
+/// Returns whether fewer than a majority of the servers voted. `is_unavailable` alone does not prove that: it is also
+/// true for a split vote, where another request may hold the key.
 pub(super) fn has_no_majority(error: &LockError) -> bool {
     let is_vote = |answer: &ServerAnswer| {
         matches!(answer, ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld)

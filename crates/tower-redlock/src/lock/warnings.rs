@@ -31,7 +31,8 @@ impl<'r> Running<'r> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        // A panic and a lost lock have events of their own. A detached handler below this layer goes on.
+        // Do not warn after a panic or a lost lock, which are logged elsewhere. If the owner is shared, the handler is
+        // detached and is still running.
         if self.has_ended || thread::panicking() || self.owner.is_shared() {
             return;
         }
@@ -65,7 +66,7 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Logs a warning when the request has held its locks for an unusually long time, and each time its age has doubled.
+/// Warns when the request has held its locks for an unusually long time, and again whenever that time has doubled.
 pub(super) async fn watch_hold(scope: LockScope) -> Infallible {
     let mut pause = MIN_SLOW_HOLDER_AGE;
     loop {

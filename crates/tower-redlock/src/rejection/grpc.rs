@@ -30,7 +30,8 @@ pub(super) fn response(rejection: &Rejection, content_type: &HeaderValue) -> Res
     response
 }
 
-/// A negative time turns off the retries of gRPC clients, because part of the work may be done.
+/// Returns the value of `grpc-retry-pushback-ms`. It is -1 if part of the work may be done, which tells gRPC clients
+/// not to retry.
 fn pushback(rejection: &Rejection) -> Option<i32> {
     if !rejection.nothing_done {
         return Some(-1);

@@ -173,7 +173,8 @@ impl RejectionKind {
         }
     }
 
-    /// Whether other requests fail as well until a service is available again.
+    /// Returns whether this kind means that the lock servers or a store are unavailable, which affects other requests
+    /// too.
     pub(crate) const fn is_outage(self) -> bool {
         use RejectionKind::{FencesUnavailable, Quarantined, RecordsUnavailable, Unavailable};
         matches!(self, Unavailable | Quarantined | FencesUnavailable | RecordsUnavailable)

@@ -21,7 +21,7 @@ impl From<LockError> for Rejection {
             ErrorKind::Contended => {
                 let detail = match after {
                     Some(_) => "another request holds the lock; try again later",
-                    // The value may belong to another program and never expire.
+                    // The key has no known expiry. Another program may have stored a permanent value under it.
                     None => "the resource is locked for an unknown time",
                 };
                 let rejection = Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail);
@@ -64,8 +64,8 @@ impl From<LockError> for Rejection {
     }
 }
 
-/// Returns whether the key is locked by this library. A value of another program has no label, and it shows only in the
-/// answers of the servers.
+/// Returns whether the key's holder uses this library. That is so if the error has the holder's label, or if the lock
+/// was refused within this process, without asking a server.
 pub(crate) fn is_ours(error: &LockError) -> bool {
     error.holder().is_some() || error.servers().is_empty()
 }

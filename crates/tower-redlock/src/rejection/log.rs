@@ -8,7 +8,7 @@ use redlock_core::Key;
 
 use super::{Outage, Overloaded, Rejection, RejectionKind};
 
-/// The lock that an event is about.
+/// The fields that identify a lock in a log event.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct About<'k> {
     /// The name of the layer. Empty if it has none.
@@ -39,9 +39,9 @@ impl Rejection {
     ///
     /// | rejection | level |
     /// |---|---|
-    /// | 500, a mistake in the service | ERROR |
-    /// | the first one of an outage or of overload, a lost lock, a stopped handler, another 5xx | WARN |
-    /// | later ones of these two, a closing service, 4xx and a 503 in its place | DEBUG |
+    /// | a 500 for a mistake in the service | ERROR |
+    /// | the first rejection of an outage or overload, a lost lock, a stopped handler, any other 5xx | WARN |
+    /// | further rejections of an outage or overload, a shutdown, a 4xx, a 503 that replaces a 4xx | DEBUG |
     pub(crate) fn logged_about(self, about: About<'_>, outage: &Outage) -> Self {
         let is_outage = self.kind().is_outage();
         let is_overload = self.source().is_some_and(|source| source.is::<Overloaded>());
@@ -50,7 +50,7 @@ impl Rejection {
             false => is_outage && outage.affects(self.kind(), about.name),
         };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
-        // Not `status()`, which is also 500 after a lost lock.
+        // Match on the field, because the method `status()` also returns 500 for a lost lock, which is only a warning.
         match self.status {
             StatusCode::INTERNAL_SERVER_ERROR => log!(error, self, about, "{self}"),
             _ if begins && is_overload => {
@@ -97,7 +97,7 @@ impl<'k> About<'k> {
     }
 }
 
-/// The text of keys, with a space between two of them.
+/// Formats keys for the log, separated by spaces.
 struct Keys<'k>(&'k [Key]);
 
 impl fmt::Display for Keys<'_> {

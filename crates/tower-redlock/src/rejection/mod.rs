@@ -126,7 +126,8 @@ pub struct Rejection {
     detail: Box<str>,
     retry_after: Option<Duration>,
     lease_remaining: Option<Duration>,
-    /// A thin pointer, because Clippy warns each handler that returns an error of 128 bytes.
+    /// `Arc<String>` is half the size of `Arc<str>`. That keeps `Rejection` below 128 bytes, where Clippy's
+    /// `result_large_err` would warn in users' handlers.
     record_id: Option<Arc<String>>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     responder: Responder,
@@ -226,7 +227,7 @@ impl Rejection {
         self.marked(response)
     }
 
-    /// Builds the response as it is set for the layer of this rejection.
+    /// Builds the response with the layer's `on_rejection` function, or the default response if there is none.
     pub(crate) fn respond(mut self) -> Response<RejectionBody> {
         match self.responder.take_render() {
             Some(render) => {
@@ -250,7 +251,8 @@ impl Rejection {
         }
         if self.nothing_done {
             Mark::NothingDone.set(&mut response);
-            // Only the rejections of a layer know the work of their request.
+            // Without a `Work`, the handler has made this rejection itself from a `LockError`. Pass the time of the
+            // lock request on, so that `Work::watch` can tell whether the handler awaited anything before it.
             if self.responder.work().is_none()
                 && let Some(asked_at) = self.lock_error().and_then(LockError::asked_at)
             {
@@ -266,7 +268,7 @@ impl Rejection {
         Self { retry_after: Some(after), ..self }
     }
 
-    /// Sets how the response is built.
+    /// Applies a layer's settings for error responses to this rejection, which may change its status.
     pub(crate) fn with_responder(mut self, responder: &Responder) -> Self {
         if responder.refuses_with_503() && self.is_temporary_4xx() {
             self.status = StatusCode::SERVICE_UNAVAILABLE;
@@ -288,7 +290,8 @@ impl Rejection {
         self.nothing_done
     }
 
-    /// Lets the rejection report to the work of its request. A layer above the `IdempotencyLayer` does not know that work.
+    /// Attaches the request's [`Work`], so that `after_work` reaches the `IdempotencyLayer`. A rejection lacks it if it
+    /// comes from a lock layer outside of the `IdempotencyLayer`.
     pub(crate) fn reporting_to(mut self, work: &Work) -> Self {
         self.responder.set_work(work.clone());
         let responder = self.responder.clone();

@@ -15,7 +15,8 @@ use super::kind::RejectionKind;
 /// it, because a server may flap, or only one of several groups may be down.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// The error of a request that has waited in vain for a store that answers other requests, or has found its queue full.
+/// The error for a request that timed out in the store's admission queue, or found that queue full. The store is busy,
+/// and not down.
 #[derive(Debug)]
 pub(crate) struct Overloaded;
 
@@ -32,7 +33,7 @@ impl Error for Overloaded {}
 #[derive(Clone, Default)]
 pub(crate) struct Outage(Arc<Periods>);
 
-/// Overload is tracked apart, because an outage often ends in it, and must not hide behind it.
+/// Outage and overload are tracked separately, because one often follows the other, and each needs its own warning.
 #[derive(Default)]
 struct Periods {
     outage: Period,
@@ -66,7 +67,7 @@ impl Outage {
         self.0.outage.affects(kind, name)
     }
 
-    /// The same for overload.
+    /// Counts a request that is refused because of overload. Returns whether the overload begins with it.
     pub(crate) fn overload_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         self.0.overload.affects(kind, name)
     }
@@ -109,7 +110,7 @@ impl Period {
 impl Affected {
     fn log(&self, what: &str) {
         let name = Some(self.name).filter(|name| !name.is_empty());
-        // A single request shows when there was an outage, but not for how long.
+        // The duration is the time from the first affected request to the last, so it is unknown if there was only one.
         let lasted = (self.requests > 1).then(|| tracing::field::debug(self.last - self.first));
         tracing::info!(name, kind = ?self.kind, requests = self.requests, lasted, "the {what} is over");
     }

@@ -1,4 +1,4 @@
-//! One constructor for each reason.
+//! The constructors of [`Rejection`], one for each reason.
 
 use std::error::Error;
 use std::fmt;
@@ -25,7 +25,7 @@ impl Rejection {
             record_id: None,
             source: None,
             responder: Responder::default(),
-            // With these, a handler has run.
+            // These three kinds mean that a handler has run, now or in a previous attempt, so work may be done.
             nothing_done: !matches!(
                 kind,
                 RejectionKind::Lost
@@ -40,8 +40,7 @@ impl Rejection {
         self
     }
 
-    /// The rejection of a request for a key that another request locks within this process, while no majority
-    /// of the lock servers votes.
+    /// The rejection for a key whose in-process lock another request holds, under `OnUnavailable::ThisProcessOnly`.
     pub(crate) fn locked_in_process() -> Self {
         let detail = "another request holds the lock; try again later";
         Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail).retriable(None)
@@ -71,7 +70,7 @@ impl Rejection {
         Self::new(RejectionKind::Misconfigured, StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
 
-    /// The rejection of a request for a key that another layer has locked for it.
+    /// The rejection for a key that the same request already holds through an outer layer.
     pub(crate) fn locked_by_another_layer() -> Self {
         let detail = "two layers of the service lock the same key for this request; lock each key in one layer only";
         Self::new(RejectionKind::Misconfigured, StatusCode::INTERNAL_SERVER_ERROR, detail)
@@ -180,9 +179,11 @@ impl Rejection {
         Self::new(RejectionKind::BadIdempotencyKey, why.status(), why.detail())
     }
 
-    /// `stored` is the status of the stored response.
+    /// The rejection for an idempotency key that was used for a different request. `stored` is the status of that
+    /// request's response, if it has one.
     pub(crate) fn key_reused(stored: Option<StatusCode>) -> Self {
-        // axum's extractors return these statuses before the handler runs. Any other 4xx may follow work.
+        // Advise a new key only after 400, 415 or 422, which axum's extractors return before the handler runs. After
+        // any other status, work may be done.
         if let Some(refused) = stored.filter(|status| matches!(status.as_u16(), 400 | 415 | 422)) {
             let detail = format!(
                 "this idempotency key belongs to a different request, which was rejected with status {}; send the \
@@ -248,10 +249,11 @@ impl Rejection {
         Self::new(RejectionKind::OutcomeUnknown, StatusCode::CONFLICT, detail)
     }
 
-    /// The rejection of a request whose own record, with this id, is interrupted.
+    /// Like `outcome_unknown`, and tells the client the id of the interrupted record. Use it only if that record
+    /// belongs to this caller.
     pub(crate) fn outcome_unknown_of(id: impl fmt::Display) -> Self {
         let rejection = Self::outcome_unknown();
-        // Also in the message, which is all that a gRPC client gets.
+        // The id is also in the message, because a gRPC client gets no field `record_id`.
         let detail = format!("{rejection}. Its record has the id {id}").into();
         Self { detail, record_id: Some(Arc::new(id.to_string())), ..rejection }
     }
@@ -261,7 +263,7 @@ impl Rejection {
     }
 }
 
-/// Explains a lost lock in the words of the layer, which has two methods that set the time limit.
+/// Describes why a lock was lost. For `MaxHold`, it names both methods of the layer that can set that limit.
 pub(crate) fn why_lost(reason: LostReason) -> String {
     match reason {
         LostReason::MaxHold => "the time limit of `finish_within` or `max_hold` was reached".into(),

@@ -12,7 +12,7 @@ use crate::BoxError;
 use crate::grpc;
 use crate::work::Work;
 
-/// The default beginning of the problem types. Clients match on it, so it never changes.
+/// The default base URI of the `type` in problem details. Clients match on it, so it must not change.
 const DOCUMENTED: &str = "https://docs.rs/tower-redlock/#";
 
 /// Characters that would end a URI in a `Link` header (RFC 8288, section 3).
@@ -20,14 +20,16 @@ const NOT_IN_URI: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>');
 
 type Render = Arc<dyn Fn(&Rejection) -> Response<RejectionBody> + Send + Sync>;
 
-/// Selects the response to a rejected request. Each layer has one, and each of its rejections a clone.
+/// The settings that turn a rejection into a response. Each layer has a `Responder`, and gives each of its rejections a
+/// clone.
 #[derive(Clone, Default)]
 pub(crate) struct Responder {
     settings: Arc<Settings>,
     /// The content type of a gRPC request.
     grpc: Option<Arc<HeaderValue>>,
     work: Option<Work>,
-    /// The request is known, and has no `work`. A rejection that a handler has made itself knows no request.
+    /// Set if it is certain that no `IdempotencyLayer` records the request. `work` being `None` does not prove that,
+    /// because it is also `None` in a rejection that a handler has created itself.
     is_unrecorded: bool,
 }
 
@@ -68,7 +70,8 @@ impl Responder {
         self.settings.refuses_with_503 || self.work.as_ref().is_some_and(|work| work.needs_503)
     }
 
-    /// Returns the responder for a request.
+    /// Returns a copy for one request, which knows whether that request uses gRPC and whether an `IdempotencyLayer`
+    /// records it.
     pub(crate) fn to(&self, request: &Parts) -> Self {
         let work = request.extensions.get::<Work>().cloned();
         Self {
@@ -103,7 +106,7 @@ impl Responder {
         self.settings.problems.as_deref().unwrap_or(DOCUMENTED)
     }
 
-    /// Whether the service documents its problems itself.
+    /// Returns whether the application has set its own base URI for problem types.
     pub(super) fn has_own_problems(&self) -> bool {
         self.settings.problems.is_some()
     }
@@ -112,7 +115,8 @@ impl Responder {
         self.settings.locked_status
     }
 
-    /// Removes the function of the application, because that function may build the default response.
+    /// Takes the application's `on_rejection` function out. That function may itself turn the rejection into a
+    /// response, which would otherwise recurse forever.
     pub(super) fn take_render(&mut self) -> Option<Render> {
         self.settings.render.as_ref()?;
         Arc::make_mut(&mut self.settings).render.take()

@@ -10,10 +10,10 @@ use tokio::time::sleep;
 
 use crate::lock::{Registry, Shutdown};
 
-/// The time in which the other servers of a process notice the same signal.
+/// How long a stopping HTTP server allows for the other servers of the process to get the same stop signal.
 const SIGNAL_SPREAD: Duration = Duration::from_secs(5);
 
-/// Counts a server until it is dropped.
+/// Registers one HTTP server among those that share a `Redlock`, until it is dropped.
 pub(super) struct Member {
     redlock: Redlock,
     registry: Arc<Registry>,
@@ -23,9 +23,9 @@ pub(super) struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Serving,
-    /// It was asked to stop, and finishes its own requests.
+    /// The server was asked to stop, and is finishing its own requests.
     Finishing,
-    /// It waits for the requests of others.
+    /// The server has finished its own requests, and waits for those of the other servers.
     Waiting,
     Ended,
 }
@@ -56,7 +56,8 @@ impl Member {
             let _new_or_set = closing.set(());
         }
         handlers.close();
-        // A server that goes on admits new handlers, so there may never be a moment without one.
+        // If another server keeps serving, new handlers keep starting and `handlers.wait()` may never end. So give up
+        // after `SIGNAL_SPREAD`, unless all servers are stopping.
         let others_go_on = async {
             sleep(SIGNAL_SPREAD).await;
             if self.all_stop() {
@@ -90,7 +91,8 @@ impl Member {
             count(&mut servers.running, |phase| phase != Phase::Ended);
             count(&mut servers.serving, |phase| phase == Phase::Serving);
             count(&mut servers.finishing, |phase| phase == Phase::Finishing);
-            // A job that began now could be stopped halfway, and no other instance would repeat it.
+            // Refuse new scheduled jobs once all servers are stopping. The shutdown could stop such a job halfway, and
+            // no other instance would repeat it.
             self.redlock.refuse_jobs(servers.running > 0 && servers.serving == 0);
         });
     }

@@ -26,10 +26,10 @@ pub use self::signals::stop_signal;
 use crate::BoxFuture;
 use crate::lock::Detached;
 
-/// The time in which the last responses reach their clients.
+/// How long a shutdown waits after the last handler, so that the responses can reach their clients.
 const SEND_WAIT: Duration = Duration::from_secs(1);
 
-/// The time in which the lock servers confirm that the locks are released.
+/// How long a shutdown waits for the lock servers to confirm the releases.
 const RELEASE_WAIT: Duration = Duration::from_secs(5);
 
 /// Serves an axum application until the process gets SIGTERM or ctrl-c, finishes the running requests, and closes the
@@ -115,7 +115,7 @@ pub struct Serve<L, M, S> {
     redlock: Redlock,
     max_request_wait: Duration,
     grace: Duration,
-    /// The application's own signal. In a mutex, so that the server is `Sync`.
+    /// The application's own shutdown signal, if it has set one. The mutex only makes `Serve` `Sync`.
     signal: Mutex<Option<BoxFuture<()>>>,
     service: PhantomData<fn() -> S>,
 }
@@ -233,7 +233,7 @@ where
                 () = half_sent => {}
             }
             let is_last = member.wait_for_others().await;
-            // Handlers whose clients have disconnected.
+            // Wait for detached handlers, which keep running after their clients have disconnected.
             Detached::all_finished().await;
             if is_last {
                 redlock.finish_jobs().await;

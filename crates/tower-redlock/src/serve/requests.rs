@@ -1,4 +1,4 @@
-//! The requests that a server is handling, and the end of those that are half sent.
+//! Tracks the running requests of an HTTP server, and ends incomplete uploads during a shutdown.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -19,20 +19,22 @@ use tower_service::Service;
 use crate::lock::ServerStops;
 use crate::read_body::ServiceStops;
 
-/// The time for a handler to read a body that has arrived. It may have waited for its lock until then.
+/// The extra time to read a request body after the shutdown's deadline for uploads. The client may have sent the whole
+/// body while the handler was still waiting for its lock.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// The requests of all connections.
 #[derive(Clone, Default)]
 pub(super) struct Requests {
     handlers: TaskTracker,
-    /// Ends the bodies that are still being sent.
+    /// Cancelled when the shutdown's deadline for uploads has passed. Incomplete request bodies then fail.
     late: CancellationToken,
     stops: ServerStops,
 }
 
 impl Requests {
-    /// Refuses the requests that only wait for a lock, now and later.
+    /// Signals the shutdown to the lock layers, which from now on refuse requests instead of letting them wait for
+    /// their first lock.
     pub(super) fn end_waits(&self) {
         let _new_or_set = self.stops.0.set(());
     }
@@ -124,13 +126,13 @@ impl<S: Service<Request>> Service<Request> for TrackRequests<S> {
 }
 
 pin_project! {
-    /// A request body that is being sent.
+    /// A request body that fails if it is still incomplete after the shutdown's deadline for uploads.
     struct Arriving {
         #[pin]
         body: Body,
         #[pin]
         late: WaitForCancellationFutureOwned,
-        // From the first time on that a handler waits for a late body.
+        // The timer for `READ_WAIT`. It starts when the body is first pending after `late` was cancelled.
         end: Option<Pin<Box<Sleep>>>,
     }
 }

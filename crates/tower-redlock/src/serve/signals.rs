@@ -38,9 +38,9 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     Ok(async move { signals.next().await })
 }
 
-/// The requests to stop a server.
+/// The source of a server's stop signals: the application's future, or else the signals of the operating system.
 pub(super) struct Stop {
-    /// The signal of the application, until it has ended.
+    /// The application's shutdown future. `None` if there is none, or if it has completed.
     own: Option<BoxFuture<()>>,
     /// `None` if the application has a signal of its own.
     process: Option<Signals>,
@@ -52,7 +52,7 @@ impl Stop {
         Ok(Self { own, process })
     }
 
-    /// Waits for the next request.
+    /// Waits for the next stop signal.
     pub(super) async fn next(&mut self) {
         match (&mut self.own, &mut self.process) {
             (Some(own), _) => own.await,
