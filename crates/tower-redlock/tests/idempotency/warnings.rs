@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::post;
-use http::Request;
 use http::request::Parts;
+use http::{HeaderName, Method, Request};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Log, own_process};
 use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
@@ -122,10 +122,10 @@ async fn responses_that_are_too_large_are_logged_once_for_each_route() {
 async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_header() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let (layer, name) = (|| once(&Store::default()), http::HeaderName::from_static);
+    let (layer, name) = (|| once(&Store::default()), HeaderName::from_static);
     for (layer, header, expected) in [
         (layer().key_field("id"), "id", 0),
-        (layer().key_header(name("x-put")).methods([http::Method::PUT]), "x-put", 0),
+        (layer().key_header(name("x-put")).methods([Method::POST, Method::PUT]), "x-put", 0),
         (layer().key_header(name("x-order")), "x-order", 1),
         (layer().webhooks(EventId::header(name("webhook-id"))), "webhook-id", 1),
         (layer().key_field("id"), "Idempotency-Key", 1),
