@@ -24,7 +24,8 @@ use crate::cause::root_cause;
 use crate::lock::{self, Access};
 use crate::store_call::{in_time, within};
 
-/// The pause between two passes of [`Recovery::run`], and its deadline for a list and for one request.
+/// The pause between two passes of [`Recovery::run`]. It is also the timeout for listing the requests, and for
+/// recovering one.
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The number of requests that a pass of [`Recovery::run`] asks the store for at first.
@@ -130,9 +131,11 @@ pub struct Recovery<T> {
     lock: Arc<lock::Settings>,
     settings: Arc<Settings>,
     store: Arc<T>,
-    /// Set by `run`, because a listed request may be aborted and begin again before it is locked.
+    /// The `min_age` of `run`, or zero outside of it. It is checked again under the lock, because a retry may have
+    /// begun since the request was listed.
     min_age: Duration,
-    /// The time at which `run` has called the application, whose search may come before the lock.
+    /// The Unix time at which `run` called the application's function. Ages are measured at this time, because that
+    /// function may search for the work before it takes the lock.
     called_at: Option<u64>,
 }
 
@@ -146,10 +149,12 @@ impl<T> Recovery<T> {
         Duration::from_secs(now.saturating_sub(time)) >= self.min_age
     }
 
-    /// Returns whether a search finds the work of each attempt.
+    /// Returns whether the latest attempt is at least `min_age` old. A younger one may have done work that the
+    /// application's search can't see yet.
     fn may_abort(&self, attempt: &Attempt) -> bool {
         let Settings { on_unfinished, keep_for, .. } = *self.settings;
-        // The expiry tells nothing about the latest attempt then. But this policy refuses retries, so the first is the only one.
+        // Without `latest_at`, the age is estimated from the expiry, which a long `keep_for` makes useless. Under
+        // `Refuse` no estimate is needed: retries do not run, so the only attempt began at `started_at`.
         let is_only = attempt.latest_at.is_none()
             && keep_for > KEEP_UNFINISHED
             && on_unfinished == Unfinished::Refuse;
@@ -189,7 +194,7 @@ impl<T: RecordStore> Recovery<T> {
                 }
                 let recovery =
                     Self { called_at: Some(unix_seconds(Duration::ZERO)), ..self.clone() };
-                // The panic hook has printed the message of a panic.
+                // The payload of a panic is dropped, because the panic hook has already printed it.
                 let call = AssertUnwindSafe(async { recover(recovery, id).await }).catch_unwind();
                 let call = call
                     .map(|called| called.unwrap_or_else(|_| Err("the call has panicked".into())));
@@ -205,8 +210,8 @@ impl<T: RecordStore> Recovery<T> {
         }
     }
 
-    /// Asks for longer lists until it has all requests that are old enough. A store has no other way to page, and requests
-    /// that nobody settles must not hide newer ones.
+    /// Lists all unfinished requests that have reached `min_age`. Stores have no paging, so this repeats the query with
+    /// larger limits. With a fixed limit, old requests that nobody settles would hide newer ones.
     async fn all_unfinished(&self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         let list = async |limit| {
             let mut listed = Readable::of(within(MINUTE, self.store.unfinished(limit)).await)?;
@@ -288,14 +293,16 @@ impl<T: RecordStore> Recovery<T> {
             }
         };
         let (token, may_abort) = (guard.lease().fencing_token(), self.may_abort(&attempt));
-        // No attempt begins under this lock, so a request whose latest attempt has no time can age from now on.
+        // If `latest_at` is missing, store its upper bound, which is safe because no attempt can begin under this lock.
+        // Otherwise that bound could be "now" in every pass, and the request would never be old enough to abort.
         let attempt = attempt.with_latest_at(Some(attempt.idle_since()));
         let begin = self.store.begin(id, attempt, Existing::Replace, token);
         if in_time(begin).await? == WriteResult::Superseded {
             let found = in_time(self.store.find(id)).await?;
             guard.release().await;
             return match found {
-                // An attempt supersedes a lock that was acquired later only if that lock has no token.
+                // The stored attempt has a fencing token and our lock has none, so the store will refuse each write of
+                // this recovery.
                 Some(Entry::Unfinished(_)) if token.is_none() => Err(NEEDS_TOKEN.into()),
                 _ => Ok(None),
             };
@@ -344,7 +351,7 @@ impl<T: fmt::Debug> fmt::Debug for Recovery<T> {
 pub struct LockedAttempt<T> {
     record: PendingRecord,
     may_abort: bool,
-    // Released after the store was written.
+    // The lock of the request, which is released after its outcome was written to the store.
     guard: Guard,
     store: Arc<T>,
 }
@@ -436,7 +443,7 @@ impl<T: RecordStore> LockedAttempt<T> {
         self.log_and_release(written, "completed", Some(parts.status.as_u16())).await
     }
 
-    /// An aborted request leaves no record, so the log is its only trace.
+    /// Logs the outcome and releases the lock. An aborted request leaves no record, so this event is its only trace.
     async fn log_and_release(
         self,
         written: Result<WriteResult, BoxError>,

@@ -9,7 +9,8 @@ use super::identity::key_source::KeySource;
 use super::layer::IdempotencyLayer;
 use super::settings::Unfinished;
 
-/// Senders repeat a delivery for about three days, and people can send it again for some weeks.
+/// How long the ids of webhook events are remembered. Senders retry for about three days, and a person can resend an
+/// event for some weeks.
 const KEEP_EVENTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Where a webhook has the id of its event, which is the same in all deliveries of that event.

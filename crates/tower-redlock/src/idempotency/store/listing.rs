@@ -1,4 +1,4 @@
-//! The unfinished requests of a store, beside the records that can't be read.
+//! A list of a store's unfinished requests that also names its damaged records.
 
 use std::error::Error;
 use std::fmt;
@@ -20,7 +20,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Returns the attempts, unless a damaged record may be one more.
+    /// Returns the attempts, or an error if any record is damaged, because that record may be an unfinished request
+    /// too.
     pub(super) fn complete(self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         let Self { attempts, damaged } = self;
         let records = damaged.len();
@@ -39,11 +40,11 @@ pub(super) fn rest_of_list(error: &BoxError) -> Option<&Readable> {
 #[doc(hidden)]
 #[non_exhaustive]
 pub struct DamagedRecord {
-    /// As it is stored, which may be the damage.
+    /// The id exactly as it is stored. It is a string, because the id itself may be invalid.
     pub id: String,
-    /// Names the id, the cause and the next step.
+    /// The error message, with the record's id, what is wrong, and how to repair it.
     message: String,
-    /// The other records, if this is the error of a list.
+    /// If this error comes from listing the unfinished requests: the requests that could be read.
     rest: Option<Box<Readable>>,
 }
 

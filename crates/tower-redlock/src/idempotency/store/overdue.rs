@@ -16,16 +16,18 @@ use crate::idempotency::identity::record_id::RecordId;
 use crate::metric::emit;
 use crate::store_call::in_time;
 
-/// Longer than requests run, and than clients usually take for the retry that finishes an interrupted one.
+/// The age at which an unfinished request counts as overdue. By then, its handler has usually ended and its client has
+/// retried.
 const MIN_AGE: Duration = Duration::from_secs(15 * 60);
 
-/// The number of the oldest requests that are read from one store.
+/// The maximum number of unfinished requests that one count reads from a store, oldest first.
 const LIMIT: usize = 10_000;
 
-/// The overdue requests of each store in this process. They are ids and not counts, because two stores may have one table.
+/// The overdue requests of each store in this process. It keeps their ids, so that a request is counted once even if
+/// two stores use the same table.
 static BY_STORE: Mutex<BTreeMap<u64, Vec<RecordId>>> = Mutex::new(BTreeMap::new());
 
-/// The count that a store shares with its clones.
+/// Periodically counts the overdue requests of a store. The clones of the store share it.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
     schedule: Mutex<Cleanup>,
@@ -39,7 +41,7 @@ pub(crate) struct Overdue {
 struct Share(u64);
 
 impl Overdue {
-    /// Reads the store in a task, as often as a cleanup runs.
+    /// Starts a task that counts the overdue requests, at most once a minute.
     pub(crate) fn count_if_due(&self, store: &(impl RecordStore + Clone)) {
         self.schedule.lock().start_if_due(|| {
             let (store, share) = (store.clone(), Arc::clone(&self.share));
@@ -55,7 +57,7 @@ impl Overdue {
                             attempts.iter().filter(|(_, attempt)| attempt.started_at < before);
                         share.publish(old.map(|(id, _)| *id).collect());
                     }
-                    // Requests report an outage of the store.
+                    // No warning, because failing requests already log an outage of the store.
                     Err(error) => {
                         tracing::debug!(%error, "the store could not list its unfinished requests")
                     }

@@ -7,16 +7,16 @@ use crate::idempotency::identity::record_id::RecordId;
 /// The unfinished requests whose records can be read.
 #[derive(Clone, Default)]
 pub(crate) struct Readable {
-    /// The oldest first.
+    /// The unfinished requests, oldest first.
     pub(crate) attempts: Vec<(RecordId, Attempt)>,
     pub(crate) damage: Option<Damage>,
 }
 
-/// The records that a list leaves out.
+/// The damaged records that were left out of a list of unfinished requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
     pub(super) records: usize,
-    /// The error message for the first of them.
+    /// The error message for the first damaged record.
     pub(super) first: String,
 }
 
