@@ -11,7 +11,7 @@ use crate::report::{Report, printable};
 use crate::retry::{is_decided, retry_until};
 
 /// The maximum number of permits that a key can have.
-const MOST_PERMITS: u32 = 1_000;
+const MAX_PERMITS: u32 = 1_000;
 
 pub(crate) async fn report(key: &str, redlock: &Redlock) -> Result<Report, Failure> {
     let inspection = inspect(key, redlock).await?;
@@ -51,7 +51,7 @@ pub(crate) async fn slots(
     if inspection.held {
         return Vec::new();
     }
-    let permits = (0..MOST_PERMITS).map(|slot| slot.to_string());
+    let permits = (0..MAX_PERMITS).map(|slot| slot.to_string());
     let readers = (0..redlock.config().max_readers()).map(|slot| format!("r{slot}"));
     let slots = permits.chain(readers).chain(["w".into()]).map(async |slot| {
         let slot = format!("{key}#{slot}");

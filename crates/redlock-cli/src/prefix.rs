@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::report::{Format, Report, print_message, printable};
 
 /// The most prefixes that a notice lists.
-const MOST_LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// The longest search for other prefixes if the prefix of this command is unused.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
@@ -113,8 +113,8 @@ pub(crate) fn name(prefix: &[u8]) -> String {
 
 /// Lists the first prefixes in a sentence. It is empty if there are none.
 pub(crate) fn list(prefixes: &BTreeSet<Vec<u8>>) -> String {
-    let listed: Vec<_> = prefixes.iter().take(MOST_LISTED).map(|one| quoted(one)).collect();
-    listed.join(", ") + if prefixes.len() > MOST_LISTED { " and more" } else { "" }
+    let listed: Vec<_> = prefixes.iter().take(MAX_LISTED).map(|one| quoted(one)).collect();
+    listed.join(", ") + if prefixes.len() > MAX_LISTED { " and more" } else { "" }
 }
 
 fn quoted(prefix: &[u8]) -> String {

@@ -15,12 +15,12 @@ pub(super) const INDEX_SIZE: &str = "unfinished records";
 /// Younger requests may still be running, or be about to get their retry.
 const OLD: Duration = Duration::from_secs(15 * 60);
 
-pub(super) const MOST_COUNTED: usize = 10_000;
+pub(super) const MAX_COUNTED: usize = 10_000;
 
 /// The deadline for each of the two questions.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// The number of unfinished requests, up to [`MOST_COUNTED`].
+/// The number of unfinished requests, up to [`MAX_COUNTED`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unfinished {
     all: usize,
@@ -36,7 +36,7 @@ impl Unfinished {
 
     pub(super) fn count(self) -> String {
         let Self { all, old, damaged } = self;
-        let more = if all + damaged >= MOST_COUNTED { " or more" } else { "" };
+        let more = if all + damaged >= MAX_COUNTED { " or more" } else { "" };
         match all {
             0 => "none".into(),
             _ => format!("{all}{more}, of which {old} began more than 15 minutes ago"),
@@ -61,7 +61,7 @@ pub(super) async fn examine(
 ) -> Option<Unfinished> {
     let store = RedisRecords::on_lock_server(config, server).filter(|_| facts.has_records)?;
     facts.warnings.extend(timeout(ANSWER_WAIT, store.diagnose()).await.ok()?);
-    let listing = timeout(ANSWER_WAIT, store.listing(MOST_COUNTED)).await.ok()?.ok()?;
+    let listing = timeout(ANSWER_WAIT, store.listing(MAX_COUNTED)).await.ok()?.ok()?;
     let unfinished = Unfinished::of(&without_aliases(listing));
     facts
         .warnings

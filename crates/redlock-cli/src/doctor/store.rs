@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::records::{self, MOST_COUNTED, Unfinished};
+use super::records::{self, MAX_COUNTED, Unfinished};
 use crate::failure::Failure;
 use crate::records::{Backend, StoreOptions, VARIABLE};
 use crate::servers::Servers;
@@ -49,7 +49,7 @@ impl NamedStore {
             #[cfg(feature = "sql")]
             Backend::Sql(_) => {}
         }
-        let unfinished = Unfinished::of(&store.list(MOST_COUNTED).await?);
+        let unfinished = Unfinished::of(&store.list(MAX_COUNTED).await?);
         self.unfinished = Some(unfinished);
         self.warnings.extend(warning_of_overdue(unfinished.old));
         self.warnings.extend(unfinished.warning_of_damage());

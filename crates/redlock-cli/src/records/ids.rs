@@ -10,7 +10,7 @@ use super::reference::Name;
 use crate::failure::{Failure, OS_ERROR, USAGE};
 
 /// Enough for 100,000 lines of `redlock records list`.
-const MOST_BYTES: u64 = 20 << 20;
+const MAX_BYTES: u64 = 20 << 20;
 
 /// Without arguments, or with `-`, the names come from standard input.
 pub(super) async fn read(arguments: &[String]) -> Result<Vec<Name>, Failure> {
@@ -31,10 +31,10 @@ pub(super) async fn read(arguments: &[String]) -> Result<Vec<Name>, Failure> {
 async fn input() -> Result<Vec<u8>, Failure> {
     let reading = spawn_blocking(|| {
         let mut bytes = Vec::new();
-        stdin().take(MOST_BYTES + 1).read_to_end(&mut bytes).map(|_| bytes)
+        stdin().take(MAX_BYTES + 1).read_to_end(&mut bytes).map(|_| bytes)
     });
     let bytes = reading.await.map_err(|error| Failure::new(OS_ERROR, error.to_string()))??;
-    if bytes.len() as u64 > MOST_BYTES {
+    if bytes.len() as u64 > MAX_BYTES {
         return Err(Failure::new(USAGE, "standard input has more than 20 MB: split the ids"));
     }
     Ok(bytes)

@@ -33,7 +33,7 @@ const SILENT_WAIT: Duration = Duration::from_secs(1);
 const DETACH_WAIT: Duration = Duration::from_millis(500);
 
 /// The most processes that a report names.
-const MOST_NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
 /// How long to wait for killed processes to end.
 const KILLED_WITHIN: Duration = Duration::from_secs(1);
@@ -313,7 +313,7 @@ impl Process {
 fn names<'p>(processes: impl IntoIterator<Item = &'p Descendant>) -> String {
     let mut processes: Vec<_> = processes.into_iter().collect();
     processes.sort_by_key(|process| !process.is_daemon);
-    let first = processes.into_iter().take(MOST_NAMED);
+    let first = processes.into_iter().take(MAX_NAMED);
     let names: Vec<_> = first.map(|one| format!("{} {}", printable(&one.name), one.pid)).collect();
     if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
 }
