@@ -142,7 +142,7 @@ impl Store {
     }
 
     /// Returns a sentence about where else the records of the service may be.
-    pub(super) async fn other_places(&self) -> String {
+    pub(super) async fn keyspace_advice(&self) -> String {
         let of_records = async {
             match &self.records {
                 Backend::Redis(records) => Some(records.other_key_prefixes().await),

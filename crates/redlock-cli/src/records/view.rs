@@ -60,7 +60,7 @@ pub(super) async fn list(
         let more = match all {
             _ if has_more => ", and more beyond --limit".into(),
             _ if !damaged.is_empty() => ", without the damaged records".into(),
-            0 => format!(". {}", store.other_places().await),
+            0 => format!(". {}", store.keyspace_advice().await),
             _ if all > requests.len() => ". --older-than has left out younger ones".into(),
             _ => String::new(),
         };
@@ -85,7 +85,7 @@ pub(super) async fn show(store: &Store, name: Name, format: &Format) -> Result<u
 /// Says on standard error where the command has looked, if these states show that it may be the wrong place.
 pub(super) async fn tell_if_nothing_was_found(states: &[&str], store: &Store) {
     if !states.is_empty() && states.iter().all(|state| [MISSING, UNMATCHED].contains(state)) {
-        print_message(&format!("looked in {store}. {}", store.other_places().await));
+        print_message(&format!("looked in {store}. {}", store.keyspace_advice().await));
     }
 }
 
