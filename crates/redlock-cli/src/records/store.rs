@@ -38,7 +38,7 @@ pub(crate) struct StoreOptions {
     store_prefix: Option<String>,
 }
 
-/// An open store. It is displayed as its kind and its place, without secrets.
+/// An open store. It is displayed as its kind and its location, without secrets.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) records: Backend,
@@ -187,8 +187,8 @@ fn name_at(kind: &str, url: &str) -> String {
     let (address, parameters) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
     match address.rsplit('@').next() {
         // With an `@` in the parameters, the address may be the beginning of a password.
-        Some(place) if !place.is_empty() && !parameters.contains('@') => {
-            format!("{kind} at {place}")
+        Some(location) if !location.is_empty() && !parameters.contains('@') => {
+            format!("{kind} at {location}")
         }
         _ => kind.into(),
     }
