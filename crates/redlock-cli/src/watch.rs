@@ -102,7 +102,7 @@ fn redraw(out: &mut dyn Write, lines: &[String], shown: &[String]) -> io::Result
     lines.iter().try_for_each(|line| writeln!(out, "{line}"))
 }
 
-fn print_changes(out: &mut dyn Write, lines: &[String], earlier: &[String]) -> io::Result<()> {
-    let changed = lines.iter().enumerate().filter(|(key, line)| earlier.get(*key) != Some(*line));
+fn print_changes(out: &mut dyn Write, lines: &[String], previous: &[String]) -> io::Result<()> {
+    let changed = lines.iter().enumerate().filter(|(key, line)| previous.get(*key) != Some(*line));
     changed.map(|(_, line)| line).try_for_each(|line| writeln!(out, "{line}"))
 }
