@@ -112,8 +112,8 @@ fn is_settled(group: &GroupHealth) -> bool {
 ///
 /// With several groups, `doctor` stays read-only. A group may only appear to vote, because its quarantine would end as
 /// soon as a process writes to it.
-pub(crate) async fn may_end_quarantines(looking: &Redlock) -> bool {
-    match looking.health().await.as_deref() {
+pub(crate) async fn may_end_quarantines(read_only: &Redlock) -> bool {
+    match read_only.health().await.as_deref() {
         Ok([group]) => group.has_majority() && group.servers.iter().any(is_quarantined),
         _ => false,
     }

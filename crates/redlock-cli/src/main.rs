@@ -244,14 +244,14 @@ impl Cli {
         match &self.command {
             Command::Run(run) => self.locking(async |redlock| run.execute(redlock).await).await,
             Command::Inspect { key, format } => {
-                let report = self.looking(async |redlock| inspect::report(key, redlock).await);
+                let report = self.read_only(async |redlock| inspect::report(key, redlock).await);
                 self.print_keys(report, format).await
             }
             Command::Watch { keys } => {
                 let prefix = Prefix::look_up(&self.config()?).await;
                 prefix.print_notice();
                 print_message(&format!("watching with {}", prefix.name()));
-                self.looking(async |redlock| watch::watch(keys, redlock).await).await
+                self.read_only(async |redlock| watch::watch(keys, redlock).await).await
             }
             Command::List(list) => {
                 self.print_keys(list.report(&self.config()?), &list.format).await
@@ -269,13 +269,12 @@ impl Cli {
             }
             Command::Doctor { wait: false, format } => {
                 let config = self.config()?;
-                let examination =
-                    self.looking(async |looking| {
-                        match doctor::may_end_quarantines(looking).await {
-                            true => self.locking(doctor::examine).await,
-                            false => doctor::examine(looking).await,
-                        }
-                    });
+                let examination = self.read_only(async |read_only| {
+                    match doctor::may_end_quarantines(read_only).await {
+                        true => self.locking(doctor::examine).await,
+                        false => doctor::examine(read_only).await,
+                    }
+                });
                 let (prefix, store, examination) = tokio::join!(
                     Prefix::look_up(&config),
                     doctor::examine_store(&self.servers),
@@ -292,7 +291,7 @@ impl Cli {
                 self.print_writing(report, format).await
             }
             Command::Release(release) => {
-                let report = self.looking(async |redlock| release.report(redlock).await);
+                let report = self.read_only(async |redlock| release.report(redlock).await);
                 self.print_keys(report, &release.format).await
             }
             Command::Records(records) => records.execute(&self.servers).await,
@@ -344,7 +343,7 @@ impl Cli {
     }
 
     /// Like `locking`, but the command begins no quarantine, and leaves no trace of its settings on the servers.
-    async fn looking<T>(
+    async fn read_only<T>(
         &self,
         command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
