@@ -35,10 +35,10 @@ pub(crate) fn apart() -> Duration {
 
 /// Whether a result is final. It is not final if servers may still be connecting.
 pub(crate) fn is_decided<T>(result: &Result<T, LockError>) -> bool {
-    !result.as_ref().is_err_and(is_passing)
+    !result.as_ref().is_err_and(is_transient)
 }
 
 /// Whether servers that are still connecting may be the reason for an error.
-pub(crate) fn is_passing(error: &LockError) -> bool {
+pub(crate) fn is_transient(error: &LockError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Expired)
 }

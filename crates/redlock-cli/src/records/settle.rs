@@ -21,7 +21,7 @@ use crate::confirm::confirm;
 use crate::failure::{Failure, LOCKED, NO_REQUEST, UNAVAILABLE, USAGE};
 use crate::prefix::{self, Prefix};
 use crate::report::{Format, Report, print, print_message, printable, prints_into_a_pipe};
-use crate::retry::{is_passing, retry_until};
+use crate::retry::{is_transient, retry_until};
 use crate::servers::Servers;
 use crate::with;
 
@@ -219,7 +219,7 @@ impl Settle {
         }
         let is_final = |locked: &Result<_, Box<dyn Error + Send + Sync>>| {
             let error = locked.as_ref().err().and_then(|error| error.downcast_ref::<LockError>());
-            !error.is_some_and(is_passing)
+            !error.is_some_and(is_transient)
         };
         let locked = retry_until(async || recovery.lock(id).await, is_final).await;
         if let Some(locked) = locked.map_err(failure)?
