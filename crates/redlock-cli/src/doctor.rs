@@ -41,9 +41,10 @@ struct Seen {
     /// `None` if the server was too slow to report them.
     facts: Option<ServerFacts>,
     unfinished: Option<Unfinished>,
-    /// Whether its address leads to different servers.
+    /// Whether connections to its address reach different servers.
     is_one_of_several: bool,
-    /// Its refusal of a write. Only tried without a record, because a server with a record gets a probe instead.
+    /// The server's refusal of a test write. Only a server without a server record gets that write, because the health check
+    /// already probes the others.
     refused_write: Option<ServerReport>,
 }
 

@@ -56,7 +56,7 @@ pub(super) fn refuse_unprepared(
     if old_epoch.is_some_and(|epoch| epoch >= ours) {
         return dangers;
     }
-    // A server that votes may have been too slow to report its facts. Its record is then unknown, which does not mean
+    // A server that votes may have been too slow to report its facts. Its server record is then unknown, which does not mean
     // that it is missing.
     let mut servers = groups.iter().flat_map(|group| &group.servers);
     let is_unsure = servers.any(|one| votes(&one.answer) && facts(&one.server).is_none());
