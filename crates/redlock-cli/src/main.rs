@@ -163,8 +163,8 @@ enum Command {
     /// Let new servers grant locks immediately
     ///
     /// An empty server may have lost locks, so it normally starts in quarantine and grants no locks for up to
-    /// --max-ttl. This command declares that the servers have never been used, and skips that wait. Run it once, when
-    /// you create the servers.
+    /// --max-ttl. This command declares that the servers have forgotten no lock, because they are new or have lost no
+    /// data, and skips that wait. Run it once, before your services first use the servers.
     ///
     /// Never run it after a restart, a flush or any other loss of data. An emptied server looks like a new server, so two
     /// processes could then hold the same lock.

@@ -45,7 +45,7 @@ pub(super) fn advice(server: &ServerReport, may_be_new: bool) -> Option<String> 
         ServerAnswer::Quarantined { .. } => {
             let wait = "The server votes again once a service or job has been connected to it for that time. If none is \
                         running, run `redlock doctor --wait`.";
-            let skip = " If the servers have never been used, `redlock provision` skips the wait. Never run it after a \
+            let skip = " If the servers are new or have lost no data, `redlock provision` skips the wait. Never run it after a \
                         restart or a flush.";
             return Some([wait, if may_be_new { skip } else { "" }].concat());
         }

@@ -250,7 +250,8 @@ impl Settle {
         };
         if self.done {
             let written = locked.complete_without_body(self.status).await.map_err(failure)?;
-            return Ok(settled(written, "done: retries get a 410"));
+            let text = "done: retries get a 410, or the stored status if they are webhooks";
+            return Ok(settled(written, text));
         }
         // Only under the lock is this certain to be the latest attempt.
         let Some(attempt) = attempt_of(&id, store).await? else { return Ok(None) };

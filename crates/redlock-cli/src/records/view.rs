@@ -131,7 +131,11 @@ pub(super) fn describe(
             None => ("unfinished", "is unfinished: it is running, or was interrupted".into()),
         },
         Some(Entry::Finished(record)) => {
-            let retries = if record.body.is_some() { "that response" } else { "a 410" };
+            let retries = if record.body.is_some() {
+                "that response"
+            } else {
+                "a 410, or that status if they are webhooks"
+            };
             let status = record.status.as_u16();
             (
                 "finished",

@@ -182,7 +182,8 @@ async fn settles_a_crash(store: &str) {
         assert_eq!((retry(key).await, handled.try_recv().ok()), expected, "{key}");
     }
     let shown = records(&fleet, store, &["show", &ids[1]], "").await.stdout;
-    assert!(shown.contains("status 201, and retries get a 410"), "{shown}");
+    let retries = "status 201, and retries get a 410, or that status if they are webhooks";
+    assert!(shown.contains(retries), "{shown}");
 }
 
 #[tokio::test]
