@@ -1,5 +1,6 @@
 //! `redlock records`: lists, shows and settles the requests that an `IdempotencyLayer` has not finished.
 
+mod columns;
 mod ids;
 mod interruption;
 mod reference;

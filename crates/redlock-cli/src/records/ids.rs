@@ -6,6 +6,7 @@ use std::io::{IsTerminal, Read, stdin};
 
 use tokio::task::spawn_blocking;
 
+use super::columns::Contradictions;
 use super::reference::Name;
 use crate::failure::{Failure, OS_ERROR, USAGE};
 
@@ -13,13 +14,16 @@ use crate::failure::{Failure, OS_ERROR, USAGE};
 const MAX_BYTES: u64 = 20 << 20;
 
 /// Without arguments, or with `-`, the names come from standard input.
-pub(super) async fn read(arguments: &[String]) -> Result<Vec<Name>, Failure> {
+pub(super) async fn read(
+    arguments: &[String],
+    contradictions: Contradictions,
+) -> Result<Vec<Name>, Failure> {
     match arguments {
         [] if stdin().is_terminal() => {
             return Err(Failure::new(USAGE, "name the ids, or pipe them in, one on each line"));
         }
-        [] => of_file(&input().await?),
-        [only] if only == "-" => of_file(&input().await?),
+        [] => of_file(&input().await?, contradictions),
+        [only] if only == "-" => of_file(&input().await?, contradictions),
         _ => (1..)
             .zip(arguments)
             .map(|(at, id)| Name::parse(id).map_err(|error| format!("id {at}: {error}")))
@@ -43,7 +47,7 @@ async fn input() -> Result<Vec<u8>, Failure> {
 /// Reads the first word of each line, so that lines of `redlock records list` work too.
 ///
 /// A line of CSV is refused and not split, because another column may say that this request had the opposite outcome.
-fn of_file(bytes: &[u8]) -> Result<Vec<Name>, String> {
+fn of_file(bytes: &[u8], contradictions: Contradictions) -> Result<Vec<Name>, String> {
     let text = String::from_utf8_lossy(bytes);
     let text = text.trim_start_matches('\u{feff}');
     let mut names = Vec::new();
@@ -63,6 +67,8 @@ fn of_file(bytes: &[u8]) -> Result<Vec<Name>, String> {
             };
             return Err(format!("line {at} has several ids: {fix}"));
         }
+        let rest = line.trim_start().trim_start_matches(|one: char| !one.is_whitespace());
+        contradictions.check(rest).map_err(|fault| format!("line {at} {fault}"))?;
         names.push(first);
     }
     Ok(names)
@@ -115,7 +121,10 @@ mod tests {
     fn a_line_has_one_id_in_any_usual_spelling() {
         let id = "0a".repeat(32);
         let text = format!("{id}\r\n\n  \"{id}\"\n{}\t2026-01-01T00:00:00Z  5m", id.to_uppercase());
-        assert_eq!(of_file(text.as_bytes()).unwrap(), [Name::Id(id.parse().unwrap()); 3]);
+        assert_eq!(
+            of_file(text.as_bytes(), Contradictions::OF_NOT_DONE).unwrap(),
+            [Name::Id(id.parse().unwrap()); 3]
+        );
         let signed = format!("+{}", &id[..31]);
         for line in [
             format!("{id} {id}"),
@@ -125,7 +134,8 @@ mod tests {
             signed,
             ",".into(),
         ] {
-            let error = of_file(format!("{id}\n{line}").as_bytes()).unwrap_err();
+            let error = of_file(format!("{id}\n{line}").as_bytes(), Contradictions::OF_NOT_DONE)
+                .unwrap_err();
             assert!(error.starts_with("line 2 "), "{error}");
         }
     }

@@ -13,6 +13,7 @@ use tower_redlock::idempotency::{
     Attempt, Entry, IdempotencyLayer, LockedAttempt, RecordId, RecordStore, Recovery, WriteResult,
 };
 
+use super::columns::Contradictions;
 use super::interruption::Interruption;
 use super::reference::{Name, Named, Resolver};
 use super::store::Store;
@@ -49,6 +50,10 @@ const YOUNG: Duration = Duration::from_secs(15 * 60);
 #[command(group = ArgGroup::new("outcome").args(["done", "not_done"]).required(true))]
 pub(super) struct Settle {
     /// The ids of the records, or their first 32 digits [default: the first word of each line of standard input]
+    ///
+    /// All lines get the same outcome, and their other columns are ignored. As a safeguard, the command settles nothing if a
+    /// column plainly contradicts that outcome: `paid`, `succeeded` or `pending` with --not-done, and `declined` or `failed`
+    /// with --done and a 2xx status. It knows no other statuses, so select the rows yourself.
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// The work was done: retries are not handled, and get a 410 that names --status, or that status if they are webhooks. This can't be undone
@@ -115,7 +120,11 @@ impl Settle {
         servers: &Servers,
     ) -> Result<u8, Failure> {
         let config = servers.config(None)?;
-        let names = ids::read(&self.ids).await?;
+        let contradictions = match self.done {
+            true => Contradictions::of_done(self.status),
+            false => Contradictions::OF_NOT_DONE,
+        };
+        let names = ids::read(&self.ids, contradictions).await?;
         check_prefix(&config, servers).await?;
         if self.not_done && !self.yes && self.older_than.is_none() && !names.is_empty() {
             confirm_not_done().await?;

@@ -1,5 +1,6 @@
 //! `redlock records` on the records of a service.
 
+mod columns;
 mod doctor;
 #[cfg(target_os = "linux")]
 mod interruptions;

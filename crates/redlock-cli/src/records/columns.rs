@@ -1,0 +1,77 @@
+//! Finds the status of a charge in the columns after an id.
+//!
+//! An operator may pass a provider's whole export to `settle`, in the belief that the command reads the status of each row.
+//! It gives all rows the same outcome, so a paid request would be charged again, or a declined one stored as paid.
+
+use http::StatusCode;
+
+/// These separate columns wherever they occur. `psql` and `sqlite3` draw their tables with the bars.
+const SEPARATORS: [char; 3] = ['\t', '|', '│'];
+
+/// These also occur in notes and amounts, so they separate columns only if one of them follows the id.
+const CSV_SEPARATORS: [char; 2] = [',', ';'];
+
+const QUOTES: [char; 7] = ['"', '\'', '“', '”', '„', '‘', '’'];
+
+/// The statuses of a charge that contradict a flag of `settle`.
+#[derive(Clone, Copy)]
+pub(super) struct Contradictions {
+    flag: &'static str,
+    statuses: &'static [&'static str],
+}
+
+impl Contradictions {
+    pub(super) const OF_NOT_DONE: Self =
+        Self { flag: "--not-done", statuses: &["paid", "succeeded", "pending"] };
+
+    pub(super) fn of_done(status: StatusCode) -> Self {
+        Self {
+            flag: "--done with a 2xx status",
+            statuses: if status.is_success() { &["declined", "failed"] } else { &[] },
+        }
+    }
+
+    /// Fails if a column consists of one of the statuses. `rest` is the part of a line after its id.
+    pub(super) fn check(self, rest: &str) -> Result<(), String> {
+        let rest = rest.to_ascii_lowercase();
+        let mut previous = "";
+        for column in split(&rest).into_iter().map(unquoted).filter(|one| !one.is_empty()) {
+            // `column -t` turns "not paid" into two columns.
+            if self.statuses.contains(&column) && !["not", "never"].contains(&previous) {
+                return Err(format!(
+                    "has the status `{column}`, which contradicts {}: all lines get the same outcome, so select the rows \
+                     that have this outcome, and pass only their column of ids",
+                    self.flag
+                ));
+            }
+            previous = column;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the columns that may be a status.
+fn split(rest: &str) -> Vec<&str> {
+    if rest.trim_end().contains(SEPARATORS) {
+        return rest.split(SEPARATORS).collect();
+    }
+    if rest.trim_start().starts_with(CSV_SEPARATORS) {
+        return rest.split(CSV_SEPARATORS).collect();
+    }
+    // A single space separates columns in "1200 paid", but not in a note such as "was not paid". A note has several words
+    // without a digit.
+    let words = rest.split_whitespace().flat_map(|word| word.split(CSV_SEPARATORS));
+    let is_text =
+        |word: &&str| word.contains(char::is_alphabetic) && !word.contains(char::is_numeric);
+    match words.filter(is_text).collect::<Vec<_>>() {
+        words if words.len() == 1 => words,
+        _ => rest.split("  ").flat_map(|part| part.split("\" \"")).collect(),
+    }
+}
+
+fn unquoted(column: &str) -> &str {
+    // Outside of UTF-8, typographic quotes and no-break spaces are read as the replacement character.
+    column.trim_matches(|one: char| {
+        one.is_whitespace() || QUOTES.contains(&one) || one == char::REPLACEMENT_CHARACTER
+    })
+}
