@@ -70,6 +70,9 @@ enum Action {
     /// the first 32 digits of the id, or all 64 if your service sends the whole id. Don't search the provider's idempotency
     /// keys, because they often expire within a day. If you can't find out what happened, change nothing.
     ///
+    /// Also change nothing while a charge is pending, such as a bank debit, an open 3-D Secure check or an authorization. It can
+    /// still be paid or fail, so its request has to stay unfinished until then.
+    ///
     /// The command takes the lock of each request, so that it leaves running requests unchanged. That works only under the
     /// key prefix of your service, so it refuses a prefix that the lock servers don't know. It never changes a stored response
     /// or an alias, and deletes no expired records.

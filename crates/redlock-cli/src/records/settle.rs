@@ -64,6 +64,9 @@ pub(super) struct Settle {
     status: StatusCode,
     /// The work was not done: the next retry is handled, so a wrong answer charges twice
     ///
+    /// Use this only if there is no charge, or one that never was paid and never can be, such as a declined one. A refunded
+    /// charge was paid, and a pending charge can still be paid.
+    ///
     /// A retry may have called the provider since your search, and a killed process may have sent a call that has not
     /// arrived yet. Add --older-than to rule both out. Without it, the command asks you to confirm that you have ruled them
     /// out, and warns of each request whose latest attempt was younger than 15 minutes.
@@ -76,6 +79,9 @@ pub(super) struct Settle {
     ///
     /// Other requests stay unfinished, and get the result `recent`. If the time of the latest attempt is unknown, the
     /// command assumes the latest time that is possible.
+    ///
+    /// Only a request counts as an attempt, and a run of a recovery task does not. If your recovery task sends charges, stop it
+    /// first, and wait until its last charge can appear in your search.
     #[arg(long, value_name = "TIME", value_parser = age, conflicts_with = "done")]
     older_than: Option<Duration>,
     /// Confirm without a question that no call to the provider is missing from your search, or still on its way
