@@ -34,15 +34,7 @@ pub(crate) struct Prefix {
 impl Prefix {
     /// Asks the servers. A process that may write leaves a trace of its prefix, so this has to come first.
     pub(crate) async fn look_up(config: &Config) -> Self {
-        let mut prefix =
-            Self { own: config.key_prefix().into(), is_used: None, others: BTreeSet::new() };
-        if config.safety() != Safety::Guarded {
-            return prefix;
-        }
-        let mut servers: Vec<_> =
-            KeyReader::connect(config).await.into_iter().flatten().flatten().collect();
-        let known = join_all(servers.iter_mut().map(|server| server.knows_prefix(config))).await;
-        prefix.is_used = known.into_iter().flatten().max();
+        let (mut prefix, servers) = Self::without_others(config).await;
         let limit = match prefix.is_used {
             Some(false) => SEARCH_TIME,
             Some(true) if prefix.own.is_empty() => SHORT_SEARCH_TIME,
@@ -52,6 +44,22 @@ impl Prefix {
             join_all(servers.into_iter().map(|server| server.prefixes(config, limit))).await;
         prefix.others = found.into_iter().flatten().filter(|one| *one != prefix.own).collect();
         prefix
+    }
+
+    /// Returns whether the servers answer that no process has used the prefix. This scans no keys.
+    pub(crate) async fn is_unused(config: &Config) -> bool {
+        Self::without_others(config).await.0.is_used == Some(false)
+    }
+
+    /// Asks the servers only about the prefix of this command. Also returns the connections, for a search for other prefixes.
+    async fn without_others(config: &Config) -> (Self, Vec<KeyReader>) {
+        let mut servers = Vec::new();
+        if config.safety() == Safety::Guarded {
+            servers.extend(KeyReader::connect(config).await.into_iter().flatten().flatten());
+        }
+        let known = join_all(servers.iter_mut().map(|server| server.knows_prefix(config))).await;
+        let is_used = known.into_iter().flatten().max();
+        (Self { own: config.key_prefix().into(), is_used, others: BTreeSet::new() }, servers)
     }
 
     /// Prints a report, with the prefix in its conclusion, which is its last line without an indent. A failure gets the

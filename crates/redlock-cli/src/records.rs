@@ -38,6 +38,10 @@ enum Action {
     ///
     /// If a record is damaged, the command names it on standard error, lists the others, and exits with 69. With --json,
     /// `complete` is false then, and also if --limit has cut the list.
+    ///
+    /// With --json, an empty list gives a message only if the lock servers don't know the key prefix, and other prefixes are in
+    /// use. That does not reveal a wrong --store or --store-prefix, or a wrong prefix in the plain mode. So check the settings of
+    /// a script once without --json, which names the store and searches Redis for other prefixes.
     #[command(visible_alias = "ls")]
     List {
         /// List only requests whose first attempt began at least this long ago, such as 15m

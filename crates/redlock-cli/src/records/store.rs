@@ -141,8 +141,28 @@ impl Store {
         }
     }
 
-    /// Returns a sentence about where else the records of the service may be.
+    /// Returns a sentence about where else the records of the service may be. In Redis, this scans the keys.
     pub(super) async fn keyspace_advice(&self) -> String {
+        let settings = match &self.records {
+            Backend::Redis(_) => "--store, REDLOCK_KEY_PREFIX or --store-prefix",
+            #[cfg(feature = "sql")]
+            Backend::Sql(_) => "--store",
+        };
+        let elsewhere = || format!("If your service keeps its records elsewhere, set {settings}");
+        self.prefix_advice().await.unwrap_or_else(elsewhere)
+    }
+
+    /// Returns advice if no process has used the key prefix of this command, and other prefixes are in use. It scans the keys
+    /// only if the prefix is unused.
+    pub(super) async fn wrong_prefix_advice(&self) -> Option<String> {
+        match Box::pin(Prefix::is_unused(self.locks.as_ref()?)).await {
+            true => self.prefix_advice().await,
+            false => None,
+        }
+    }
+
+    /// Scans the keys for other prefixes, and names them in a sentence if there are any.
+    async fn prefix_advice(&self) -> Option<String> {
         let of_records = async {
             match &self.records {
                 Backend::Redis(records) => Some(records.other_key_prefixes().await),
@@ -153,18 +173,15 @@ impl Store {
         // This search also covers the other shards of a cluster.
         let of_locks = async { Some(Box::pin(Prefix::look_up(self.locks.as_ref()?)).await.others) };
         let (of_records, of_locks) = tokio::join!(of_records, of_locks);
-        let Some(of_records) = of_records else {
-            return "If your service keeps its records elsewhere, set --store".into();
-        };
         let mut others = of_locks.unwrap_or_default();
-        others.extend(of_records.into_iter().map(String::into_bytes));
-        match &*prefix::list(&others) {
-            "" => "If your service keeps its records elsewhere, set --store, REDLOCK_KEY_PREFIX or --store-prefix".into(),
-            others => format!(
-                "Other key prefixes in use: {others}. Set REDLOCK_KEY_PREFIX as in your service, and --store-prefix if its \
-                 records have a prefix of their own"
-            ),
-        }
+        others.extend(of_records?.into_iter().map(String::into_bytes));
+        (!others.is_empty()).then(|| {
+            format!(
+                "Other key prefixes in use: {}. Set REDLOCK_KEY_PREFIX as in your service, and --store-prefix if its \
+                 records have a prefix of their own",
+                prefix::list(&others)
+            )
+        })
     }
 }
 

@@ -52,7 +52,7 @@ pub(super) async fn list(
     for record in &damaged {
         print_message(&record.to_string());
     }
-    if !format.json || requests.is_empty() {
+    if !format.json {
         let count = match requests.len() {
             1 => "1 unfinished request".into(),
             count => format!("{count} unfinished requests"),
@@ -65,6 +65,12 @@ pub(super) async fn list(
             _ => String::new(),
         };
         print_message(&format!("{count} in {store}{more}"));
+    } else if all == 0
+        && damaged.is_empty()
+        && let Some(advice) = store.wrong_prefix_advice().await
+    {
+        // Cron mails each message, so a script gets one only if its empty list is probably wrong.
+        print_message(&format!("0 unfinished requests in {store}. {advice}"));
     }
     Ok(code)
 }

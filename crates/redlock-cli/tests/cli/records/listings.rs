@@ -1,7 +1,7 @@
 //! Empty and incomplete answers.
 
-use redlock_core::Safety;
-use redlock_tests::{Fleet, HANG, Postgres, RedisServer, eventually};
+use redlock_core::{Redlock, Safety};
+use redlock_tests::{Fleet, HANG, Postgres, RedisServer, eventually, guarded_config, provision};
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 
 use super::{HOUR, Shop, attempt, plant, records, table};
@@ -15,6 +15,10 @@ async fn an_empty_answer_names_the_prefix_that_was_used_and_the_others() {
         let commands =
             [&["list"][..], &["list", "--json"], &["show", &id], &["show", "--json", &id[..32]]];
         for command in commands {
+            // In the plain mode, only a scan at each poll could find the mistake.
+            if safety == Safety::Plain && command == ["list", "--json"] {
+                continue;
+            }
             let arguments = [&["records", "--safety", mode], command].concat();
             eventually(HANG, "the other prefix", async || {
                 let told = ended(with_servers(&shop.fleet, &arguments)).await;
@@ -50,13 +54,40 @@ async fn an_empty_answer_names_the_prefixes_of_records_on_a_server_without_locks
 }
 
 #[tokio::test]
-async fn an_empty_answer_names_its_database() {
+async fn an_empty_answer_names_its_database_except_to_a_script() {
     let (fleet, folder) = (Fleet::start(1).await, tempfile::tempdir().unwrap());
     let file = format!("{}/records.db", folder.path().display());
     table(&format!("sqlite://{file}")).await;
-    let told = records(&fleet, &format!("sqlite://{file}"), &["list", "--json"], "").await;
+    let told = records(&fleet, &format!("sqlite://{file}"), &["list"], "").await;
     assert!(told.code == Some(0) && told.stderr.contains(&format!("SQLite at {file}")), "{told:?}");
-    assert_eq!(told.json()["complete"], true);
+    let told = records(&fleet, &format!("sqlite://{file}"), &["list", "--json"], "").await;
+    assert!(told.json()["complete"] == true && told.stderr.is_empty(), "{told:?}");
+}
+
+#[tokio::test]
+async fn a_healthy_poll_with_json_prints_no_message_and_scans_no_keys() {
+    let shop = Shop::start(Safety::Guarded).await;
+    provision(&Redlock::new(guarded_config(shop.fleet.urls()).build().unwrap())).await;
+    shop.fleet[0].config_resetstat().await;
+    let poll = async |options: &[&str]| {
+        let told = shop.run(&[&["list", "--json"], options].concat()).await;
+        assert_eq!((told.code, &*told.stderr), (Some(0), ""), "{options:?}");
+        assert!(told.json()["requests"].as_array().unwrap().is_empty(), "{told:?}");
+        assert!(!shop.fleet[0].command_stats().await.contains_key("scan"), "{options:?}");
+    };
+    poll(&[]).await;
+    poll(&["--key-prefix", ""]).await;
+    poll(&["--safety", "plain"]).await;
+    poll(&["--store-prefix", "{records}:"]).await;
+    poll(&["--store", &shop.fleet[0].url()]).await;
+    plant(&shop.store, 1, attempt(0)).await;
+    poll(&["--older-than", "1h"]).await;
+}
+
+#[tokio::test]
+async fn a_poll_with_json_prints_no_message_before_the_first_start_of_the_service() {
+    let told = records(&Fleet::start(1).await, "", &["list", "--json"], "").await;
+    assert_eq!((told.code, &*told.stderr), (Some(0), ""));
 }
 
 #[tokio::test]
