@@ -82,8 +82,12 @@ enum Action {
     /// or an alias, and deletes no expired records.
     ///
     /// Each result is printed at once. After Ctrl-C, TERM or HUP, the command finishes the current request, reports what it
-    /// has done, and ends by that signal. A second Ctrl-C ends it at once. Only Linux tells which signals the caller ignores,
-    /// so on other systems the command always catches INT and TERM, and never HUP.
+    /// has done, and ends by that signal. If it is still running 30 seconds later, for example because nobody reads its output, it
+    /// names the settled requests on standard error and ends. A second Ctrl-C ends it at once, except in the first 2 seconds,
+    /// because `timeout` repeats each signal.
+    ///
+    /// Only Linux tells which signals the caller ignores, so on other systems the command always catches INT and TERM, and
+    /// never HUP.
     #[command(after_long_help = settle::RESULTS)]
     Settle(Settle),
 }

@@ -163,11 +163,7 @@ impl Settle {
             (Some(signal), failure) => {
                 // Ctrl-C also ends the reader of a pipe, such as `tee` or `jq`, which may not have shown the results.
                 if prints_into_a_pipe() {
-                    let settled =
-                        requests.iter().zip(&results).filter(|(_, result)| **result == "settled");
-                    settled.for_each(|(named, _)| {
-                        print_message(&format!("{} is settled", named.clearest()))
-                    });
+                    interruption.print_settled();
                 }
                 let next = requests.get(results.len()).map(Named::clearest);
                 let stopped = next.map(|next| format!("stopped by a signal before {next}"));
@@ -197,7 +193,11 @@ impl Settle {
                 Ok(id) => self.settle(&id, recovery, store).await,
                 Err(state) => Ok(Outcome::unchanged(NO_REQUEST, state)),
             };
-            progress.results.push(outcome.as_ref().map_or("failed", |outcome| outcome.result));
+            let result = outcome.as_ref().map_or("failed", |outcome| outcome.result);
+            if result == "settled" {
+                interruption.add_settled(named.clearest());
+            }
+            progress.results.push(result);
             progress.codes.extend(outcome.as_ref().map(|outcome| outcome.code));
             // The others would wait for the same error, or would be settled without a report.
             if let Err(mut failure) = outcome.and_then(|outcome| self.print(&outcome)) {

@@ -1,14 +1,18 @@
 //! `settle` names what it has settled, however it ends.
 
 use std::fs::{self, File};
+use std::io::{PipeReader, Write, read_to_string};
 use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
 use futures_util::future::join_all;
 use redlock_core::Safety;
 use redlock_tests::{HANG, eventually};
+use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::Child;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tower_redlock::idempotency::RecordStore;
 
@@ -18,6 +22,10 @@ use crate::{Ended, code, in_terminal, started_by, with_servers};
 const REQUESTS: usize = 1000;
 
 const SETTLE: [&str; 6] = ["records", "settle", "--not-done", "--yes", "--key-prefix", PREFIX];
+
+fn send(child: &Child, signal: Signal) {
+    kill_process(Pid::from_raw(child.id().unwrap().try_into().unwrap()).unwrap(), signal).unwrap();
+}
 
 /// A run of `settle` that got a signal after its third request.
 struct Signalled {
@@ -45,7 +53,7 @@ async fn signalled(signals_at_start: &str, signal: Signal, options: &[&str]) -> 
     eventually(HANG, "the third request", is_gone).await;
     // The signal arrives while the program waits for the server.
     shop.fleet[0].pause();
-    kill_process(Pid::from_raw(child.id().unwrap().try_into().unwrap()).unwrap(), signal).unwrap();
+    send(&child, signal);
     shop.fleet[0].resume();
     let output = timeout(3 * HANG, child.wait_with_output()).await.unwrap().unwrap();
     let [stdout, stderr] =
@@ -129,4 +137,79 @@ async fn settle_stops_on_a_full_disk_and_not_when_its_reader_has_seen_enough() {
             String::from_utf8_lossy(&told.stderr).contains(&format!("{} is settled", ids[0]));
         assert_eq!(is_named, exit != 0, "{told:?}");
     }
+}
+
+/// A run of `settle` that has settled its only request, and can't print that because its pipe is full.
+struct Stuck {
+    child: Child,
+    output: PipeReader,
+    id: String,
+    _shop: Shop,
+}
+
+impl Stuck {
+    async fn start(options: &[&str], shares_pipe_with_stderr: bool) -> Self {
+        let shop = Shop::start(Safety::Guarded).await;
+        let id = plant(&shop.store, 1, attempt(HOUR)).await;
+        let (output, mut full) = std::io::pipe().unwrap();
+        ioctl_fionbio(&full, true).unwrap();
+        while full.write(&[b' '; 4096]).is_ok() {}
+        ioctl_fionbio(&full, false).unwrap();
+        let mut settle = with_servers(&shop.fleet, &[&SETTLE, options, &[&id]].concat());
+        if shares_pipe_with_stderr {
+            settle.stderr(full.try_clone().unwrap());
+        }
+        let child = settle.stdout(full).spawn().unwrap();
+        let is_settled = async || shop.store.unfinished(1).await.unwrap().is_empty();
+        eventually(HANG, "the settled request", is_settled).await;
+        Self { child, output, id, _shop: shop }
+    }
+}
+
+#[tokio::test]
+async fn settle_prints_its_json_to_a_late_reader_if_one_signal_arrives_twice() {
+    for signal in [Signal::INT, Signal::TERM] {
+        let mut stuck = Stuck::start(&["--json"], false).await;
+        let status = format!("/proc/{}/status", stuck.child.id().unwrap());
+        send(&stuck.child, signal);
+        // The kernel would merge the second signal with one that is still pending.
+        let has_arrived =
+            async || fs::read_to_string(&status).unwrap().contains("ShdPnd:\t0000000000000000");
+        eventually(HANG, "the first signal", has_arrived).await;
+        send(&stuck.child, signal);
+        let reading = spawn_blocking(|| read_to_string(stuck.output).unwrap());
+        let report = timeout(HANG, reading).await.unwrap().unwrap();
+        assert!(report.contains("\"settled\":1"), "{signal:?}: {}", report.trim());
+        assert_eq!(stuck.child.wait().await.unwrap().signal(), Some(signal.as_raw()));
+    }
+}
+
+#[tokio::test]
+async fn a_later_ctrl_c_ends_a_settle_whose_pipe_is_full_before_its_grace_period_does() {
+    let mut stuck = Stuck::start(&["--json"], false).await;
+    eventually(HANG, "the end of the command", async || {
+        send(&stuck.child, Signal::INT);
+        stuck.child.try_wait().unwrap()
+    })
+    .await;
+    let told = stuck.child.wait_with_output().await.unwrap();
+    assert!(
+        told.status.signal() == Some(Signal::INT.as_raw()) && told.stderr.is_empty(),
+        "{told:?}"
+    );
+}
+
+#[tokio::test]
+async fn term_ends_a_settle_whose_pipe_is_full_and_standard_error_names_what_it_has_settled() {
+    let cases = [(&["--json"][..], false), (&[], false), (&[], true)];
+    join_all(cases.map(async |(options, shares_pipe_with_stderr)| {
+        let stuck = Stuck::start(options, shares_pipe_with_stderr).await;
+        send(&stuck.child, Signal::TERM);
+        let told = timeout(HANG, stuck.child.wait_with_output()).await.unwrap().unwrap();
+        assert_eq!(told.status.signal(), Some(Signal::TERM.as_raw()), "{told:?}");
+        let is_named =
+            String::from_utf8_lossy(&told.stderr).contains(&format!("{} is settled", stuck.id));
+        assert!(is_named || shares_pipe_with_stderr, "{told:?}");
+    }))
+    .await;
 }
