@@ -11,6 +11,7 @@ mod moved_name;
 mod other_libraries;
 mod own_thread;
 mod permit_flood;
+mod recipes;
 mod release_at_exit;
 mod retries;
 mod runtimes;

@@ -1,0 +1,41 @@
+//! The recipe for blocking work in "The end of the process".
+
+use std::time::Duration;
+
+use redlock_core::{Guard, LockError, Redlock};
+use redlock_tests::assert_printed;
+use tokio::sync::Mutex;
+
+use super::pass_seconds;
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn start_report(redlock: &Redlock) -> Result<(), LockError> {
+    let guard = redlock.lock("report").renew(true).max_hold(Duration::from_secs(3600)).await?;
+    tokio::task::spawn_blocking(move || print_report(&guard));
+    Ok(())
+}
+// The recipe ends.
+
+/// The report hangs while the test holds this lock.
+static GATE: Mutex<()> = Mutex::const_new(());
+
+fn print_report(_guard: &Guard) {
+    drop(GATE.blocking_lock());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocking_report_that_hangs_keeps_its_key_for_an_hour_and_no_longer() {
+    let (redlock, _closed) = (Redlock::in_memory(), GATE.lock().await);
+    start_report(&redlock).await.unwrap();
+    pass_seconds(3590).await;
+    assert!(redlock.inspect("report").await.unwrap().held);
+    pass_seconds(25).await;
+    assert!(!redlock.inspect("report").await.unwrap().held);
+}
+
+#[test]
+fn the_guide_prints_the_tested_recipe() {
+    let guide = include_str!("../../../../crates/redlock-core/src/guide/timing.md");
+    assert_printed(guide, include_str!("blocking_report.rs"));
+}

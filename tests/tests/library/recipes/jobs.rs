@@ -1,0 +1,109 @@
+//! The recipes of the guide to scheduled jobs.
+
+use std::time::Duration;
+
+use redlock_core::Redlock;
+use redlock_tests::assert_printed;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use super::{BoxError, FINISHED, LOG, SECOND, WORK, Work, work};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+// The recipe begins.
+const PERIOD: Duration = Duration::from_secs(60 * 60);
+const HOLD: Duration = Duration::from_secs(55 * 60);
+// The recipe ends.
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn nightly_report(redlock: &Redlock, day: &str) -> Result<bool, BoxError> {
+    let day = day.to_owned();
+    let job = redlock
+        .lock(format!("nightly-report:{day}"))
+        .name("nightly-report") // for logs and metrics, which never show keys
+        .min_hold(Duration::from_secs(30)) // the clocks of all instances differ by less
+        .max_hold(Duration::from_secs(4 * 60 * 60)) // stops a report that hangs
+        .server_wait(Duration::from_secs(60)); // enough for a restart of the servers
+    // In its own task, so that a panic becomes an error, and does not end your scheduler.
+    match tokio::spawn(job.run(|_lease| write_report(day))).await? {
+        Ok(written) => written.map(|()| true),
+        // Another instance has taken the job, or this one stops before it has the lock.
+        Err(error) if error.is_contended() || error.is_closed() => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+// The recipe ends.
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn clean_up_hourly(redlock: Redlock) {
+    let mut timer = interval(PERIOD); // the first tick is at once
+    timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        timer.tick().await;
+        let job = redlock
+            .lock("cleanup")
+            .name("cleanup")
+            .min_hold(HOLD)
+            .max_hold(PERIOD) // frees the key if the job hangs
+            .server_wait(Duration::from_secs(60));
+        // In its own task, so that a panic does not end this loop.
+        match tokio::spawn(job.run(|_lease| clean_up())).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) if error.is_contended() || error.is_closed() => {}
+            Ok(Err(error)) => eprintln!("the cleanup has failed: {error}"),
+            Err(panic) => eprintln!("the cleanup has failed: {panic}"),
+        }
+    }
+}
+// The recipe ends.
+
+async fn write_report(_day: String) -> Result<(), BoxError> {
+    work().await
+}
+
+async fn clean_up() {
+    work().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nightly_report_that_fails_or_panics_gives_an_error_and_is_not_repeated() {
+    for (fault, cause) in [(Work::Fails, "the database is down"), (Work::Panics, "panicked")] {
+        let redlock = Redlock::in_memory();
+        WORK.set(fault);
+        let error = nightly_report(&redlock, "monday").await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+        WORK.set(Work::Takes(SECOND));
+        assert!(!nightly_report(&redlock, "monday").await.unwrap());
+        assert!(nightly_report(&redlock, "tuesday").await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nightly_report_is_stopped_if_it_hangs_and_not_if_it_is_slow() {
+    let redlock = Redlock::in_memory();
+    WORK.set(Work::Takes(3 * HOUR));
+    assert!(nightly_report(&redlock, "monday").await.unwrap());
+    WORK.set(Work::Hangs);
+    let error = timeout(5 * HOUR, nightly_report(&redlock, "tuesday")).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("max_hold"), "{error}");
+    timeout(SECOND, redlock.finish_jobs()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_hourly_job_runs_again_after_a_run_that_hangs() {
+    WORK.set(Work::Hangs);
+    tokio::spawn(clean_up_hourly(Redlock::in_memory()));
+    sleep(PERIOD / 2).await;
+    WORK.set(Work::Takes(SECOND));
+    sleep(2 * PERIOD).await;
+    assert!(FINISHED.get() > 0);
+    assert_eq!(LOG.take().len(), 1);
+}
+
+#[test]
+fn the_guide_prints_the_tested_recipe() {
+    let guide = include_str!("../../../../crates/redlock-core/src/guide/scheduled_jobs.md");
+    assert_printed(guide, include_str!("jobs.rs"));
+}
