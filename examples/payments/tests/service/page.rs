@@ -122,6 +122,12 @@ async fn assert_readable_code(browser: &WebDriver) {
     assert_eq!(browser.execute(UNREADABLE_CODE, []).await.unwrap().json(), &json!([]));
 }
 
+async fn is_on_screen(browser: &WebDriver, element: &WebElement) -> bool {
+    let script = "const { top, right, bottom } = arguments[0].getBoundingClientRect();
+        return top >= 0 && right <= screen.width && bottom <= screen.height";
+    browser.execute(script, [element.to_json().unwrap()]).await.unwrap().convert().unwrap()
+}
+
 async fn update_screenshot(browser: &WebDriver) {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/images/demo.png");
     press(browser, INTERRUPT).await;
@@ -255,4 +261,31 @@ async fn the_page_shows_that_the_recovery_finds_the_charge_before_the_retry() {
     assert_readable_code(&browser).await;
     browser.quit().await.unwrap();
     driver.wait().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_screen_says_what_the_demo_is_and_links_to_each_experiment() {
+    let database = Database::sqlite();
+    let service = Service::start(&mut command(&database));
+    for width in [375, 1280] {
+        let (browser, mut driver, _profile) = open(with_screen(width)).await;
+        browser.goto(&service.url).await.unwrap();
+        see(&browser, "balance", "alice has €1,000.00").await;
+        let header = browser.find(By::Tag("header")).await.unwrap();
+        let text = header.text().await.unwrap();
+        assert!(text.contains("Redis") && text.contains("distributed lock"), "{text}");
+        assert!(is_on_screen(&browser, &header).await, "{width}");
+
+        let links = header.find_all(By::Css("nav a")).await.unwrap();
+        let headings = browser.find_all(By::Css("main h2")).await.unwrap();
+        assert_eq!(links.len(), headings.len());
+        for (link, heading) in links.iter().zip(&headings) {
+            let label = link.text().await.unwrap();
+            assert!(heading.text().await.unwrap().ends_with(&label), "{label}");
+            link.click().await.unwrap();
+            eventually(TIMEOUT, &label, async || is_on_screen(&browser, heading).await).await;
+        }
+        browser.quit().await.unwrap();
+        driver.wait().unwrap();
+    }
 }
