@@ -283,7 +283,7 @@ async function watchServers(own) {
 async function start() {
   const [{ accounts, database, locks, local_demo }, code] = await Promise.all([get("/demo"), get("/demo/code")]);
   excerpts = code;
-  const places = { memory: "in memory", servers: "on Redis", own: "on Redis servers that the demo started" };
+  const places = { memory: "in memory, because this instance runs without Redis", servers: "on Redis", own: "on Redis servers that the demo started" };
   $("about").textContent = `Payments are stored in ${database}, and locks are kept ${places[locks]}.`;
   $("account").replaceChildren(...accounts.map((name) => create("option", "", name)));
   showCode("withdraw-code", "The code behind this button", ["account_lock"]);
