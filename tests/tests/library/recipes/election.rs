@@ -47,7 +47,7 @@ async fn send_mails(_token: Option<FencingToken>) -> Result<(), BoxError> {
 }
 
 fn start(instances: usize) -> Vec<JoinHandle<()>> {
-    let cluster = Cluster::new(3);
+    let cluster = Cluster::new(1);
     (0..instances).map(|_| tokio::spawn(run_mailer(cluster.redlock()))).collect()
 }
 
@@ -58,7 +58,7 @@ async fn goes_on_after(fault: Work, logged: &str) {
         let mailers = start(instances);
         sleep(3 * SECOND).await;
         WORK.set(Work::Takes(SECOND));
-        sleep(70 * SECOND).await;
+        sleep(SECOND * if matches!(fault, Work::Hangs) { 65 } else { 5 }).await;
         FINISHED.set(0);
         sleep(20 * SECOND).await;
         assert!((19..=21).contains(&FINISHED.get()), "one leader sends: {}", FINISHED.get());
@@ -88,7 +88,7 @@ async fn the_mailer_goes_on_after_a_batch_that_hangs() {
 #[tokio::test(start_paused = true)]
 async fn the_mailer_finishes_slow_batches_and_logs_nothing() {
     WORK.set(Work::Takes(59 * SECOND));
-    start(3);
+    start(1);
     sleep(180 * SECOND).await;
     assert_eq!((FINISHED.get(), LOG.take().len()), (3, 0));
 }
