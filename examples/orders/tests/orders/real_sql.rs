@@ -38,12 +38,7 @@ mod long_runs {
         crash_test::second_clicks(|| shop.reset());
     }
 
-    #[test]
-    fn the_sql_books_the_payment_of_a_buyer_who_has_left() {
-        let shop = Shop::create();
-        crash_test::abandoned_payments(|| shop.reset());
-    }
-
+    /// This also runs the job's SQL. `abandoned_payments` takes ten times as many runs, so it is in `crashes.rs`.
     #[test]
     fn the_sql_waits_for_a_pending_charge() {
         let shop = Shop::create();
