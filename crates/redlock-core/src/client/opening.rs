@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout};
 use super::lookup::{Route, route};
 use super::stream::Stream;
 use crate::cause::{Cause, CauseKind};
-use crate::config::{CheckedServer, LONGEST_CONNECT_DEADLINE, Login};
+use crate::config::{CheckedServer, Login, MAX_CONNECT_DEADLINE};
 
 /// A stream to a server, and the login for it.
 pub(crate) struct OpenedStream {
@@ -66,7 +66,7 @@ impl ConnectTime {
         });
         self.spent += took;
         let needed = self.spent + Self::FURTHER_ROUND_TRIPS * took;
-        self.whole = self.whole.max(needed.min(LONGEST_CONNECT_DEADLINE));
+        self.whole = self.whole.max(needed.min(MAX_CONNECT_DEADLINE));
         done?
     }
 }

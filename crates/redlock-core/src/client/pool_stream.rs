@@ -25,7 +25,7 @@ use crate::config::{CheckedServer, ServerPool};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lanes have their own deadlines. This one ends an idle connection whose server has disappeared.
-const LONGEST_RESPONSE: Duration = Duration::from_secs(60);
+const MAX_RESPONSE_TIME: Duration = Duration::from_secs(60);
 
 type Replies = RedisResult<Vec<Value>>;
 
@@ -52,7 +52,7 @@ pub(crate) struct PoolStream {
 impl PoolStream {
     pub(crate) async fn open(server: &CheckedServer, pool: &ServerPool) -> io::Result<Self> {
         let mut connection = pool.connect().await.map_err(io::Error::other)?;
-        connection.set_response_timeout(LONGEST_RESPONSE);
+        connection.set_response_timeout(MAX_RESPONSE_TIME);
         pool_database::settle(&mut connection, server, pool).await?;
         Ok(Self {
             connection,

@@ -52,7 +52,7 @@ use crate::protocol::ring::Ring;
 pub use crate::protocol::ring::RingScheme;
 
 /// The deadline for a connection to a server that is far away.
-pub(crate) const LONGEST_CONNECT_DEADLINE: Duration = Duration::from_secs(4);
+pub(crate) const MAX_CONNECT_DEADLINE: Duration = Duration::from_secs(4);
 
 /// A checked configuration of a lock service. [`ConfigBuilder`] documents the settings.
 ///
@@ -293,7 +293,7 @@ impl Config {
 
     /// The deadline for a new connection: TCP, TLS, login and the checks. These are up to eight round trips.
     pub(crate) fn connect_deadline(&self) -> Duration {
-        let (least, most) = (Duration::from_secs(1), LONGEST_CONNECT_DEADLINE);
+        let (least, most) = (Duration::from_secs(1), MAX_CONNECT_DEADLINE);
         self.server_deadline.max((8 * self.server_deadline).clamp(least, most))
     }
 

@@ -10,7 +10,7 @@ use crate::clock::micros;
 use crate::protocol::votes::majority;
 
 /// The most microseconds that a proposal is expected to travel. A longer round trip is taken for a delay.
-const LONGEST_TRAVEL: u64 = 250_000;
+const MAX_TRAVEL_MICROS: u64 = 250_000;
 
 /// Proposes the time on the servers' clocks, in microseconds.
 ///
@@ -58,7 +58,7 @@ impl Proposals {
             arrivals.get((clocks.len() - 1) / 2).copied().unwrap_or_default()
         };
         let base = median(0);
-        self.travel.store(median(LONGEST_TRAVEL).saturating_sub(base), Ordering::Relaxed);
+        self.travel.store(median(MAX_TRAVEL_MICROS).saturating_sub(base), Ordering::Relaxed);
         // Counters seemed ahead by as much as the last estimate was behind.
         let gained = base.saturating_sub(self.base.swap(base, Ordering::Relaxed));
         let less = |ahead: u64| Some(ahead.saturating_sub(gained));

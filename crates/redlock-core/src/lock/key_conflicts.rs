@@ -11,7 +11,7 @@ use crate::report::ServerReport;
 use crate::tasks::reporter;
 
 /// The largest number of keys that are logged, and remembered in order to log none twice.
-const MOST_KEYS: usize = 1024;
+const MAX_KEYS: usize = 1024;
 
 /// Which keys were logged.
 #[derive(Debug)]
@@ -55,12 +55,12 @@ impl KeyConflicts {
     /// Whether the key was not logged before, and may be logged.
     fn is_new(&self, full_key: &Key) -> bool {
         let mut logged = self.logged.lock();
-        if logged.len() >= MOST_KEYS || !logged.insert(full_key.process_hash()) {
+        if logged.len() >= MAX_KEYS || !logged.insert(full_key.process_hash()) {
             return false;
         }
-        if logged.len() == MOST_KEYS {
+        if logged.len() == MAX_KEYS {
             reporter::warn!(
-                "another program keeps data under {MOST_KEYS} keys; further keys are not logged"
+                "another program keeps data under {MAX_KEYS} keys; further keys are not logged"
             );
         }
         true
@@ -86,8 +86,8 @@ mod tests {
     fn each_key_is_new_once_and_no_more_keys_are_remembered_than_the_bound() {
         let keys = KeyConflicts::new(Arc::from(*b""));
         let is_new = |number: usize| keys.is_new(&Key::new(number.to_string()).unwrap());
-        assert!((0..MOST_KEYS).all(is_new));
-        assert!(!(0..2 * MOST_KEYS).any(is_new));
-        assert_eq!(keys.logged.lock().len(), MOST_KEYS);
+        assert!((0..MAX_KEYS).all(is_new));
+        assert!(!(0..2 * MAX_KEYS).any(is_new));
+        assert_eq!(keys.logged.lock().len(), MAX_KEYS);
     }
 }

@@ -15,7 +15,7 @@ use crate::protocol::validity::{LeaseState, LostReason};
 use crate::protocol::votes::Majority;
 
 /// The number of attempts to store a long hold, and the pause between them.
-const MOST_TRIES: usize = 8;
+const MAX_TRIES: usize = 8;
 const PAUSE: Duration = Duration::from_millis(250);
 
 impl HeldLock {
@@ -45,7 +45,7 @@ impl HeldLock {
             match round.ours().await {
                 Majority::Yes => return Ok(()),
                 Majority::No => return Err(LockError::lost_before_hold(LostReason::TakenOver)),
-                Majority::Undecided if tries == MOST_TRIES => {
+                Majority::Undecided if tries == MAX_TRIES => {
                     return Err(self.claim.group.unavailable(&round));
                 }
                 Majority::Undecided => tries += 1,

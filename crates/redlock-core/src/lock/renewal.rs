@@ -15,11 +15,11 @@ use crate::protocol::validity::{Extension, LostReason};
 use crate::protocol::votes::{Majority, ServerAnswer, Verdict};
 
 /// The shortest time to live with which a key is set again.
-const SHORTEST_REPAIR: Duration = Duration::from_millis(1);
+const MIN_REPAIR: Duration = Duration::from_millis(1);
 
 /// The number of attempts to set a key again while another process has it on a server, and the longest pause
 /// between them.
-const MOST_REPAIRS: usize = 8;
+const MAX_REPAIRS: usize = 8;
 const REPAIR_PAUSE: Duration = Duration::from_millis(25);
 
 /// The result of an extension, and the answers of all servers.
@@ -163,7 +163,7 @@ impl HeldLock {
             _ => false,
         });
         let mut is_missing = !missing.is_empty();
-        let tries = if is_confirmed { MOST_REPAIRS } else { 1 };
+        let tries = if is_confirmed { MAX_REPAIRS } else { 1 };
         for further_tries in (0..tries).rev() {
             let Some(repairs) = self.post_repairs(&missing) else { return };
             let mut verdicts = SmallVec::<[Verdict; 4]>::new();
@@ -186,7 +186,6 @@ impl HeldLock {
         let validity = self.validity.lock();
         let left = validity.remaining(self.config.clock.now());
         // Posted under the lock of the validity: no release can have been posted before a repair.
-        (!validity.is_released() && left >= SHORTEST_REPAIR)
-            .then(|| self.claim.repair(servers, left))
+        (!validity.is_released() && left >= MIN_REPAIR).then(|| self.claim.repair(servers, left))
     }
 }

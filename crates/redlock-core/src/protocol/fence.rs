@@ -78,7 +78,7 @@ pub fn is_raised(voters: Voters, counters: impl IntoIterator<Item = (usize, Coun
 
 /// The largest number of proposals in one search. The counters are known after the second one, so later
 /// ones fail only if other locks raise the same counter at the same moment.
-const MOST_RAISES: u32 = 32;
+const MAX_RAISES: u32 = 32;
 
 /// The search for a token to which a majority of the servers raises its counters.
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl TokenSearch {
         if is_raised(self.voters, counters) {
             return Step::Accepted(self.token);
         }
-        if self.raises == MOST_RAISES {
+        if self.raises == MAX_RAISES {
             return Step::Outpaced;
         }
         self.raises += 1;

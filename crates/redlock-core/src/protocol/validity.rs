@@ -65,7 +65,7 @@ impl LeaseTerms {
 }
 
 /// The largest number of consecutive renewals that come sooner because a server does not have the key.
-const MOST_EARLY_RENEWALS: u32 = 8;
+const MAX_EARLY_RENEWALS: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -301,7 +301,7 @@ impl Validity {
         if !is_missing {
             self.hurried = 0;
         } else if let Some(share) = self.terms.renew_after
-            && self.hurried < MOST_EARLY_RENEWALS
+            && self.hurried < MAX_EARLY_RENEWALS
         {
             self.hurried += 1;
             self.renew_by(now + self.valid_for.mul_f64(share / 4.0));

@@ -24,7 +24,7 @@ use crate::config::LEAVING_TIME;
 use crate::protocol::op::Op;
 
 /// The largest number of previous primaries that are remembered.
-const MOST_RIVALS: usize = 16;
+const MAX_RIVALS: usize = 16;
 
 /// What the connections to one host name have learned about promotions.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl Promotion {
                 primary.was_promoted = true;
                 seen.rivals.retain(|(rival, _)| *rival != last.address);
                 seen.rivals.push_front((last.address, Instant::now()));
-                seen.rivals.truncate(MOST_RIVALS);
+                seen.rivals.truncate(MAX_RIVALS);
             }
         }
         seen.was_promoted |= primary.was_promoted;

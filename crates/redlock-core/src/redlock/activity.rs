@@ -8,7 +8,7 @@ use crate::lock::held::HeldLock;
 use crate::redlock::Redlock;
 
 /// The largest number of keys in a list.
-const MOST_LISTED: usize = 1_000;
+const MAX_LISTED: usize = 1_000;
 
 /// A lock that this process holds, as [`Redlock::held`] returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Redlock {
         let mut locks = self.context.renewer.locks();
         // The numbers of locks grow with each acquisition.
         locks.sort_unstable_by_key(|lock| lock.id);
-        locks.iter().filter_map(|lock| HeldKey::of(lock)).take(MOST_LISTED).collect()
+        locks.iter().filter_map(|lock| HeldKey::of(lock)).take(MAX_LISTED).collect()
     }
 
     /// Returns the keys that requests of this process want to lock, those with the most requests first: up to
@@ -101,7 +101,7 @@ impl Redlock {
         let keys = waiting.into_iter().map(|(key, requests)| WaitingKey { key, requests });
         let mut keys: Vec<WaitingKey> = keys.collect();
         keys.sort_unstable_by_key(|waiting| Reverse(waiting.requests));
-        keys.truncate(MOST_LISTED);
+        keys.truncate(MAX_LISTED);
         keys
     }
 }

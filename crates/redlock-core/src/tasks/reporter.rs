@@ -15,7 +15,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Level, Value};
 
 /// The most reports that wait for the subscriber, and for the recorder. Further ones are dropped.
-const MOST_WAITING: usize = 65_536;
+const MAX_WAITING: usize = 65_536;
 
 type Report = Box<dyn FnOnce() + Send>;
 
@@ -46,7 +46,7 @@ impl Queue {
             *sender = self.start();
         }
         if let Some(sender) = &*sender
-            && self.waiting.load(Ordering::Relaxed) < MOST_WAITING
+            && self.waiting.load(Ordering::Relaxed) < MAX_WAITING
         {
             self.waiting.fetch_add(1, Ordering::Relaxed);
             let _sent = sender.send(report);
@@ -205,7 +205,7 @@ mod tests {
         let work = move || async move {
             log(|| panic!("the log is full"));
             log(move || _ = blocked.recv());
-            for number in 0..2 * MOST_WAITING {
+            for number in 0..2 * MAX_WAITING {
                 let made = made.clone();
                 log(move || made.send(number).unwrap());
             }
@@ -215,7 +215,7 @@ mod tests {
         all_posted.recv_timeout(HANG).unwrap();
         drop(unblock);
         let reports: Vec<_> = reports.iter().collect();
-        assert!((MOST_WAITING - 2..=MOST_WAITING).contains(&reports.len()), "{}", reports.len());
+        assert!((MAX_WAITING - 2..=MAX_WAITING).contains(&reports.len()), "{}", reports.len());
         assert!(reports.is_sorted());
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::shared::last_addresses;
 
 /// The largest number of names. Beyond it, the one that was unused for longest is forgotten.
-const MOST_NAMES: usize = 1_024;
+const MAX_NAMES: usize = 1_024;
 
 /// All connections of the process share it. The name that was unused for longest is the first.
 static KNOWN: Mutex<VecDeque<Known>> = Mutex::new(VecDeque::new());
@@ -45,7 +45,7 @@ impl Name {
         let mut all = KNOWN.lock();
         let earlier = all.iter().position(|known| known.name == name);
         let earlier = earlier.and_then(|earlier| all.remove(earlier));
-        if all.len() >= MOST_NAMES {
+        if all.len() >= MAX_NAMES {
             all.pop_front();
         }
         let new = || Known { name: name.clone(), has_answer: false, run_id: None };

@@ -25,7 +25,7 @@ const KNOWN_NAME_WAIT: Duration = Duration::from_millis(500);
 const RESULT_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The largest number of names. Beyond it, the one with the oldest lookup is forgotten.
-const MOST_HOSTS: usize = 1_024;
+const MAX_HOSTS: usize = 1_024;
 
 /// The name with the oldest lookup is the first.
 static HOSTS: Mutex<VecDeque<Host>> = Mutex::new(VecDeque::new());
@@ -78,7 +78,7 @@ pub(super) fn look_up(name: &str, max_age: Duration) -> io::Result<Lookup> {
     let lookup = Lookup::begin(name.to_owned())?;
     let earlier = place.and_then(|place| hosts.remove(place));
     let (result, addresses) = earlier.map(|host| (host.result, host.addresses)).unwrap_or_default();
-    if hosts.len() >= MOST_HOSTS {
+    if hosts.len() >= MAX_HOSTS {
         hosts.pop_front();
     }
     hosts.push_back(Host { name: name.to_owned(), latest: lookup.clone(), result, addresses });

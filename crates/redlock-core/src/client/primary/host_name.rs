@@ -21,7 +21,7 @@ use crate::config::{CheckedServer, Endpoint};
 use crate::tasks::reporter;
 
 /// The largest number of addresses that a connection remembers for its server.
-const MOST_ALIASES: usize = 32;
+const MAX_ALIASES: usize = 32;
 
 /// Returns the check of a connection to `address`. `None` if the server has no name that could move.
 pub(in crate::client) fn check(
@@ -81,7 +81,7 @@ impl Target {
             return false;
         }
         self.aliases.splice(..0, others.into_iter().map(|(alias, _)| alias));
-        self.aliases.truncate(MOST_ALIASES);
+        self.aliases.truncate(MAX_ALIASES);
         true
     }
 

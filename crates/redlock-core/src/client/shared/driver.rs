@@ -21,14 +21,14 @@ use super::{CallError, Command, LineId, Reply};
 use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
 use crate::client::resp::Frame;
-use crate::config::LONGEST_CONNECT_DEADLINE;
+use crate::config::MAX_CONNECT_DEADLINE;
 use crate::tasks::reporter;
 
 /// The most calls in the queue, and the most that one connection has not answered.
-pub(super) const MOST_CALLS: usize = 1024;
+pub(super) const MAX_CALLS: usize = 1024;
 
 /// For how long after the start of an attempt to connect calls wait for it. The attempt itself goes on.
-pub(super) const CONNECT_WAIT: Duration = LONGEST_CONNECT_DEADLINE;
+pub(super) const CONNECT_WAIT: Duration = MAX_CONNECT_DEADLINE;
 
 /// The same if there is an expired connection. Calls then use it, so that an outage of the resolver does not stop them.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
@@ -127,7 +127,7 @@ impl Driver {
             }
             self.retired.retain(|line| line.awaited.iter().any(|answer| !answer.is_closed()));
             self.connect_if_due();
-            for _ in 0..MOST_CALLS {
+            for _ in 0..MAX_CALLS {
                 let Some(call) = self.next_call() else { break };
                 self.held = self.dispatch(call);
                 if self.held.is_some() {
@@ -264,7 +264,7 @@ impl Driver {
         let waited = attempted_at.map(|at| at.elapsed()).unwrap_or_default();
         match &mut self.current {
             _ if call.answer.is_closed() => {}
-            Some(line) if line.awaited.len() >= MOST_CALLS => return Some(call),
+            Some(line) if line.awaited.len() >= MAX_CALLS => return Some(call),
             Some(line) if !line.expires_within(Duration::ZERO) || waited >= REPLACEMENT_WAIT => {
                 line.send(call)
             }

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 pub use self::command::Command;
-use self::driver::{Answer, CONNECT_WAIT, Call, Driver, MOST_CALLS, WaitingSince};
+use self::driver::{Answer, CONNECT_WAIT, Call, Driver, MAX_CALLS, WaitingSince};
 use self::route::Route;
 use crate::cause::CauseKind;
 use crate::client::error::split_error;
@@ -34,10 +34,10 @@ const REPLY_WAIT: Duration = Duration::from_secs(120);
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The longest life of a connection that may lead to a proxy. It is half of the default `max_ttl`.
-const LONGEST_AGE: Duration = Duration::from_secs(15);
+const MAX_AGE: Duration = Duration::from_secs(15);
 
 /// The shortest one, which leaves time to open the next connection.
-const SHORTEST_AGE: Duration = Duration::from_secs(2);
+const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// A connection to one server, which is opened at the first call. Dropping it ends its task.
 ///
@@ -98,7 +98,7 @@ impl SharedConnection {
     ///
     /// The settings of the server are invalid.
     pub fn to(server: &Server) -> Result<Self, ConfigError> {
-        Ok(Self::new(server.check()?, LONGEST_AGE))
+        Ok(Self::new(server.check()?, MAX_AGE))
     }
 
     /// Prepares a connection to the server of a configuration.
@@ -123,7 +123,7 @@ impl SharedConnection {
     }
 
     fn age_for(config: &Config) -> Duration {
-        (config.max_ttl() / 2).clamp(SHORTEST_AGE, LONGEST_AGE)
+        (config.max_ttl() / 2).clamp(MIN_AGE, MAX_AGE)
     }
 
     /// Prepares a connection with the settings of a pool.
@@ -134,7 +134,7 @@ impl SharedConnection {
         M: bb8_redis::bb8::ManageConnection<Connection = MultiplexedConnection>,
         M::Error: fmt::Display,
     {
-        Self::new(CheckedServer::of_pool(pool), LONGEST_AGE)
+        Self::new(CheckedServer::of_pool(pool), MAX_AGE)
     }
 
     fn new(server: CheckedServer, age: Duration) -> Self {
@@ -221,7 +221,7 @@ impl SharedConnection {
         }
         let runtime = Handle::try_current()
             .map_err(|error| CallError::NotSent(CauseKind::Other, error.to_string()))?;
-        let (calls, queue) = mpsc::channel(MOST_CALLS);
+        let (calls, queue) = mpsc::channel(MAX_CALLS);
         let waiting_since = WaitingSince::default();
         let mut owner = task.take().map(|earlier| earlier.owner).unwrap_or_default();
         while owner.try_join_next().is_some() {}

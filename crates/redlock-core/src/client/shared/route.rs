@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::cause::Cause;
 use crate::client::resp::Frame;
 use crate::client::{Client, PrimaryConnection};
-use crate::config::{CheckedServer, Endpoint, LONGEST_CONNECT_DEADLINE};
+use crate::config::{CheckedServer, Endpoint, MAX_CONNECT_DEADLINE};
 use crate::tasks::reporter;
 
 /// The deadline for one of several seeds, so that a silent one leaves time for the others.
@@ -76,7 +76,7 @@ impl Route {
 
     pub(super) async fn open(&mut self, hint: Hint) -> Result<PrimaryConnection, Cause> {
         if self.seeds.is_empty() {
-            let opened = Box::pin(self.client.connect(LONGEST_CONNECT_DEADLINE)).await;
+            let opened = Box::pin(self.client.connect(MAX_CONNECT_DEADLINE)).await;
             self.has_connected |= opened.is_ok();
             if self.has_connected || !self.fall_back_to_seeds().await {
                 return opened;
@@ -86,13 +86,13 @@ impl Route {
             Hint::Redirect(node) => {
                 self.owner = self.redirected(&node);
                 if let Some(owner) = &self.owner {
-                    return open(owner, LONGEST_CONNECT_DEADLINE).await;
+                    return open(owner, MAX_CONNECT_DEADLINE).await;
                 }
             }
             Hint::Elsewhere => self.seeds.rotate_left(1),
             Hint::None => {}
         }
-        let deadline = if self.seeds.len() > 1 { SEED_DEADLINE } else { LONGEST_CONNECT_DEADLINE };
+        let deadline = if self.seeds.len() > 1 { SEED_DEADLINE } else { MAX_CONNECT_DEADLINE };
         let mut opened = open(&self.seeds[0], deadline).await;
         for _ in 1..self.seeds.len() {
             if opened.is_err() {

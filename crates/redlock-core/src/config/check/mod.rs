@@ -20,7 +20,7 @@ const MAX_PREFIX_LEN: usize = 256;
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// The largest number of holders that may share a key.
-const MOST_HOLDERS: u32 = 1_000;
+const MAX_HOLDERS: u32 = 1_000;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -169,10 +169,10 @@ fn check_server_deadline(deadline: Duration, ttl: Duration) -> Result<(), Config
 
 /// Checks the number of holders that may share a key.
 pub(crate) fn check_holders(field: &str, holders: u32) -> Result<(), ConfigError> {
-    if (1..=MOST_HOLDERS).contains(&holders) {
+    if (1..=MAX_HOLDERS).contains(&holders) {
         return Ok(());
     }
-    let fix = format!("each holder needs its own key on the servers: use 1 to {MOST_HOLDERS}");
+    let fix = format!("each holder needs its own key on the servers: use 1 to {MAX_HOLDERS}");
     Err(ConfigError::new(field, holders, fix))
 }
 

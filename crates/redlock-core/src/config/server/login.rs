@@ -15,10 +15,10 @@ use crate::config::server::file::{in_background, read_password};
 const FILE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The shortest life of credentials. With a shorter one, connections would log in all the time.
-const SHORTEST_LIFE: Duration = Duration::from_secs(1);
+const MIN_LIFE: Duration = Duration::from_secs(1);
 
 /// The shortest pause after a renewal that failed.
-const SHORTEST_RETRY: Duration = Duration::from_millis(100);
+const MIN_RETRY: Duration = Duration::from_millis(100);
 
 /// The source of the password of a server.
 #[derive(Clone)]
@@ -68,10 +68,10 @@ pub(crate) struct RenewalTime {
 
 impl RenewalTime {
     fn before_the_end_of(life: Duration) -> Option<Self> {
-        let life = life.max(SHORTEST_LIFE);
+        let life = life.max(MIN_LIFE);
         // Credentials that last for centuries need no renewal.
         let at = Instant::now().checked_add(life / 4 * 3)?;
-        Some(Self { at, retry: SHORTEST_RETRY.max(life / 40) })
+        Some(Self { at, retry: MIN_RETRY.max(life / 40) })
     }
 }
 

@@ -19,10 +19,10 @@ const MAX_WINDOW: u128 = 16;
 const MAX_BUSY_WINDOW: u128 = 8;
 
 /// If nothing is busy, the window has one place for each of these in a round trip. That is about the CPU time of a small batch.
-const SHORTEST_SPACING: Duration = Duration::from_micros(40);
+const MIN_SPACING: Duration = Duration::from_micros(40);
 
 /// The same if the client or the server is busy. A longer time would leave both idle while batches travel.
-const LONGEST_SPACING: Duration = Duration::from_micros(350);
+const MAX_SPACING: Duration = Duration::from_micros(350);
 
 /// A shorter round trip consists mostly of the work of the client and the server, so more batches only add work.
 const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(120);
@@ -54,7 +54,7 @@ impl Window {
         // Limited, so that one long pause does not narrow the window for long.
         let queueing = round_trip.saturating_sub(distance).min(2 * distance);
         self.queueing = (self.queueing * (AVERAGED_BATCHES - 1) + queueing) / AVERAGED_BATCHES;
-        let spacing = (self.queueing / 2).clamp(SHORTEST_SPACING, LONGEST_SPACING);
+        let spacing = (self.queueing / 2).clamp(MIN_SPACING, MAX_SPACING);
         let places = (distance.as_micros() / spacing.as_micros()).min(MAX_WINDOW);
         self.size = if distance < LOCAL_ROUND_TRIP { 1 } else { places as usize };
     }
@@ -81,7 +81,7 @@ impl Window {
     /// The least size. It follows the round trips of all batches, so the window also opens if the path to the server gets
     /// longer while no batch is small enough to measure the distance.
     pub(crate) fn size_when_busy(&self) -> usize {
-        let places = self.shortest().as_micros() / LONGEST_SPACING.as_micros();
+        let places = self.shortest().as_micros() / MAX_SPACING.as_micros();
         places.clamp(1, MAX_BUSY_WINDOW) as usize
     }
 }

@@ -18,7 +18,7 @@ use crate::report::ServerReport;
 const PROBE_TIME: Duration = Duration::from_secs(2);
 
 /// The most shards of a cluster that are searched.
-const MOST_SHARDS: usize = 16;
+const MAX_SHARDS: usize = 16;
 
 /// Each probe has two connections, so a balancer that picks one of two servers at random stays unnoticed once in 2^19 times.
 const PROBES: usize = 10;
@@ -57,7 +57,7 @@ impl KeyReader {
             let slots =
                 if self.server.is_cluster() { self.first_slots().await } else { Vec::new() };
             self.add_prefixes(&mut found).await;
-            for slot in slots.into_iter().take(MOST_SHARDS) {
+            for slot in slots.into_iter().take(MAX_SHARDS) {
                 if let Ok(mut shard) = Self::open(&self.server.at_slot(slot), config).await {
                     shard.add_prefixes(&mut found).await;
                 }

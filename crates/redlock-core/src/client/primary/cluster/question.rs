@@ -22,7 +22,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The most addresses of one seed that are asked.
-const MOST_ALIASES: usize = 16;
+const MAX_ALIASES: usize = 16;
 
 /// Returns the answer, and the connection for the next question unless it has failed.
 pub(super) async fn ask(
@@ -58,7 +58,7 @@ pub(super) async fn ask(
 /// the node there hangs or has not joined the cluster.
 async fn aliases_of(seed: &CheckedServer) -> Vec<NodeAddress> {
     let all = addresses(seed).await.ok().filter(|all| all.len() > 1).unwrap_or_default();
-    let all = all.into_iter().take(MOST_ALIASES);
+    let all = all.into_iter().take(MAX_ALIASES);
     all.map(|one| NodeAddress { host: one.ip().to_string(), port: one.port() }).collect()
 }
 

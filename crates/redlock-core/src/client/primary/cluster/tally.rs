@@ -12,7 +12,7 @@ use crate::clock::Moment;
 use crate::config::NodeAddress;
 
 /// The most answers that the reason for a missing majority lists.
-const MOST_REASONS: usize = 4;
+const MAX_REASONS: usize = 4;
 
 /// The owner of the slot. The same node with another epoch is another owner, because it may have lost the slot in
 /// between.
@@ -146,7 +146,7 @@ impl<'a> Tally<'a> {
         // Failures first, and always in the same order, because the log has each new reason.
         reasons.sort_unstable();
         reasons.dedup();
-        let more = if reasons.len() > MOST_REASONS { "; and more" } else { "" };
+        let more = if reasons.len() > MAX_REASONS { "; and more" } else { "" };
         let (kind, fact) = match reasons.iter().any(|(has_answered, _)| *has_answered) {
             false => {
                 (CauseKind::NoClusterMajority, "no node of the cluster names its primaries".into())
@@ -171,7 +171,7 @@ impl<'a> Tally<'a> {
         let needs_seeds =
             !kind.is_permanent() && reasons.iter().all(|(has_answered, _)| !has_answered);
         let fact = if needs_seeds { fact + "; list several nodes in the URL" } else { fact };
-        let reasons = reasons.into_iter().take(MOST_REASONS).map(|(_, reason)| reason);
+        let reasons = reasons.into_iter().take(MAX_REASONS).map(|(_, reason)| reason);
         Cause::new(kind, format!("{fact} ({}{more})", reasons.collect::<Vec<_>>().join("; ")))
     }
 }
