@@ -1,5 +1,5 @@
 -- Entries: copies of the locks in the record of the server, KEYS[1], which has no time to live. This text stands in
--- front of `with_entries.lua` and of `quarantine.lua`. `key_reader/entries.rs` reads the same stored format.
+-- front of `with_entries.lua` and of `quarantine.lua`. `diagnostics/key_reader/entries.rs` reads the same stored format.
 --
 -- The field `entries:<4 hexadecimal digits of the SHA-1 of the key>` has a line `<end in ms since 1970> <token> <key>`
 -- for each of its locks. A write drops the lines of its field that have ended, and `sweep.lua` drops the others.

@@ -5,15 +5,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::key_reader::KeyReader;
-use super::server_checks::SECTIONS;
-use super::votes::decode_time;
-use super::warnings::{cut_off_primary, little_time_for_dns, relies_on_dns, skipped_checks};
 use crate::cause::Cause;
 use crate::client::PrimaryConnection;
 use crate::client::resp::Frame;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Config, Safety, ServerCheck};
 use crate::key::Key;
+use crate::node::redis::server_checks::SECTIONS;
+use crate::node::redis::votes::decode_time;
+use crate::node::redis::warnings::{
+    cut_off_primary, little_time_for_dns, relies_on_dns, skipped_checks,
+};
 use crate::quarantine::memory_use::{MemoryUse, Policy};
 use crate::quarantine::report::Reason;
 use crate::quarantine::state::SAME_MAX_TTL;

@@ -12,14 +12,14 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use self::entries::{Entry, entries_count, field_of};
-use super::cluster_mode::check_reader;
-use super::decode::describe;
 use crate::cause::Cause;
 use crate::client::primary::cluster::ClusterFacts;
 use crate::client::resp::Frame;
 use crate::client::{Client, PrimaryConnection};
 use crate::config::{CheckedServer, Config, Safety};
 use crate::key::Key;
+use crate::node::redis::cluster_mode::check_reader;
+use crate::node::redis::decode::describe;
 use crate::protocol::answer::Vote;
 use crate::protocol::votes::ServerAnswer;
 use crate::report::ServerReport;
