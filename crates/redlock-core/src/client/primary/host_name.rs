@@ -21,7 +21,7 @@ use crate::config::{CheckedServer, Endpoint};
 use crate::tasks::reporter;
 
 /// The largest number of addresses that a connection remembers for its server.
-const MAX_ALIASES: usize = 32;
+const MAX_OTHER_ADDRESSES: usize = 32;
 
 /// Returns the check of a connection to `address`. `None` if the server has no name that could move.
 pub(in crate::client) fn check(
@@ -32,7 +32,7 @@ pub(in crate::client) fn check(
     let Endpoint::Tcp { host, .. } = &server.endpoint else { return None };
     let name = route.name.filter(|_| !is_localhost(host))?;
     let (address, confirmed) = (address.to_canonical(), Confirmed::new(None));
-    let target = Target { server: server.clone(), address, aliases: Vec::new() };
+    let target = Target { server: server.clone(), address, other_addresses: Vec::new() };
     let watching = target.watch(name, Arc::clone(&confirmed));
     Some(PrimaryCheck::new(Source::HostName(address), confirmed, watching))
 }
@@ -42,7 +42,7 @@ struct Target {
     server: CheckedServer,
     address: IpAddr,
     /// Other addresses of the same server.
-    aliases: Vec<IpAddr>,
+    other_addresses: Vec<IpAddr>,
 }
 
 impl Target {
@@ -68,7 +68,7 @@ impl Target {
     /// A server can have several addresses, of which each answer may have only some. So the run id decides.
     async fn is_behind(&mut self, addresses: &[IpAddr]) -> bool {
         let is_known =
-            |address: &IpAddr| *address == self.address || self.aliases.contains(address);
+            |address: &IpAddr| *address == self.address || self.other_addresses.contains(address);
         if addresses.is_empty() || addresses.iter().any(is_known) {
             return true;
         }
@@ -80,8 +80,8 @@ impl Target {
         if others.is_empty() || others.iter().any(|(_, run)| *run != own) {
             return false;
         }
-        self.aliases.splice(..0, others.into_iter().map(|(alias, _)| alias));
-        self.aliases.truncate(MAX_ALIASES);
+        self.other_addresses.splice(..0, others.into_iter().map(|(address, _)| address));
+        self.other_addresses.truncate(MAX_OTHER_ADDRESSES);
         true
     }
 

@@ -227,8 +227,8 @@ impl Survey<'_> {
         }
         self.is_searching = !confirmation.as_ref().is_ok_and(|one| one.address.is_ok());
         if self.is_searching {
-            let aliases = self.answers.values().flat_map(|answer| &answer.aliases);
-            let seeds = self.cluster.endpoint.seeds().iter().chain(aliases);
+            let other_addresses = self.answers.values().flat_map(|answer| &answer.other_addresses);
+            let seeds = self.cluster.endpoint.seeds().iter().chain(other_addresses);
             targets.extend(seeds.map(|seed| Target { address: seed.clone(), id: None }));
         }
         self.answers.retain(|target, _| targets.contains(target));

@@ -176,7 +176,11 @@ pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) 
         let target = Target { address: NodeAddress { host: "host".into(), port }, id };
         (
             target,
-            routes::Answer { asked_at: crate::clock::Moment::default(), view, aliases: Vec::new() },
+            routes::Answer {
+                asked_at: crate::clock::Moment::default(),
+                view,
+                other_addresses: Vec::new(),
+            },
         )
     });
     let answers = answers.collect();

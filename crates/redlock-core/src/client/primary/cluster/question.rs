@@ -22,7 +22,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The most addresses of one seed that are asked.
-const MAX_ALIASES: usize = 16;
+const MAX_OTHER_ADDRESSES: usize = 16;
 
 /// Returns the answer, and the connection for the next question unless it has failed.
 pub(super) async fn ask(
@@ -32,7 +32,8 @@ pub(super) async fn ask(
 ) -> (Answer, Option<Connection>) {
     let node = cluster.located_at(target.address.host.clone(), target.address.port);
     let (begun_at, is_new_seed) = (system_now(), target.id.is_none() && connection.is_none());
-    let aliases = async { if is_new_seed { aliases_of(&node).await } else { Vec::new() } };
+    let other_addresses =
+        async { if is_new_seed { other_addresses_of(&node).await } else { Vec::new() } };
     let asking = async {
         let mut connection = match connection {
             Some(connection) => connection,
@@ -46,19 +47,21 @@ pub(super) async fn ask(
         let view = timeout(ANSWER_DEADLINE, viewing).await.map_err(late)??;
         Ok::<(Moment, View, Connection), Cause>((asked_at, view, connection))
     };
-    match join(asking, aliases).await {
-        (Ok((asked_at, view, connection)), aliases) => {
-            (Answer { asked_at, view: Ok(view), aliases }, Some(connection))
+    match join(asking, other_addresses).await {
+        (Ok((asked_at, view, connection)), other_addresses) => {
+            (Answer { asked_at, view: Ok(view), other_addresses }, Some(connection))
         }
-        (Err(cause), aliases) => (Answer { asked_at: begun_at, view: Err(cause), aliases }, None),
+        (Err(cause), other_addresses) => {
+            (Answer { asked_at: begun_at, view: Err(cause), other_addresses }, None)
+        }
     }
 }
 
 /// The addresses of a host name that has several. A connection to the name takes the first one that accepts it, even if
 /// the node there hangs or has not joined the cluster.
-async fn aliases_of(seed: &CheckedServer) -> Vec<NodeAddress> {
+async fn other_addresses_of(seed: &CheckedServer) -> Vec<NodeAddress> {
     let all = addresses(seed).await.ok().filter(|all| all.len() > 1).unwrap_or_default();
-    let all = all.into_iter().take(MAX_ALIASES);
+    let all = all.into_iter().take(MAX_OTHER_ADDRESSES);
     all.map(|one| NodeAddress { host: one.ip().to_string(), port: one.port() }).collect()
 }
 

@@ -27,7 +27,7 @@ pub(super) struct Answer {
     pub(super) asked_at: Moment,
     pub(super) view: Result<View, Cause>,
     /// The addresses of a seed whose host name has several. Each may lead to another node.
-    pub(super) aliases: Vec<NodeAddress>,
+    pub(super) other_addresses: Vec<NodeAddress>,
 }
 
 /// Sorted, so that equal answers lead to equal decisions.
@@ -178,7 +178,7 @@ mod tests {
     }
 
     fn answer(view: Result<View, Cause>) -> Answer {
-        Answer { asked_at: Moment::default(), view, aliases: Vec::new() }
+        Answer { asked_at: Moment::default(), view, other_addresses: Vec::new() }
     }
 
     fn fail(answers: &mut Answers, address: &str) {

@@ -241,7 +241,7 @@ mod tests {
     }
 
     fn answer(second: u64, view: Result<View, Cause>) -> Answer {
-        Answer { asked_at: at(second), view, aliases: Vec::new() }
+        Answer { asked_at: at(second), view, other_addresses: Vec::new() }
     }
 
     /// The first node was asked at second 1, the next one at second 2, and so on.
