@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use super::ONE_SHARD;
-use super::question::ask;
+use super::query::ask;
 use super::routes::{Answers, Target};
 use super::tally::{Confirmation, Owner, Tally};
 use super::view::Member;
@@ -143,7 +143,7 @@ impl SharedCheck {
         };
         let mut targets = survey.publish();
         let mut idle: HashMap<Target, Connection> = HashMap::new();
-        let (mut asked, mut questions) = (HashSet::new(), FuturesUnordered::new());
+        let (mut asked, mut queries) = (HashSet::new(), FuturesUnordered::new());
         // Apart from the answers, because a target that is dropped and wanted again has none.
         let mut paused_until: HashMap<Target, Instant> = HashMap::new();
         let mut ticks = interval(INTERVAL);
@@ -163,7 +163,7 @@ impl SharedCheck {
                     let (target, connection) = (target.clone(), idle.remove(target));
                     let pause = paused_until.get(&target).copied();
                     paused_until.insert(target.clone(), pause.unwrap_or(now) + MAX_ANSWER_AGE);
-                    questions.push(async move {
+                    queries.push(async move {
                         if let Some(until) = pause {
                             sleep_until(until).await;
                         }
@@ -172,13 +172,13 @@ impl SharedCheck {
                 }
             }
             tokio::select! {
-                Some(first) = questions.next() => {
+                Some(first) = queries.next() => {
                     let mut next = Some(first);
                     while let Some(((answer, connection), target)) = next {
                         asked.remove(&target);
                         idle.extend(connection.map(|connection| (target.clone(), connection)));
                         survey.answers.insert(target, answer);
-                        next = questions.next().now_or_never().flatten();
+                        next = queries.next().now_or_never().flatten();
                     }
                     targets = survey.publish();
                 }

@@ -13,11 +13,11 @@
 //! No connection sends `ASKING` (`model --mutant M65`). While the slot migrates, the source answers a new key with
 //! `ASK` and the target with `MOVED`, so nobody gets a lock.
 //!
-//! [`check`] puts a [`question`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
+//! [`check`] puts a [`query`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
 //! [`routes`] finds the address of each node.
 
 mod check;
-mod question;
+mod query;
 mod routes;
 mod tally;
 mod view;
@@ -106,7 +106,7 @@ impl OwnerNode {
                 self.0.address
             ))
         };
-        question::view_of(node, &self.0, connection).await.map(drop).map_err(explain)
+        query::view_of(node, &self.0, connection).await.map(drop).map_err(explain)
     }
 }
 
