@@ -50,14 +50,14 @@ pub(in crate::client) struct Primary {
 pub(super) struct Confirmed(Mutex<Option<Moment>>);
 
 impl Confirmed {
-    pub(super) fn new(asked_at: Option<Moment>) -> Arc<Self> {
-        Arc::new(Self(Mutex::new(asked_at)))
+    pub(super) fn new(sent_at: Option<Moment>) -> Arc<Self> {
+        Arc::new(Self(Mutex::new(sent_at)))
     }
 
     /// Records a confirmation by a source that was asked at this moment.
-    pub(super) fn renew(&self, asked_at: Moment) {
+    pub(super) fn renew(&self, sent_at: Moment) {
         let mut at = self.0.lock();
-        *at = Some(asked_at).max(*at);
+        *at = Some(sent_at).max(*at);
     }
 
     fn age(&self) -> Duration {

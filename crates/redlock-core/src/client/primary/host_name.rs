@@ -50,12 +50,12 @@ impl Target {
     async fn watch(mut self, name: Name, confirmed: Arc<Confirmed>) -> Cause {
         loop {
             let mut begun = system_now();
-            if let Some((asked_at, addresses)) = refresh(&name, INTERVAL).await {
+            if let Some((sent_at, addresses)) = refresh(&name, INTERVAL).await {
                 if !self.is_behind(&addresses).await {
                     return self.leave(&addresses);
                 }
-                if begun.since(asked_at) < INTERVAL {
-                    begun = begun.min(asked_at);
+                if begun.since(sent_at) < INTERVAL {
+                    begun = begun.min(sent_at);
                 }
             }
             confirmed.renew(begun);

@@ -36,13 +36,13 @@ pub(in crate::client) async fn locate(
     server: &CheckedServer,
     name: &str,
 ) -> Result<PrimaryCheck, Cause> {
-    let asked_at = system_now();
+    let sent_at = system_now();
     let mut sentinels = Sentinels::of(server, name);
     let answers = sentinels.ask(|answers| answers.majority().is_some()).await;
     let Some(primary) = answers.majority().cloned() else {
         return Err(answers.describe(name));
     };
-    let confirmed = Confirmed::new(Some(asked_at));
+    let confirmed = Confirmed::new(Some(sent_at));
     let watching = sentinels.watch(primary.clone(), Arc::clone(&confirmed));
     Ok(PrimaryCheck::new(Source::Sentinels(primary), confirmed, watching))
 }
@@ -95,11 +95,11 @@ impl Sentinels {
         loop {
             sleep_until(next_round).await;
             next_round = Instant::now() + INTERVAL;
-            let asked_at = system_now();
+            let sent_at = system_now();
             let has_moved = |answers: &Answers| match answers.majority() {
                 Some(now) if *now == current => {
                     // At once, because a Sentinel that is down answers late.
-                    confirmed.renew(asked_at);
+                    confirmed.renew(sent_at);
                     false
                 }
                 majority => majority.is_some(),

@@ -82,7 +82,7 @@ impl EvictionReads {
 #[derive(Debug, Default)]
 pub(crate) struct EvictionWatch {
     /// When the last request for the limit was written.
-    limit_asked_at: Option<Instant>,
+    limit_query_sent_at: Option<Instant>,
     /// The server has got a limit since its last report.
     has_new_limit: bool,
     /// Where the last reply to `INFO stats` had the count.
@@ -102,9 +102,10 @@ impl EvictionWatch {
             return EvictionReads { limit: false, count: true, notice: false };
         }
         let now = Instant::now();
-        let is_due = self.limit_asked_at.is_none_or(|asked_at| now >= asked_at + RECHECK_INTERVAL);
+        let is_due =
+            self.limit_query_sent_at.is_none_or(|sent_at| now >= sent_at + RECHECK_INTERVAL);
         if is_due {
-            self.limit_asked_at = Some(now);
+            self.limit_query_sent_at = Some(now);
         }
         EvictionReads { limit: is_due, count: is_due, notice: false }
     }

@@ -158,7 +158,7 @@ impl SharedCheck {
             paused_until.retain(|_, until| *until > now);
             let due = *self.due.lock();
             for target in &targets {
-                let is_due = survey.answers.get(target).is_none_or(|last| last.asked_at < due);
+                let is_due = survey.answers.get(target).is_none_or(|last| last.sent_at < due);
                 if is_due && asked.insert(target.clone()) {
                     let (target, connection) = (target.clone(), idle.remove(target));
                     let pause = paused_until.get(&target).copied();
@@ -232,8 +232,8 @@ impl Survey<'_> {
             targets.extend(seeds.map(|seed| Target { address: seed.clone(), id: None }));
         }
         self.answers.retain(|target, _| targets.contains(target));
-        let asked_at = targets.iter().map(|target| Some(self.answers.get(target)?.asked_at));
-        let complete_since = asked_at.min().flatten();
+        let sent_at = targets.iter().map(|target| Some(self.answers.get(target)?.sent_at));
+        let complete_since = sent_at.min().flatten();
         if let Ok(confirmed) = &confirmation {
             self.log_change(&confirmed.owner);
         }

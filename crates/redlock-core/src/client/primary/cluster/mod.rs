@@ -177,7 +177,7 @@ pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) 
         (
             target,
             routes::Answer {
-                asked_at: crate::clock::Moment::default(),
+                sent_at: crate::clock::Moment::default(),
                 view,
                 other_addresses: Vec::new(),
             },

@@ -40,19 +40,19 @@ pub(super) async fn ask(
             // Boxed, because the future is large.
             None => Box::pin(Connection::open(&node, CONNECT_DEADLINE)).await?,
         };
-        let asked_at = system_now();
+        let sent_at = system_now();
         let viewing = view_of(&node, target, &mut connection);
         let late =
             |_| Cause::new(CauseKind::TimedOut, format!("no answer within {ANSWER_DEADLINE:?}"));
         let view = timeout(ANSWER_DEADLINE, viewing).await.map_err(late)??;
-        Ok::<(Moment, View, Connection), Cause>((asked_at, view, connection))
+        Ok::<(Moment, View, Connection), Cause>((sent_at, view, connection))
     };
     match join(asking, other_addresses).await {
-        (Ok((asked_at, view, connection)), other_addresses) => {
-            (Answer { asked_at, view: Ok(view), other_addresses }, Some(connection))
+        (Ok((sent_at, view, connection)), other_addresses) => {
+            (Answer { sent_at, view: Ok(view), other_addresses }, Some(connection))
         }
         (Err(cause), other_addresses) => {
-            (Answer { asked_at: begun_at, view: Err(cause), other_addresses }, None)
+            (Answer { sent_at: begun_at, view: Err(cause), other_addresses }, None)
         }
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct Target {
 #[derive(Debug)]
 pub(super) struct Answer {
     /// The node had this view at that moment or later.
-    pub(super) asked_at: Moment,
+    pub(super) sent_at: Moment,
     pub(super) view: Result<View, Cause>,
     /// The addresses of a seed whose host name has several. Each may lead to another node.
     pub(super) other_addresses: Vec<NodeAddress>,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     fn answer(view: Result<View, Cause>) -> Answer {
-        Answer { asked_at: Moment::default(), view, other_addresses: Vec::new() }
+        Answer { sent_at: Moment::default(), view, other_addresses: Vec::new() }
     }
 
     fn fail(answers: &mut Answers, address: &str) {

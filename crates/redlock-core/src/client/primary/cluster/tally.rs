@@ -73,8 +73,8 @@ impl<'a> Tally<'a> {
             // A primary votes for a replica only after it has marked the owner as failed, and may learn the result much
             // later. Without this rule, it and the previous owner would be a majority meanwhile.
             if view.is_of_primary && !owner.has_failed {
-                let vote = candidate.votes.entry(&view.myself).or_insert(answer.asked_at);
-                *vote = answer.asked_at.max(*vote);
+                let vote = candidate.votes.entry(&view.myself).or_insert(answer.sent_at);
+                *vote = answer.sent_at.max(*vote);
             }
         }
         Self {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     fn answer(second: u64, view: Result<View, Cause>) -> Answer {
-        Answer { asked_at: at(second), view, other_addresses: Vec::new() }
+        Answer { sent_at: at(second), view, other_addresses: Vec::new() }
     }
 
     /// The first node was asked at second 1, the next one at second 2, and so on.
