@@ -24,7 +24,7 @@ use crate::config::LEAVING_TIME;
 use crate::protocol::op::Op;
 
 /// The largest number of previous primaries that are remembered.
-const MAX_RIVALS: usize = 16;
+const MAX_OLD_PRIMARIES: usize = 16;
 
 /// What the connections to one host name have learned about promotions.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ struct Seen {
     /// The last primary, unless it is known to be a replica now.
     primary: Option<Primary>,
     /// The earlier primaries that may still grant locks, each with the time at which this process left it.
-    rivals: VecDeque<(IpAddr, Instant)>,
+    old_primaries: VecDeque<(IpAddr, Instant)>,
 }
 
 /// A primary, as it describes itself to a new connection.
@@ -61,9 +61,9 @@ impl Promotion {
             // A promoted replica forgets its promotion when it restarts (`model --mutant M70`).
             } else if primary.was_promoted || last.has_replica {
                 primary.was_promoted = true;
-                seen.rivals.retain(|(rival, _)| *rival != last.address);
-                seen.rivals.push_front((last.address, Instant::now()));
-                seen.rivals.truncate(MAX_RIVALS);
+                seen.old_primaries.retain(|(old, _)| *old != last.address);
+                seen.old_primaries.push_front((last.address, Instant::now()));
+                seen.old_primaries.truncate(MAX_OLD_PRIMARIES);
             }
         }
         seen.was_promoted |= primary.was_promoted;
@@ -75,15 +75,15 @@ impl Promotion {
     pub(crate) fn saw_replica(&self, address: IpAddr) {
         let mut seen = self.0.lock();
         seen.primary.take_if(|last| last.address == address);
-        seen.rivals.retain(|(rival, _)| *rival != address);
+        seen.old_primaries.retain(|(old, _)| *old != address);
     }
 
     /// The addresses of the previous primaries for which reclaims wait. `usual_length` is the length of a quarantine without a
     /// promotion, in milliseconds.
-    pub(crate) fn rivals(&self, usual_length: u64) -> Vec<IpAddr> {
+    pub(crate) fn old_primaries(&self, usual_length: u64) -> Vec<IpAddr> {
         let length = Duration::from_millis(self.length(usual_length));
         let seen = self.0.lock();
-        let recent = seen.rivals.iter().filter(|(_, left_at)| left_at.elapsed() < length);
+        let recent = seen.old_primaries.iter().filter(|(_, left_at)| left_at.elapsed() < length);
         recent.map(|(address, _)| *address).collect()
     }
 
@@ -98,7 +98,7 @@ impl Promotion {
     /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim.
     pub(crate) fn leaving(&self, usual_length: u64, op: Op) -> u64 {
         let Op::Reclaim { ttl, .. } = op else { return 0 };
-        match self.rivals(usual_length).is_empty() {
+        match self.old_primaries(usual_length).is_empty() {
             true => 0,
             false => self.length(usual_length).saturating_sub(millis(ttl)),
         }
