@@ -30,7 +30,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 pub(crate) struct Probes(Mutex<BTreeSet<Arc<str>>>);
 
 impl Probes {
-    pub(crate) fn runs(&self) -> Vec<Arc<str>> {
+    pub(crate) fn run_ids(&self) -> Vec<Arc<str>> {
         self.0.lock().iter().cloned().collect()
     }
 

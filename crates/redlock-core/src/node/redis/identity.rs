@@ -10,20 +10,20 @@ use parking_lot::Mutex;
 pub(crate) struct Identities {
     /// The address of each server, and its run id. Primaries of different Sentinels can have the same address, which is
     /// their name, so the pointers are compared.
-    runs: Mutex<Vec<(Arc<str>, Arc<str>)>>,
+    run_ids: Mutex<Vec<(Arc<str>, Arc<str>)>>,
 }
 
 impl Identities {
     /// Records the run id of a server, and returns an error if another server has it.
     pub(crate) fn register(&self, address: &Arc<str>, run_id: &Arc<str>) -> Result<(), String> {
-        let mut runs = self.runs.lock();
+        let mut run_ids = self.run_ids.lock();
         if let Some((other, _)) =
-            runs.iter().find(|(other, id)| !Arc::ptr_eq(other, address) && id == run_id)
+            run_ids.iter().find(|(other, id)| !Arc::ptr_eq(other, address) && id == run_id)
         {
             return Err(format!("it is the same server as {other}, name independent servers"));
         }
-        runs.retain(|(other, _)| !Arc::ptr_eq(other, address));
-        runs.push((Arc::clone(address), Arc::clone(run_id)));
+        run_ids.retain(|(other, _)| !Arc::ptr_eq(other, address));
+        run_ids.push((Arc::clone(address), Arc::clone(run_id)));
         Ok(())
     }
 }

@@ -83,7 +83,7 @@ impl KeyReader {
         let probing = async {
             for _ in 0..PROBES {
                 probes.ask_behind(&self.server, login.as_ref()).await;
-                if !probes.runs().is_empty()
+                if !probes.run_ids().is_empty()
                     && let Ok(route) = route(&self.server).await
                 {
                     probes.ask_in_turn(&self.server, login.as_ref(), &route).await;
@@ -91,7 +91,7 @@ impl KeyReader {
             }
         };
         let _complete_or_not = timeout(PROBE_TIME, probing).await;
-        probes.runs().len() > 1
+        probes.run_ids().len() > 1
     }
 
     /// Sends a write that changes nothing.
