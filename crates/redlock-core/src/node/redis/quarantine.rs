@@ -32,7 +32,7 @@ pub(crate) struct LaterCall<'a> {
 /// epoch of the failover after which Sentinels name the server.
 ///
 /// Without `later`, the request belongs to a handshake. It has the whole script then, because it must run before the
-/// [marks](super::scripts::Mark) are probed, and so can't be sent again. The server keeps the script for later calls.
+/// [marks](super::scripts::CanaryScript) are probed, and so can't be sent again. The server keeps the script for later calls.
 pub(crate) fn encode_state(
     requests: &mut Requests,
     parameters: &GuardParameters,

@@ -11,7 +11,7 @@ use crate::quarantine::state::State as ServerState;
 #[derive(Debug, Default)]
 pub(in crate::testing) struct Dating {
     pub(in crate::testing) is_on: bool,
-    /// The connection that loaded the [`Mark`](crate::node::redis::scripts::Mark). Only that one found it missing.
+    /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript). Only that one found it missing.
     marked_by: Option<i64>,
     /// The number of quarantines that ended by [`OpenReason::Fresh`].
     pub(in crate::testing) early_openings: usize,
@@ -23,11 +23,11 @@ impl State {
         self.dataset.start_at(micros);
     }
 
-    pub(super) fn load_mark(&mut self, connection: Accepted) {
+    pub(super) fn load_canary(&mut self, connection: Accepted) {
         self.dating.marked_by.get_or_insert(connection.number);
     }
 
-    pub(in crate::testing) fn forget_mark(&mut self) {
+    pub(in crate::testing) fn forget_canary(&mut self) {
         self.dating.marked_by = None;
         self.dataset.spoil_history();
     }
