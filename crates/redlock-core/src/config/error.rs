@@ -45,8 +45,8 @@ impl ConfigError {
 
     /// The same error with its place in a file.
     #[cfg(feature = "serde")]
-    pub(crate) fn at(self, place: impl fmt::Display) -> Self {
-        Self { fix: format!("{} ({place})", self.fix), ..self }
+    pub(crate) fn at(self, position: impl fmt::Display) -> Self {
+        Self { fix: format!("{} ({position})", self.fix), ..self }
     }
 
     /// The same error for another field.

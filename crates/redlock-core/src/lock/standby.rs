@@ -35,7 +35,7 @@ const PAUSE_WITHOUT_RUNTIME: Duration = Duration::from_secs(1);
 
 /// Where the standby runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StandbyPlace {
+pub(crate) enum StandbyMode {
     /// Nowhere, because the locks are in the memory of the application.
     Nowhere,
     OwnThread,
@@ -46,7 +46,7 @@ pub(crate) enum StandbyPlace {
 
 #[derive(Debug)]
 pub(crate) struct Standby {
-    place: StandbyPlace,
+    mode: StandbyMode,
     is_started: AtomicBool,
     is_closed: AtomicBool,
     /// When the next renewal may be overdue.
@@ -62,12 +62,12 @@ pub(crate) struct Standby {
 
 impl Standby {
     pub(crate) fn new(
-        place: StandbyPlace,
+        mode: StandbyMode,
         round_limit: Arc<RoundLimit>,
         nodes: Vec<Weak<dyn Node>>,
     ) -> Self {
         Self {
-            place,
+            mode,
             is_started: AtomicBool::default(),
             is_closed: AtomicBool::default(),
             wakes_at: Mutex::new(Moment::NEVER),
@@ -113,13 +113,13 @@ impl Standby {
 
 /// Starts the standby, unless it runs.
 pub(crate) fn start_standby(renewer: &Arc<Renewer>) {
-    let Standby { place, is_started, .. } = &renewer.standby;
+    let Standby { mode, is_started, .. } = &renewer.standby;
     if is_started.load(Ordering::Relaxed) || is_started.swap(true, Ordering::Relaxed) {
         return;
     }
-    match place {
-        StandbyPlace::Nowhere => {}
-        StandbyPlace::OwnThread => {
+    match mode {
+        StandbyMode::Nowhere => {}
+        StandbyMode::OwnThread => {
             // A child process has no copy of the thread.
             renewer.tasks.watch_forks();
             let thread = thread::Builder::new().name("redlock-standby".into());
@@ -130,7 +130,7 @@ pub(crate) fn start_standby(renewer: &Arc<Renewer>) {
             }
         }
         #[cfg(feature = "test-util")]
-        StandbyPlace::CallersRuntime => run_on_callers_runtime(renewer),
+        StandbyMode::CallersRuntime => run_on_callers_runtime(renewer),
     }
 }
 

@@ -68,15 +68,15 @@ pub(super) struct Resolution {
 /// Returns the lookup that runs for a name, or that began less than `max_age` ago. Otherwise begins one.
 pub(super) fn look_up(name: &str, max_age: Duration) -> io::Result<Lookup> {
     let mut hosts = HOSTS.lock();
-    let place = hosts.iter().position(|host| host.name == name);
-    if let Some(Host { latest, .. }) = place.and_then(|place| hosts.get(place))
+    let index = hosts.iter().position(|host| host.name == name);
+    if let Some(Host { latest, .. }) = index.and_then(|index| hosts.get(index))
         && latest.process == process::id()
         && (latest.is_running() || system_now().since(latest.began) < max_age)
     {
         return Ok(latest.clone());
     }
     let lookup = Lookup::begin(name.to_owned())?;
-    let earlier = place.and_then(|place| hosts.remove(place));
+    let earlier = index.and_then(|index| hosts.remove(index));
     let (result, addresses) = earlier.map(|host| (host.result, host.addresses)).unwrap_or_default();
     if hosts.len() >= MAX_HOSTS {
         hosts.pop_front();

@@ -90,9 +90,11 @@ impl Server {
         }
         let mut checked: Vec<CheckedServer> = Vec::with_capacity(self.sentinels.len());
         for (index, sentinel) in self.sentinels.iter().enumerate() {
-            let place = format!("sentinels[{index}] of {}", self.identity());
-            let server =
-                sentinel.check().map_err(|error| error.because_of(&place))?.into_sentinel(sentinel);
+            let position = format!("sentinels[{index}] of {}", self.identity());
+            let server = sentinel
+                .check()
+                .map_err(|error| error.because_of(&position))?
+                .into_sentinel(sentinel);
             let fix = if sentinel.is_found_by_sentinels() || sentinel.is_cluster() {
                 "each Sentinel needs a host: write redis://host:26379"
             } else if sentinel.database > 0 {
@@ -103,7 +105,7 @@ impl Server {
                 checked.push(server);
                 continue;
             };
-            return Err(ConfigError::new("servers", sentinel.address(), fix).because_of(&place));
+            return Err(ConfigError::new("servers", sentinel.address(), fix).because_of(&position));
         }
         Ok(checked)
     }

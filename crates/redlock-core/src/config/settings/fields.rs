@@ -10,19 +10,19 @@ use crate::config::{ConfigError, text};
 /// Fields that were not read yet.
 pub(super) struct Fields {
     /// The name of the server or group, such as `servers[0]`.
-    place: String,
+    path: String,
     values: BTreeMap<String, Value>,
 }
 
 impl Fields {
     pub(super) fn new(
-        place: &str,
+        path: &str,
         fields: Vec<(String, Value)>,
         known: &[&str],
     ) -> Result<Self, ConfigError> {
         let mut values = BTreeMap::new();
         for (name, value) in fields {
-            let field = |name: &str| format!("{place}.{name}");
+            let field = |name: &str| format!("{path}.{name}");
             if !known.contains(&name.as_str()) {
                 let fix = format!("there is no such field: write one of {}", known.join(", "));
                 return Err(wrong(shown(&field(&name)), fix));
@@ -33,7 +33,7 @@ impl Fields {
             values.insert(name, value);
         }
         values.retain(|_, value| !matches!(value, Value::Missing));
-        Ok(Self { place: place.into(), values })
+        Ok(Self { path: path.into(), values })
     }
 
     pub(super) fn take(&mut self, name: &str) -> Option<Value> {
@@ -92,7 +92,7 @@ impl Fields {
     }
 
     fn wrong(&self, name: &str, fix: &str) -> ConfigError {
-        wrong(format!("{}.{name}", self.place), fix)
+        wrong(format!("{}.{name}", self.path), fix)
     }
 }
 

@@ -73,8 +73,8 @@ pub(super) fn read<'de, D: Deserializer<'de>>(
 
 /// The line in the error of a format, such as `… at line 3 column 5`.
 fn line_in(error: &str) -> Option<u64> {
-    let (_, place) = error.rsplit_once(" at line ")?;
-    let mut numbers = place.split(|c: char| !c.is_ascii_digit()).filter(|part| !part.is_empty());
+    let (_, position) = error.rsplit_once(" at line ")?;
+    let mut numbers = position.split(|c: char| !c.is_ascii_digit()).filter(|part| !part.is_empty());
     let line: u64 = numbers.next()?.parse().ok()?;
     // A reader that has passed the end of the line is in column 0 of the next one.
     Some(if numbers.next() == Some("0") { line.saturating_sub(1) } else { line })

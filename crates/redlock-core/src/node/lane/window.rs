@@ -55,8 +55,8 @@ impl Window {
         let queueing = round_trip.saturating_sub(distance).min(2 * distance);
         self.queueing = (self.queueing * (AVERAGED_BATCHES - 1) + queueing) / AVERAGED_BATCHES;
         let spacing = (self.queueing / 2).clamp(MIN_SPACING, MAX_SPACING);
-        let places = (distance.as_micros() / spacing.as_micros()).min(MAX_WINDOW);
-        self.size = if distance < LOCAL_ROUND_TRIP { 1 } else { places as usize };
+        let batches = (distance.as_micros() / spacing.as_micros()).min(MAX_WINDOW);
+        self.size = if distance < LOCAL_ROUND_TRIP { 1 } else { batches as usize };
     }
 
     /// The shortest of the recent round trips.
@@ -81,8 +81,8 @@ impl Window {
     /// The least size. It follows the round trips of all batches, so the window also opens if the path to the server gets
     /// longer while no batch is small enough to measure the distance.
     pub(crate) fn size_when_busy(&self) -> usize {
-        let places = self.shortest().as_micros() / MAX_SPACING.as_micros();
-        places.clamp(1, MAX_BUSY_WINDOW) as usize
+        let batches = self.shortest().as_micros() / MAX_SPACING.as_micros();
+        batches.clamp(1, MAX_BUSY_WINDOW) as usize
     }
 }
 

@@ -36,7 +36,7 @@ struct Waits {
 /// A caller that waits for a round.
 pub(super) struct Wait<'l> {
     limit: &'l RoundLimit,
-    place: usize,
+    index: usize,
 }
 
 impl RoundLimit {
@@ -48,13 +48,13 @@ impl RoundLimit {
     pub(super) fn wait_for(&self, round: &Arc<Round>) -> Wait<'_> {
         let mut waits = self.waits.lock();
         let looks = waits.looks;
-        let place = waits.rounds.insert((looks, Arc::clone(round)));
+        let index = waits.rounds.insert((looks, Arc::clone(round)));
         let is_look_due = replace(&mut waits.is_look_due, true);
         drop(waits);
         if !is_look_due {
             self.begun.notify_one();
         }
-        Wait { limit: self, place }
+        Wait { limit: self, index }
     }
 
     /// Ends overdue rounds, for as long as it is polled.
@@ -83,7 +83,7 @@ impl RoundLimit {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        let round = self.limit.waits.lock().rounds.try_remove(self.place);
+        let round = self.limit.waits.lock().rounds.try_remove(self.index);
         drop(round);
     }
 }

@@ -80,8 +80,8 @@ impl Sightings {
             _ => None,
         });
         let locks = held.clone().filter_map(|(server, holder, remaining)| {
-            let place = (key.clone(), server.clone(), Arc::clone(holder));
-            let longest = self.longest.entry(place).or_default();
+            let sighting = (key.clone(), server.clone(), Arc::clone(holder));
+            let longest = self.longest.entry(sighting).or_default();
             *longest = remaining.max(*longest);
             let has_lasted = longest.saturating_sub(remaining) >= MIN_LOCK_AGE;
             let copies = held.clone().filter(|(_, other, _)| *other == holder).count();
