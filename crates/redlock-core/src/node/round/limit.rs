@@ -29,8 +29,8 @@ pub(crate) struct RoundLimit {
 struct Waits {
     /// The rounds with a waiting caller, and the number of looks before each.
     rounds: Slab<(u64, Arc<Round>)>,
-    looks: u64,
-    is_look_due: bool,
+    ticks: u64,
+    is_tick_due: bool,
 }
 
 /// A caller that waits for a round.
@@ -47,11 +47,11 @@ impl RoundLimit {
     /// Records that a caller begins to wait.
     pub(super) fn wait_for(&self, round: &Arc<Round>) -> Wait<'_> {
         let mut waits = self.waits.lock();
-        let looks = waits.looks;
-        let index = waits.rounds.insert((looks, Arc::clone(round)));
-        let is_look_due = replace(&mut waits.is_look_due, true);
+        let ticks = waits.ticks;
+        let index = waits.rounds.insert((ticks, Arc::clone(round)));
+        let is_tick_due = replace(&mut waits.is_tick_due, true);
         drop(waits);
-        if !is_look_due {
+        if !is_tick_due {
             self.begun.notify_one();
         }
         Wait { limit: self, index }
@@ -60,7 +60,7 @@ impl RoundLimit {
     /// Ends overdue rounds, for as long as it is polled.
     pub(crate) async fn enforce(&self) {
         loop {
-            while self.waits.lock().is_look_due {
+            while self.waits.lock().is_tick_due {
                 sleep(self.limit / 2).await;
                 for round in self.overdue() {
                     round.end();
@@ -73,10 +73,10 @@ impl RoundLimit {
     /// The rounds whose callers have waited for the limit. No further look is due if no caller waits.
     fn overdue(&self) -> Vec<Arc<Round>> {
         let mut waits = self.waits.lock();
-        waits.is_look_due = !waits.rounds.is_empty();
-        waits.looks += 1;
+        waits.is_tick_due = !waits.rounds.is_empty();
+        waits.ticks += 1;
         // The first look may have followed at once.
-        let overdue = waits.rounds.iter().filter(|(_, (before, _))| waits.looks - before > 2);
+        let overdue = waits.rounds.iter().filter(|(_, (before, _))| waits.ticks - before > 2);
         overdue.map(|(_, (_, round))| Arc::clone(round)).collect()
     }
 }
