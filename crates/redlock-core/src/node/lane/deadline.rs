@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_deadline_follows_the_distance_up_to_an_eighth_of_the_ttl() {
+    fn the_default_deadline_follows_the_round_trip_time_up_to_an_eighth_of_the_ttl() {
         let config = Config::servers(["redis://a"]);
         let default = config.clone().build().unwrap();
         assert_eq!(deadlines(&default, false), [50, 50, 320, 1_250].map(millis));

@@ -45,7 +45,7 @@ pub(crate) struct NagleDetector {
 
 impl NagleDetector {
     /// Takes note of the next batch that a server at this distance has answered.
-    pub(crate) fn observe(&mut self, flight: Flight, distance: Duration) {
+    pub(crate) fn observe(&mut self, flight: Flight, min_rtt: Duration) {
         self.assumed_until.take_if(|until| *until <= flight.answered_at);
         let Some(previous) = self.last_answered_at.replace(flight.answered_at) else { return };
         let head_start = previous.saturating_duration_since(flight.sent_at);
@@ -53,20 +53,20 @@ impl NagleDetector {
             return;
         }
         if head_start.is_zero() && self.holds_writes() {
-            let is_slow = flight.answered_at - flight.sent_at > distance * 3 / 2;
+            let is_slow = flight.answered_at - flight.sent_at > min_rtt * 3 / 2;
             self.slow_alone = if is_slow { self.slow_alone + 1 } else { 0 };
             self.assumed_until.take_if(|_| self.slow_alone >= SLOW_BATCHES);
         }
-        if head_start < distance / 2 {
+        if head_start < min_rtt / 2 {
             return;
         }
         let gap = flight.answered_at - previous;
-        self.evidence = match gap >= distance * 3 / 4 {
+        self.evidence = match gap >= min_rtt * 3 / 4 {
             // One long pause counts no more than a short one.
-            true => self.evidence + distance,
+            true => self.evidence + min_rtt,
             false => self.evidence.saturating_sub(2 * gap),
         };
-        if self.evidence >= distance * ROUND_TRIPS_OF_EVIDENCE {
+        if self.evidence >= min_rtt * ROUND_TRIPS_OF_EVIDENCE {
             (self.evidence, self.slow_alone) = (Duration::ZERO, 0);
             self.assumed_until = Some(flight.answered_at + ASSUMED_FOR);
         }
@@ -82,7 +82,7 @@ impl NagleDetector {
 mod tests {
     use super::*;
 
-    const DISTANCE: Duration = Duration::from_millis(1);
+    const MIN_RTT: Duration = Duration::from_millis(1);
 
     /// Sends a batch with this number of commands at each interval. `answered_at` maps the time of sending to that of the
     /// answer. Times are in microseconds.
@@ -96,7 +96,7 @@ mod tests {
         let mut detector = NagleDetector::default();
         for sent in (0..30_000).step_by(interval) {
             let flight = Flight { sent_at: at(sent), answered_at: at(answered_at(sent)), commands };
-            detector.observe(flight, DISTANCE);
+            detector.observe(flight, MIN_RTT);
         }
         detector
     }
@@ -110,21 +110,20 @@ mod tests {
         let mut detector = after_batches(began, 1_000, 1, held);
         assert!(detector.holds_writes());
         let sent_at = began + 2 * ASSUMED_FOR;
-        detector
-            .observe(Flight { sent_at, answered_at: sent_at + DISTANCE, commands: 1 }, DISTANCE);
+        detector.observe(Flight { sent_at, answered_at: sent_at + MIN_RTT, commands: 1 }, MIN_RTT);
         assert!(!detector.holds_writes());
     }
 
     #[test]
     fn the_assumption_ends_if_batches_are_slow_even_when_they_travel_alone() {
-        for (round_trip, is_nagle) in [(DISTANCE, true), (3 * DISTANCE, false)] {
+        for (round_trip, is_nagle) in [(MIN_RTT, true), (3 * MIN_RTT, false)] {
             let began = Instant::now();
             let mut detector = after_batches(began, 1_000, 1, |sent| sent + 3_000);
             assert!(detector.holds_writes());
             for number in 0..SLOW_BATCHES {
                 let sent_at = began + Duration::from_secs(1) + number * round_trip;
                 let flight = Flight { sent_at, answered_at: sent_at + round_trip, commands: 1 };
-                detector.observe(flight, DISTANCE);
+                detector.observe(flight, MIN_RTT);
             }
             assert_eq!(detector.holds_writes(), is_nagle);
         }

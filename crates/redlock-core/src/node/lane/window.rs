@@ -38,7 +38,7 @@ pub(crate) struct Window {
     /// Of all batches.
     recent: Shortest<64>,
     /// Of small batches. It lasts through a time of high load, in which there are few of them.
-    distance: Shortest<256>,
+    min_rtt: Shortest<256>,
     queueing: Duration,
     size: usize,
 }
@@ -47,16 +47,16 @@ impl Window {
     /// Takes note of the round trip of a batch with this number of commands.
     pub(crate) fn observe(&mut self, round_trip: Duration, commands: usize) {
         self.recent.observe(round_trip);
-        if commands <= SMALL_BATCH || self.distance.value.is_none_or(|known| round_trip < known) {
-            self.distance.observe(round_trip);
+        if commands <= SMALL_BATCH || self.min_rtt.value.is_none_or(|known| round_trip < known) {
+            self.min_rtt.observe(round_trip);
         }
-        let distance = self.distance();
+        let min_rtt = self.min_rtt();
         // Limited, so that one long pause does not narrow the window for long.
-        let queueing = round_trip.saturating_sub(distance).min(2 * distance);
+        let queueing = round_trip.saturating_sub(min_rtt).min(2 * min_rtt);
         self.queueing = (self.queueing * (AVERAGED_BATCHES - 1) + queueing) / AVERAGED_BATCHES;
         let spacing = (self.queueing / 2).clamp(MIN_SPACING, MAX_SPACING);
-        let batches = (distance.as_micros() / spacing.as_micros()).min(MAX_WINDOW);
-        self.size = if distance < LOCAL_ROUND_TRIP { 1 } else { batches as usize };
+        let batches = (min_rtt.as_micros() / spacing.as_micros()).min(MAX_WINDOW);
+        self.size = if min_rtt < LOCAL_ROUND_TRIP { 1 } else { batches as usize };
     }
 
     /// The shortest of the recent round trips.
@@ -65,13 +65,13 @@ impl Window {
     }
 
     /// The round trip while neither the client nor the server is busy.
-    pub(crate) fn distance(&self) -> Duration {
-        self.distance.value.unwrap_or_default()
+    pub(crate) fn min_rtt(&self) -> Duration {
+        self.min_rtt.value.unwrap_or_default()
     }
 
     /// Whether the server is as near as one on the same machine.
     pub(crate) fn is_near(&self) -> bool {
-        self.distance() < LOCAL_ROUND_TRIP && self.size() == 1
+        self.min_rtt() < LOCAL_ROUND_TRIP && self.size() == 1
     }
 
     pub(crate) fn size(&self) -> usize {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_grows_with_the_distance() {
+    fn the_window_grows_with_the_round_trip_time() {
         assert_eq!(Window::default().size(), 1);
         let idle_at = |micros| size_after(&mut Window::default(), micros, 1);
         assert_eq!([0, 80, 200, 500, 1_000, 50_000].map(idle_at), [1, 1, 5, 12, 16, 16]);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_follows_a_change_of_the_distance() {
+    fn the_window_follows_a_change_of_the_round_trip_time() {
         let mut window = Window::default();
         assert_eq!(size_after(&mut window, 50, 1), 1);
         assert_eq!(size_after(&mut window, 500, 1), 12);
