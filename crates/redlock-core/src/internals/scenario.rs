@@ -55,8 +55,8 @@ impl Caller {
         let config = Config::memory().clock(Stopped(self.micros)).build();
         let config = config.map_err(|error| error.to_string())?;
         let mut ours = GuardParameters::new(&config).ok_or("the mode is not guarded")?;
-        ours.asked.store(millis(self.asked), Ordering::Relaxed);
-        (ours.quarantine, ours.leaving) = (millis(self.length), millis(self.leaving));
+        ours.requested_lifetime_ms.store(millis(self.asked), Ordering::Relaxed);
+        (ours.quarantine_ms, ours.leaving_time_ms) = (millis(self.length), millis(self.leaving));
         (ours.epoch, ours.config) = (self.epoch, self.config.as_str().into());
         (ours.durable, ours.read_only) = (self.durable, self.only_looks);
         ours.watches_evictions = !self.accepts_evictions;
@@ -113,11 +113,12 @@ impl Names {
         let parts = match state {
             State::Voting(open) => vec![
                 Some(format!("open #{}", count(&mut self.incarnations, &open.id))),
-                number("highest", open.highest),
+                number("highest", open.highest_counter),
                 number("floor", open.floor),
-                longest(open.longest),
-                (open.longest > 0).then(|| time("remembered", open.remembered)),
-                open.covers
+                longest(open.longest_lifetime_ms),
+                (open.longest_lifetime_ms > 0)
+                    .then(|| time("remembered", open.lifetime_remembered_for)),
+                open.covered_lifetime_ms
                     .map(Duration::from_millis)
                     .filter(|covers| *covers < length)
                     .map(|covers| time("covers", covers)),
@@ -131,12 +132,12 @@ impl Names {
                     number => format!("quarantine #{}", count(&mut self.quarantines, &number)),
                 }),
                 Some(format!("why={:?}", closed.reason).to_lowercase()),
-                Some(time("left", closed.left)),
-                closed.left_if_fresh.map(|left| time("if-fresh", left)),
-                closed.highest.map(|highest| format!("highest={highest}")),
-                number("least", closed.least),
+                Some(time("left", closed.time_left)),
+                closed.time_left_if_fresh.map(|left| time("if-fresh", left)),
+                closed.highest_counter.map(|highest| format!("highest={highest}")),
+                number("least", closed.counter_high_water),
                 number("floor", closed.floor),
-                longest(closed.longest),
+                longest(closed.longest_lifetime_ms),
                 (closed.may_have_entries != state.has_evicted())
                     .then(|| "earlier-entries".to_owned()),
                 stage(closed.stage),
@@ -202,7 +203,7 @@ impl Script {
                 report.map_err(|cause| cause.to_string())?.state
             }
         };
-        Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine)))
+        Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine_ms)))
     }
 }
 
@@ -235,7 +236,7 @@ impl Double {
             },
             _ => self.dataset.call(caller, micros, OtherHolder::default()),
         };
-        Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine)))
+        Ok(self.names.describe(&state, Duration::from_millis(parameters.quarantine_ms)))
     }
 
     /// Starts another process with the same data.

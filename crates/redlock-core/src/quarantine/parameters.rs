@@ -24,7 +24,7 @@ pub(crate) struct GuardParameters {
     /// The key of a server's counters.
     pub(crate) counters: Key,
     /// The length of a quarantine in milliseconds.
-    pub(crate) quarantine: u64,
+    pub(crate) quarantine_ms: u64,
     pub(crate) epoch: u32,
     /// The fingerprint of the settings that all processes must share.
     pub(crate) config: Arc<str>,
@@ -38,10 +38,10 @@ pub(crate) struct GuardParameters {
     lifetimes: Lifetimes,
     /// The time in milliseconds for which a lock of this process may live on. It follows the longest time to live that
     /// was asked for.
-    pub(crate) asked: Arc<AtomicU64>,
+    pub(crate) requested_lifetime_ms: Arc<AtomicU64>,
     /// The time in milliseconds for which processes may use a previous primary.
-    pub(crate) leaving: u64,
-    /// Changes `quarantine` and `leaving` for a promoted replica behind a host name.
+    pub(crate) leaving_time_ms: u64,
+    /// Changes `quarantine_ms` and `leaving_time_ms` for a promoted replica behind a host name.
     pub(crate) promotion: Arc<Promotion>,
     pub(crate) clock: Arc<dyn Clock>,
     /// The server, and the reports of its group. `None` in parameters that are not for one server.
@@ -72,7 +72,7 @@ impl GuardParameters {
         (config.settings.safety == Safety::Guarded).then(|| Self {
             record: Key::internal(&config.key_prefix, "node"),
             counters: Key::internal(&config.key_prefix, "fence"),
-            quarantine: millis(config.quarantine()),
+            quarantine_ms: millis(config.quarantine()),
             epoch: config.settings.epoch,
             config: config.fingerprint(None).into(),
             resharding: config.previous_fingerprint(None).map(|previous| Resharding {
@@ -84,8 +84,10 @@ impl GuardParameters {
             watches_evictions: config.check(ServerCheck::Eviction) == CheckPolicy::Refuse,
             read_only: config.read_only,
             lifetimes: config.lifetimes(),
-            asked: Arc::new(AtomicU64::new(millis(config.lifetimes().of(config.ttl)))),
-            leaving: match config.lifetimes().leaving.is_zero() {
+            requested_lifetime_ms: Arc::new(AtomicU64::new(millis(
+                config.lifetimes().of(config.ttl),
+            ))),
+            leaving_time_ms: match config.lifetimes().leaving.is_zero() {
                 true => 0,
                 false => millis(config.lifetimes().of(Duration::ZERO)),
             },
@@ -123,8 +125,8 @@ impl GuardParameters {
     }
 
     /// The time in milliseconds for which a lock of this process may live on.
-    pub(crate) fn asked(&self) -> u64 {
-        if self.may_change_state() { self.asked.load(Ordering::Relaxed) } else { 0 }
+    pub(crate) fn requested_lifetime_ms(&self) -> u64 {
+        if self.may_change_state() { self.requested_lifetime_ms.load(Ordering::Relaxed) } else { 0 }
     }
 
     /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim. Only for a
@@ -134,9 +136,9 @@ impl GuardParameters {
     /// A lease that lasts for that time anyway does not have to wait (`model --mutant M74`).
     pub(crate) fn leaving_for(&self, op: Op) -> u64 {
         let outlasts_leaving = matches!(op, Op::Reclaim { lease_end, .. }
-            if millis(lease_end.since(self.clock.now())) >= self.leaving);
-        let by_name = self.promotion.leaving(self.quarantine, op);
-        if outlasts_leaving { by_name } else { by_name.max(self.leaving) }
+            if millis(lease_end.since(self.clock.now())) >= self.leaving_time_ms);
+        let by_name = self.promotion.leaving(self.quarantine_ms, op);
+        if outlasts_leaving { by_name } else { by_name.max(self.leaving_time_ms) }
     }
 
     /// Remembers whether the server refuses this process.
@@ -148,18 +150,18 @@ impl GuardParameters {
 
     /// The milliseconds for which a lock may live on. No time to live is longer than `max_ttl`.
     fn lifetime(&self, ttl: Duration) -> u64 {
-        millis(self.lifetimes.of(ttl)).min(self.quarantine)
+        millis(self.lifetimes.of(ttl)).min(self.quarantine_ms)
     }
 
     /// Remembers a time to live that a lock asks for.
-    pub(crate) fn ask(&self, ttl: Duration) {
-        self.asked.fetch_max(self.lifetime(ttl), Ordering::Relaxed);
+    pub(crate) fn note_requested_ttl(&self, ttl: Duration) {
+        self.requested_lifetime_ms.fetch_max(self.lifetime(ttl), Ordering::Relaxed);
     }
 
     /// Whether a process with a shorter `max_ttl` ended the quarantine while locks with the TTL of this process may still be
     /// held.
     pub(crate) fn opened_early(&self, report: &Report) -> bool {
-        matches!(&report.state, State::Voting(open) if open.covers.is_some_and(|ms| ms < self.quarantine))
+        matches!(&report.state, State::Voting(open) if open.covered_lifetime_ms.is_some_and(|ms| ms < self.quarantine_ms))
     }
 
     /// The answer to an acquisition while an earlier lock with the same time to live may be forgotten
@@ -169,8 +171,8 @@ impl GuardParameters {
             return None;
         }
         // The next report then warns of the difference.
-        self.ask(ttl);
-        let left = self.lifetime(ttl).saturating_sub(report.covers()?);
+        self.note_requested_ttl(ttl);
+        let left = self.lifetime(ttl).saturating_sub(report.covered_lifetime_ms()?);
         (left > 0).then(|| ServerAnswer::Quarantined { ready_in: Duration::from_millis(left) })
     }
 

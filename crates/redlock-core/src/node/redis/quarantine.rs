@@ -64,7 +64,7 @@ pub(crate) fn arguments(
     token: Option<&Token>,
 ) -> Vec<(&'static str, String)> {
     let text = |number: u64| if number == 0 { String::new() } else { number.to_string() };
-    let mut asked = parameters.asked();
+    let mut asked = parameters.requested_lifetime_ms();
     let id = || ("id", new_id().to_string());
     let counters =
         |value: u64, floor: u64| [("value", value.to_string()), ("floor", floor.to_string())];
@@ -97,7 +97,7 @@ pub(crate) fn arguments(
         // Of a new quarantine. Without it, nothing is changed.
         ("number", text(if parameters.may_change_state() { fastrand::u64(1..) } else { 0 })),
         // How many milliseconds a quarantine lasts, a lock of this process may live on, and processes may use a previous primary.
-        ("length", parameters.promotion.length(parameters.quarantine).to_string()),
+        ("length", parameters.promotion.length(parameters.quarantine_ms).to_string()),
         ("asked", asked.to_string()),
         ("leaving", parameters.leaving_for(op).to_string()),
         ("epoch", parameters.epoch.to_string()),
@@ -167,12 +167,12 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
             let incarnation = Incarnation {
                 id: id.into(),
                 replid: replid.into(),
-                highest: whole_number(highest)?,
+                highest_counter: whole_number(highest)?,
                 floor: whole_number(floor)?,
-                longest: whole_number(longest)?,
-                remembered: Duration::from_millis(whole_number(remembered)?),
-                covers: optional(covers)?,
-                shortest: optional(shortest)?,
+                longest_lifetime_ms: whole_number(longest)?,
+                lifetime_remembered_for: Duration::from_millis(whole_number(remembered)?),
+                covered_lifetime_ms: optional(covers)?,
+                shortest_quarantine_ms: optional(shortest)?,
                 evictions: optional(evictions)?,
                 memory: optional(limit)?.map(|limit| MemoryUse { used, limit, policy }),
                 notice: (!notice.is_empty()).then(|| notice.into()),
@@ -199,15 +199,15 @@ pub(crate) fn decode_state(reply: Frame<'_>) -> Option<(u64, State)> {
         ] => {
             let quarantine = Quarantine {
                 number: if number.is_empty() { 0 } else { number.parse().ok()? },
-                left: Duration::from_millis(whole_number(left)?),
-                left_if_fresh: optional(fresh)?.map(Duration::from_millis),
+                time_left: Duration::from_millis(whole_number(left)?),
+                time_left_if_fresh: optional(fresh)?.map(Duration::from_millis),
                 reason: Reason::of(reason)?,
-                highest: optional(highest)?,
-                least: whole_number(least)?,
+                highest_counter: optional(highest)?,
+                counter_high_water: whole_number(least)?,
                 evicts_record: evicts_record.parse().ok()?,
                 may_have_entries: may_have_entries.parse().ok()?,
                 floor: whole_number(floor)?,
-                longest: whole_number(longest)?,
+                longest_lifetime_ms: whole_number(longest)?,
                 stage: Stage::of(stage, epoch)?,
             };
             Some((whole_number(micros)?, State::Quarantined(quarantine)))
@@ -243,7 +243,7 @@ mod tests {
         let read = state(&reply.split(' ').collect::<Vec<_>>());
         let (micros, State::Voting(incarnation)) = read.unwrap() else { panic!() };
         assert_eq!(micros, 1_764_000_000_000_000);
-        assert_eq!(incarnation.highest, 1_764_000_000_000_000);
+        assert_eq!(incarnation.highest_counter, 1_764_000_000_000_000);
         assert_eq!((&*incarnation.replid, &*incarnation.id), ("abc", "7f"));
         assert_eq!(incarnation.stage, Stage::Previous(6));
         assert_eq!(incarnation.evictions, Some(3));
@@ -263,9 +263,9 @@ mod tests {
             "true",
         ]);
         let (_, State::Quarantined(quarantine)) = read.unwrap() else { panic!() };
-        assert_eq!((quarantine.number, quarantine.highest), (u64::MAX, None));
-        assert_eq!(quarantine.left, Duration::from_millis(250));
-        assert_eq!((quarantine.reason, quarantine.left_if_fresh), (Reason::Replaced, None));
+        assert_eq!((quarantine.number, quarantine.highest_counter), (u64::MAX, None));
+        assert_eq!(quarantine.time_left, Duration::from_millis(250));
+        assert_eq!((quarantine.reason, quarantine.time_left_if_fresh), (Reason::Replaced, None));
     }
 
     #[test]
