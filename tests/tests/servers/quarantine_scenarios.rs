@@ -53,7 +53,7 @@ async fn the_scenarios_detect_mistakes_in_the_script() {
         ("record.failover ~= request.failover", "false"),
         (" and began_empty", ""),
         ("(uptime - 2)", "uptime"),
-        (" or not is_open() and has_rival_primary", ""),
+        (" or not is_open() and has_old_primary", ""),
         ("now + 2 * asked", "now + asked"),
         ("if accepted.is_outsider then return false end", ""),
         ("tonumber(record.least) or 0, tonumber(request.value)", "tonumber(request.value)"),
