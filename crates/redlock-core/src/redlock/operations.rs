@@ -25,9 +25,9 @@ impl Redlock {
     /// [quarantine](crate::guide::default_mode) until it has run for one [`max_ttl`](crate::ConfigBuilder::max_ttl).
     /// On a server with a replica, on a cluster and with Redis 6.2, that time begins only with the first use.
     ///
-    /// Call this only for servers that have never granted a lock: in the script that sets them up, and never when a
-    /// service starts. After a loss of data, wait for the end of the quarantine instead. The call does nothing if any
-    /// server of a group is in use already.
+    /// Call this only if the servers have forgotten no lock, because they are new or have lost no data. Do so in the script
+    /// that sets them up, and never when a service starts. After a loss of data, wait for the end of the quarantine
+    /// instead. The call does nothing if any server of a group is in use already.
     ///
     /// Fencing tokens begin at the time on the servers' clocks. If the servers replace others, wait one `max_ttl` after
     /// the last lock there. The new tokens are then larger than the old ones, if the clocks are right.

@@ -36,8 +36,8 @@ const PAGE_CURSOR: u64 = 1 << 63;
 const FIELDS_OF_PAGE: u16 = 1_024;
 const PAGES: u16 = 64;
 
-/// A connection that only reads, for `redlock ls`, `redlock release --force` and `redlock doctor`. It is no part of the
-/// documented API, but follows Semantic Versioning, because `redlock-cli` is a separate package.
+/// A connection that only reads, for `redlock ls`, `redlock release --force` and `redlock doctor`. It is hidden and may
+/// change in any release, which is why `redlock-cli` requires this crate with `=`.
 ///
 /// It uses the login and the certificates of the configuration. Unlike the connections of a
 /// [`Redlock`](crate::Redlock), it does not check the server and writes no record to it.
