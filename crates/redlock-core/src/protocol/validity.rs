@@ -1,4 +1,13 @@
 //! The validity of a held lock: from its acquisition until it is released or lost.
+//!
+//! A lease must never outlast its key on the servers. But several [`Extension`]s can be in flight, and one with a shorter
+//! TTL may shorten the key. So a shorter validity counts as soon as its extension is sent. A longer one counts only when a
+//! majority has confirmed it, and no later extension has been sent.
+//!
+//! Ordinary extensions share a connection, and arrive in order. Renewals of the [standby](crate::lock::standby) have other
+//! connections, and may overtake them. Suppose that an extension to 2 s is delayed, and the standby renews the key for 10
+//! s. The delayed extension could then cut the key back to 2 s. So the standby renews only for the lowest TTL that was ever
+//! sent.
 
 use std::fmt;
 use std::time::Duration;
@@ -87,10 +96,11 @@ pub(crate) enum Due {
     Nothing,
 }
 
-/// An extension that is on its way. The servers apply the one that was sent last.
+/// An extension that was sent, and is not confirmed yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extension {
-    /// `None`: a renewal on the standby connections, which has no place in the order of the others.
+    /// Its position among the lock's extensions, which reach the servers in this order. `None` for a renewal of the
+    /// standby, which uses other connections and may arrive at any time.
     number: Option<u64>,
     sent: Moment,
     ttl: Duration,
@@ -108,19 +118,19 @@ impl Extension {
 
 /// The validity of one held lock.
 ///
-/// Its end moves only when a majority has confirmed an extension. It counts from before the extension was
-/// sent, and only the clock of this process judges it.
+/// Its end moves later only when a majority has confirmed an extension. The new validity counts from before that extension
+/// was sent, by the clock of this process.
 #[derive(Clone, Debug)]
 pub(crate) struct Validity {
     terms: LeaseTerms,
     state: State,
-    /// Also set if the lock was lost before its release.
+    /// Whether the lock was released. Unlike `State::Released`, this is also set if the lock had been lost before.
     released: bool,
     valid_until: Moment,
     /// The TTL of the last confirmed extension less the possible drift of the clocks.
     valid_for: Duration,
     renewal_due: Moment,
-    /// The latest moment for the renewal after the one that is on its way.
+    /// A deadline that `renew_by` set while a renewal was in flight. It applies to the following renewal.
     next_renewal_by: Moment,
     /// The number of consecutive renewals that came sooner because a server did not have the key.
     hurried: u32,
@@ -128,19 +138,19 @@ pub(crate) struct Validity {
     extensions: u64,
     /// The last extension that was answered had no majority.
     in_jeopardy: bool,
-    /// The lowest TTL so far. The extension to it may still be on its way, and arrive after a later one that has another
-    /// connection.
+    /// The lowest TTL that was ever sent for this lock. The standby renews for no longer than this, because the extension
+    /// with this TTL may arrive after the standby's renewal, and shorten the key.
     lowest_ttl: Duration,
-    /// How long before the end a renewal is overdue.
+    /// The standby takes over the renewal when only this much of the validity is left.
     overdue_before: Duration,
-    /// When the standby tries again. Set while no try has succeeded.
+    /// When the standby repeats its renewal. Set when it sends one, and cleared when an extension is confirmed.
     standby_due: Option<Moment>,
     min_hold: Duration,
-    /// Whether `min_hold` is longer than any lease, so that only the key lasts for it.
+    /// Whether `min_hold` exceeds `max_ttl`. The key then lives for `min_hold`, but the lease keeps its shorter TTL.
     is_long_hold: bool,
     /// The end of `min_hold`. The key is not released before it.
     release_from: Moment,
-    /// When to release the key of a lock that was released before that.
+    /// When to send a release that was put off until the end of `min_hold`. `NEVER` if there is none.
     release_due: Moment,
 }
 
@@ -169,7 +179,7 @@ impl Validity {
         }
     }
 
-    /// Begins `min_hold`, which the TTL must be long enough for.
+    /// Begins `min_hold` at `now`. The TTL of the lock must be at least that long.
     pub(crate) fn begin_min_hold(&mut self, min_hold: Duration, now: Moment) {
         self.min_hold = min_hold;
         self.is_long_hold = false;
@@ -228,8 +238,9 @@ impl Validity {
         !self.min_hold.is_zero()
     }
 
-    /// The shortest TTL to which the key may be extended at `now`. A long hold does not count, because the lease would
-    /// outlast a quarantine: `model --mutant M102`.
+    /// The shortest TTL that an extension may have at `now`, so that the key lasts for `min_hold`. A `min_hold` above
+    /// `max_ttl` sets no such bound. A lease of that length would outlast a quarantine, after which another process could
+    /// get the key (`model --mutant M102`).
     pub(crate) fn shortest_ttl(&self, now: Moment) -> Duration {
         if now < self.release_from && !self.is_long_hold { self.min_hold } else { Duration::ZERO }
     }
@@ -274,8 +285,7 @@ impl Validity {
             return;
         }
         let renewal = match self.renewal_due {
-            // A renewal is on its way, but the servers may have run it before the reason for this one
-            // arose.
+            // A renewal is in flight, but the servers may have run it already. So `due` applies to the renewal after it.
             Moment::NEVER => &mut self.next_renewal_by,
             _ => &mut self.renewal_due,
         };
@@ -294,9 +304,8 @@ impl Validity {
         self.valid_until = self.valid_until.min(end);
     }
 
-    /// Records whether a server does not have the key. If so, the next renewal comes sooner and sets the
-    /// key there again. The number of such renewals is limited, because a server without memory never
-    /// accepts it.
+    /// Records whether any server lacks the key. If so, the next renewal comes sooner, and sets the key there again. That
+    /// happens at most `MAX_EARLY_RENEWALS` times in a row, because a server that is out of memory keeps refusing the key.
     pub(crate) fn record_missing_key(&mut self, is_missing: bool, now: Moment) {
         if !is_missing {
             self.hurried = 0;
@@ -316,12 +325,12 @@ impl Validity {
         if self.renewal_due != Moment::NEVER
             && let Some(share) = self.terms.renew_after
         {
-            // A renewal that is sent before the answers would replace the new TTL by the old one.
+            // Put off the next renewal. Until this extension is confirmed, a renewal would send the old TTL and undo it.
             self.renewal_due = self.renewal_due.max(sent + self.valid_for.mul_f64(share / 4.0));
         }
         if end < self.valid_until {
             self.valid_until = end;
-            // The caller may not wait for the answers, and then nothing else renews the lease in time.
+            // Schedule the renewal of the shorter lease now, because `extended` never runs if the caller drops its future.
             self.renew_by(self.terms.renewal_after(sent, valid_for));
         }
         if ttl < self.lowest_ttl {
@@ -347,8 +356,8 @@ impl Validity {
         }
     }
 
-    /// Begins a renewal on the standby connections if one is overdue. It has the lowest TTL so far: whatever arrives
-    /// after it, the keys live for at least that long.
+    /// Begins a renewal by the standby, if one is overdue. It uses `lowest_ttl`, so that a delayed extension which arrives
+    /// after it can't make the key expire before the renewed lease ends.
     pub(crate) fn renewing_on_standby(
         &mut self,
         now: Moment,
@@ -364,11 +373,10 @@ impl Validity {
         Some(Extension { number: None, sent: now, ttl, valid_for, end })
     }
 
-    /// Records that a majority confirmed an extension. Returns whether that ended a jeopardy.
+    /// Records that a majority confirmed an extension. Returns whether the lease has thereby left [`LeaseState::Jeopardy`].
     ///
-    /// A confirmation after the end of the validity has no effect. Neither has one after a later extension
-    /// was sent, because the servers may apply that one already. For a renewal on the standby connections this is so if
-    /// the later one is shorter.
+    /// The confirmation is ignored if the lease has ended, or if a later extension was sent, which may have replaced this
+    /// TTL on the servers. A renewal of the standby is superseded only by an extension with a shorter TTL.
     pub(crate) fn extended(&mut self, extension: Extension, now: Moment) -> bool {
         let Extension { number, sent, ttl, valid_for, end } = extension;
         if self.state != State::Held || now >= self.valid_until {
@@ -378,7 +386,7 @@ impl Validity {
             None if ttl > self.lowest_ttl => return false,
             None => {}
             Some(number) if number != self.extensions => {
-                // The caller of the later extension may not wait for its answers.
+                // A later extension supersedes this one. Its caller may drop it, so make sure that a renewal is scheduled.
                 self.restart_renewal(now);
                 return false;
             }
@@ -390,7 +398,7 @@ impl Validity {
                 self.renew_by(next_by);
             }
         }
-        // `max_hold` may have begun meanwhile.
+        // Apply `hold_until` again, because it may have been set after this extension was sent.
         self.valid_until = end.max(self.valid_until).min(self.terms.hold_until);
         self.standby_due = None;
         std::mem::take(&mut self.in_jeopardy)
@@ -409,15 +417,15 @@ impl Validity {
         self.is_renewed() && self.standby_due.is_none() && waited >= self.overdue_before
     }
 
-    /// Schedules a renewal if none is scheduled, because the answers to the last one are not read any more.
+    /// Schedules a renewal soon, unless one is scheduled. For when the answers to the renewal in flight will never be
+    /// counted.
     pub(crate) fn restart_renewal(&mut self, now: Moment) {
         if self.renewal_due == Moment::NEVER {
             self.retry_soon(now);
         }
     }
 
-    /// Schedules the next renewal after a part of the usual time at the latest, because the last one has not
-    /// succeeded.
+    /// Schedules a retry of a failed renewal, within a quarter of the usual time between renewals.
     fn retry_soon(&mut self, now: Moment) {
         let next_by = std::mem::replace(&mut self.next_renewal_by, Moment::NEVER);
         if let Some(share) = self.terms.renew_after {
@@ -435,8 +443,8 @@ impl Validity {
         held
     }
 
-    /// The validity of the key of a lock that closing has ended for its holder. The servers still have the key on the same
-    /// terms.
+    /// Returns a copy that is held again. Closing the `Redlock` ends the lease for its holder, but the standby may go on
+    /// renewing the key, and uses this copy for that.
     pub(crate) fn of_kept_key(&self) -> Self {
         Self { state: State::Held, released: false, ..self.clone() }
     }
@@ -450,8 +458,9 @@ impl Validity {
         }
     }
 
-    /// Puts off the release of the key until the end of `min_hold`. Returns the time until then, and `None` if
-    /// it has passed. A long hold just expires, because a timer would keep its lock in memory for up to a year.
+    /// Puts off the release of the key until the end of `min_hold`. Returns the time until then, or `None` if it has
+    /// passed. A `min_hold` above `max_ttl` gets no timer, which would keep the lock in memory for up to a year. Its key
+    /// just expires.
     pub(crate) fn defer_release(&mut self, now: Moment) -> Option<Duration> {
         let is_early = now < self.release_from;
         if is_early && !self.is_long_hold {

@@ -3,11 +3,11 @@
 //! The previous primary may be cut off and still grant locks, until the resolver of each process returns the new address.
 //! Two rules give the resolvers `max_ttl - ttl + 1 s` for that, as the model `names.rs` shows:
 //!
-//! - The quarantine is [`LEAVING_TIME`] longer, so that there is a margin even if the TTL of a lock is `max_ttl`
-//!   (`model --mutant M68`).
-//! - A held lock is set again only if its key outlasts the quarantine. Until then another process may acquire the key on
-//!   the previous primary, where the holder does not renew it any more (`model --mutant M67`). That wait ends
-//!   when the previous primary answers as a replica, and not when it is silent (`model --mutant M71`).
+//! - The quarantine is [`LEAVING_TIME`] longer. Otherwise a lock with a TTL of `max_ttl` from the previous primary could
+//!   outlast it (`model --mutant M68`).
+//! - A holder may set its key again on the new primary only if that key outlasts the quarantine. Until then another process
+//!   may acquire the key on the previous primary, where nobody renews it (`model --mutant M67`). This wait ends early if
+//!   the previous primary answers as a replica. A silent one may still grant locks (`model --mutant M71`).
 //!
 //! Both rules only change the arguments `length` and `leaving` of the quarantine script.
 
@@ -32,7 +32,7 @@ pub(crate) struct Promotion(Mutex<Seen>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// The name has led to a promoted replica.
+    /// Whether the host name has ever resolved to a promoted replica.
     was_promoted: bool,
     /// The last primary, unless it is known to be a replica now.
     primary: Option<Primary>,
@@ -50,7 +50,7 @@ pub(crate) struct Primary {
 }
 
 impl Promotion {
-    /// Records that a new connection leads to a primary.
+    /// Records that a new connection has reached this primary.
     pub(crate) fn saw_primary(&self, mut primary: Primary) {
         let mut seen = self.0.lock();
         if let Some(last) = seen.primary.take() {
@@ -58,7 +58,8 @@ impl Promotion {
                 || last.run_id.is_some() && last.run_id == primary.run_id
             {
                 primary.has_replica |= last.has_replica;
-            // A promoted replica forgets its promotion when it restarts (`model --mutant M70`).
+            // A promoted replica no longer reports its promotion after a restart. So assume one if the last primary had a
+            // replica, or reclaims would not wait for that primary (`model --mutant M70`).
             } else if primary.was_promoted || last.has_replica {
                 primary.was_promoted = true;
                 seen.old_primaries.retain(|(old, _)| *old != last.address);
