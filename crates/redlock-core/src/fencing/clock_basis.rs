@@ -6,8 +6,8 @@ use crate::fencing::{BUCKETS, bucket_of};
 use crate::key::Key;
 use crate::protocol::fence::{Counter, FenceBasis};
 
-/// The incarnations under which this process had its last tokens, by counter and server. Only incarnations
-/// whose counters began by the clock are recorded.
+/// Tells whether a fencing token is the first that this process gets from counters that a clock has seeded. For each
+/// counter and server, it remembers the last non-zero `by_clock` of a raise, which identifies the server's incarnation.
 #[derive(Debug)]
 pub(crate) struct ClockBasis {
     servers: usize,
@@ -22,7 +22,8 @@ impl ClockBasis {
 
     /// Records the servers that raised their counter to a token of `key`, and returns the basis of the token.
     ///
-    /// Only the first token of an incarnation depends on clocks, because later ones are larger than that token.
+    /// After a clock has seeded the counters, only the first token relies on that clock. The counters order all later
+    /// tokens.
     pub(crate) fn basis(
         &self,
         key: &Key,
@@ -34,10 +35,10 @@ impl ClockBasis {
         }
     }
 
-    /// Records the servers that raised their counter to a token of `key`. Returns whether it is the first one of
-    /// an incarnation.
+    /// Records the servers that raised their counter to a token of `key`. Returns whether it is our first token from any of
+    /// these counters since a clock seeded it.
     ///
-    /// The values can't be compared instead, because two incarnations may begin at the same one.
+    /// This compares incarnations and not the seeds, because two losses of data can lead to the same seed.
     pub(crate) fn record(
         &self,
         key: &Key,

@@ -16,19 +16,19 @@ use crate::lock::renewal_schedule::Renewer;
 use crate::protocol::validity::{LeaseState, LostReason, Validity};
 use crate::protocol::votes::Majority;
 
-/// The keys that are left to expire.
+/// The keys that closing leaves to expire instead of releasing them, because the work under their locks may still run.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
     /// Set by `shutdown`: every lock that its holder has not released is left to expire.
     includes_all: AtomicBool,
     count: AtomicUsize,
-    /// The keys that the standby has to renew, until it takes them.
+    /// Kept keys that the standby has to renew, and has not picked up yet.
     to_renew: Mutex<Vec<KeptKey>>,
     are_renewed: AtomicBool,
 }
 
 impl KeptKeys {
-    /// Includes the key of each holder that does not release its lock itself.
+    /// Makes closing keep the key of every lock that its holder has not released.
     pub(crate) fn include_all(&self) {
         self.includes_all.store(true, Ordering::Release);
     }
@@ -37,12 +37,12 @@ impl KeptKeys {
         self.includes_all.load(Ordering::Acquire)
     }
 
-    /// The number of keys that were left since the last call.
+    /// The number of keys that were left to expire since the last call.
     pub(crate) fn take_count(&self) -> usize {
         self.count.swap(0, Ordering::AcqRel)
     }
 
-    /// Whether the standby renews any of them, or has done so. It needs its connections for that.
+    /// Whether any kept key was given to the standby for renewal. If so, the standby's connections must stay open.
     pub(crate) fn are_renewed(&self) -> bool {
         self.are_renewed.load(Ordering::Acquire)
     }
@@ -68,11 +68,12 @@ impl KeptKeys {
     }
 }
 
-/// A kept key whose guard still exists.
+/// A key that stays locked after closing, and is renewed while its guard exists.
 #[derive(Debug)]
 pub(super) struct KeptKey {
     lock: Arc<HeldLock>,
-    /// The holder has been told to stop, so the validity of the lock itself has ended.
+    /// The validity of the key on the servers. It is separate from `lock.validity`, which closing has ended to stop the
+    /// holder.
     validity: Validity,
 }
 
@@ -137,7 +138,7 @@ impl Drop for EndedLocks {
                 lock.keep_on_close();
             }
             let is_kept = lock.is_kept();
-            // The release has no result if the holder has released the lock first.
+            // `release` returns `None` if the holder has released the lock already. Its key then needs no renewal.
             if self.renewer.release(lock).is_some() && is_kept {
                 let validity = lock.validity.lock().of_kept_key();
                 if validity.is_renewed() {

@@ -29,9 +29,9 @@ pub(crate) struct Extended {
 }
 
 impl HeldLock {
-    /// Posts an extension of the key to `ttl` to every server, and returns its result.
+    /// Enqueues an extension of the key to `ttl` for every server, and returns its result.
     ///
-    /// This is not an `async fn`, because the call itself must post the command. Renewals, extensions and
+    /// This is not an `async fn`, because the call itself must enqueue the command. Renewals, extensions and
     /// the release reach the servers in the order of these calls.
     pub(crate) fn extend(
         self: &Arc<Self>,
@@ -43,7 +43,8 @@ impl HeldLock {
             drop(validity);
             return Err(self.lost_error(reason));
         }
-        // The key is deleted already, or another process has the lock. A server in quarantine would set it again.
+        // Send nothing after the release: on a single server an extension is a reclaim, which would set the deleted key
+        // again.
         if validity.is_released() {
             return Err(LockError::released());
         }
@@ -54,7 +55,7 @@ impl HeldLock {
         Ok(self.answers(extension, round))
     }
 
-    /// Posts an overdue renewal to every server, on the standby connections. `None` if the lease was renewed meanwhile,
+    /// Enqueues an overdue renewal for every server, on the standby connections. `None` if the lease was renewed meanwhile,
     /// or has ended.
     pub(super) fn renew_on_standby(
         self: &Arc<Self>,
@@ -64,7 +65,7 @@ impl HeldLock {
         let now = self.config.clock.now();
         let extension = validity.renewing_on_standby(now, |ttl| drift.of(ttl))?;
         let (lease_end, safety) = (now + validity.remaining(now), self.config.settings.safety);
-        // Posted under the lock of the validity: nothing is posted after the release.
+        // Enqueue the renewal while `validity` is locked, so that it is never enqueued after the release.
         let round = self.claim.renew_on_standby(extension.ttl(), lease_end, safety);
         drop(validity);
         let (lock, answers) = (Arc::clone(self), self.answers(extension, round));
@@ -75,10 +76,12 @@ impl HeldLock {
         })
     }
 
-    /// Releases the key once more if the release may have overtaken a reclaim of the standby. The key would otherwise stay
-    /// without an owner until it expires.
+    /// Releases the key once more if the lock was released while the standby's `Op::Reclaim` was in flight. The two use
+    /// different connections, so the reclaim may have arrived last and set the key again, which would block it until it
+    /// expires.
     fn undo_late_reclaim(&self, round: &Round) {
-        // The release is posted under this lock. One that is posted later arrives after the reclaim.
+        // A release is enqueued while `validity` is locked. So one that we don't see here follows the reclaim, and deletes
+        // its key.
         let validity = self.validity.lock();
         let is_released = self.released().is_some();
         drop(validity);
@@ -151,9 +154,9 @@ impl HeldLock {
     /// A repair takes no lock away: while the lease is valid, a majority of the servers has its token or is in quarantine
     /// until the lease ends, so no other attempt has a majority.
     ///
-    /// Another process that tries to lock the key has it for a moment on such a server. A repair that is
-    /// denied is therefore tried again after a short pause. Without a confirmed renewal, the other process
-    /// may be a holder: only free servers are repaired then, once.
+    /// Another process that tries to lock the key briefly holds it on such a server, so a denied repair is repeated after a
+    /// short pause. But if no majority confirmed the renewal, the other process may really hold the lock. Then only servers
+    /// without the key are repaired, and only once.
     pub(crate) async fn repair(&self, Extended { result, round }: &Extended) {
         round.complete().await;
         let is_confirmed = result.is_ok();
@@ -181,11 +184,11 @@ impl HeldLock {
         self.validity.lock().record_missing_key(is_missing, self.config.clock.now());
     }
 
-    /// `None` if the lock has ended, or is about to.
+    /// Sets the key on `servers` for the rest of the lease. `None` if the lock has ended, or is about to.
     fn post_repairs(&self, servers: &[usize]) -> Option<Vec<Arc<Round>>> {
         let validity = self.validity.lock();
         let left = validity.remaining(self.config.clock.now());
-        // Posted under the lock of the validity: no release can have been posted before a repair.
+        // Enqueue the repairs while `validity` is locked, so that none can follow the release and set the key again.
         (!validity.is_released() && left >= MIN_REPAIR).then(|| self.claim.repair(servers, left))
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Renewer {
     pub(super) tasks: TaskRuntime,
     pub(crate) standby: Standby,
     pub(crate) kept_keys: KeptKeys,
-    /// Locked before the validity of a lock, never after it.
+    /// Code that needs both mutexes locks this one before `HeldLock::validity`, to avoid a deadlock.
     schedule: Mutex<Schedule>,
     /// Notified when a timer is due before the task meant to wake up, and when the renewer is closed.
     earlier: Notify,
@@ -87,7 +87,8 @@ impl Renewer {
         self.standby.wake_by(overdue_at);
     }
 
-    /// Continues the timers if the runtime of the task has ended. A request waits for the end of a lock of this process.
+    /// Restarts the renewer's task if it has ended with its runtime. A request that queues behind a lock of this process
+    /// calls this, because it relies on the timer that ends that lock.
     pub(crate) fn continue_timers(self: &Arc<Self>) {
         let schedule = self.schedule.lock();
         if !schedule.by_time.is_empty() {
@@ -102,7 +103,7 @@ impl Renewer {
             && let Some(runtime) = self.tasks.runtime()
         {
             schedule.is_driven = true;
-            // A runtime that shuts down drops the task at once, and the task then locks the schedule.
+            // Unlock first: a runtime that is shutting down drops a new task at once, and `Task::drop` locks the schedule.
             drop(schedule);
             Task::start(self, &runtime, Vec::new());
         }
@@ -122,7 +123,7 @@ impl Renewer {
             let Extended { result, .. } = extension.await;
             self.reschedule(lock);
             match result {
-                // Like an acquisition, because the next connection is made at once.
+                // Retry once if a connection broke, because it is reopened at once.
                 Err(error) if error.was_interrupted() && !replace(&mut was_interrupted, true) => {}
                 result => return result,
             }
@@ -146,7 +147,7 @@ impl Renewer {
         Some(state)
     }
 
-    /// Leaves a lock to the process that has its token.
+    /// Stops renewing a lock without releasing its key, because another process takes it over by its token.
     pub(crate) fn end_without_release(self: &Arc<Self>, lock: &Arc<HeldLock>) {
         lock.end_without_release();
         self.reschedule(lock);
@@ -182,7 +183,8 @@ impl Renewer {
                 overdue_at => next = next.min(overdue_at),
             }
         }
-        // Under the lock of the schedule: a later lock is either found above, or wakes the standby up.
+        // Set the time while `schedule` is locked. Otherwise it could overwrite the earlier time of a lock that was just
+        // added.
         self.standby.wake_at(next);
         overdue
     }
@@ -211,8 +213,8 @@ impl Renewer {
             locks.push((lock, due));
         }
         let next = schedule.by_time.first_key_value().map_or(Moment::NEVER, |((due, _), _)| *due);
-        // Most locks are released before their first timer. If the task did not wake up for them, each new lock would
-        // have to wake it up.
+        // Keep a planned wake-up even if its lock is gone. Most locks are released before their first timer, and if the
+        // task then slept without a deadline, each new lock would have to notify it.
         let next = if now < schedule.wakes_at { next.min(schedule.wakes_at) } else { next };
         schedule.wakes_at = next;
         Some(DueLocks { locks, next })
@@ -225,7 +227,8 @@ impl Schedule {
         self.by_time.insert((due, lock.id), lock);
     }
 
-    /// The caller owns the lock as well. The last owner may have work to do, which the schedule must not wait for.
+    /// Removes the timer of a lock. The caller has a reference too, so the lock's destructor never runs under the
+    /// schedule's mutex.
     fn remove(&mut self, lock: &Arc<HeldLock>) {
         if let Some(due) = lock.timer.lock().take() {
             self.by_time.remove(&(due, lock.id));
@@ -233,11 +236,11 @@ impl Schedule {
     }
 }
 
-/// The renewer's task. If its runtime ends, another one that has acquired locks continues it. Otherwise the next lock
-/// starts another one, or the next request that waits.
+/// The renewer's task. If its runtime ends, it moves to another runtime that has acquired one of the held locks. If there
+/// is none, the next lock or waiting request starts a new task.
 struct Task {
     renewer: Arc<Renewer>,
-    /// Its own runtime, and earlier ones that have ended.
+    /// The runtimes on which this task has run, including the current one. It never moves back to one of them.
     runtimes: Vec<Id>,
 }
 
@@ -250,7 +253,7 @@ impl Drop for Task {
             let is_new = !self.runtimes.contains(&runtime.id());
             is_new.then(|| (lock.validity.lock().is_renewed(), runtime))
         });
-        // A runtime without renewals may be idle.
+        // Prefer the runtime of a lock that is renewed. Any other runtime may be idle, and would not poll the task.
         let next = others.max_by_key(|(is_renewed, _)| *is_renewed).map(|(_, runtime)| runtime);
         let next = if schedule.is_closed { None } else { next.cloned() };
         schedule.is_driven = next.is_some();
@@ -287,7 +290,7 @@ impl Task {
                         renewals.extend(renewal.map(|renewal| async {
                             let renewed = async {
                                 let extended = renewal.await;
-                                // The next renewal does not wait for the slowest server.
+                                // Schedule the next renewal before `repair`, which waits for the slowest server.
                                 renewer.reschedule(&lock);
                                 lock.repair(&extended).await;
                             };

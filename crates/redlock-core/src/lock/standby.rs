@@ -39,7 +39,7 @@ pub(crate) enum StandbyMode {
     /// Nowhere, because the locks are in the memory of the application.
     Nowhere,
     OwnThread,
-    /// On the runtime of the callers, to which simulated time belongs.
+    /// On the caller's runtime. Simulations need that, because their virtual time belongs to that runtime.
     #[cfg(feature = "test-util")]
     CallersRuntime,
 }
@@ -120,7 +120,7 @@ pub(crate) fn start_standby(renewer: &Arc<Renewer>) {
     match mode {
         StandbyMode::Nowhere => {}
         StandbyMode::OwnThread => {
-            // A child process has no copy of the thread.
+            // A forked child would lack this thread, so forks have to be detected from now on.
             renewer.tasks.watch_forks();
             let thread = thread::Builder::new().name("redlock-standby".into());
             let on_thread = Arc::clone(renewer);
@@ -176,7 +176,7 @@ fn run(renewer: &Renewer) {
             }
         };
         let ended = runtime.block_on(caught("the standby", stand_by(renewer)));
-        // Does not wait for reads of files, which may be on a network that hangs.
+        // Don't wait for blocking tasks: one may be reading a file on a network file system that hangs.
         runtime.shutdown_background();
         if ended.is_err() {
             thread::sleep(PAUSE_AFTER_PANIC);
@@ -202,7 +202,7 @@ async fn stand_by(renewer: &Renewer) {
             biased;
             () = sleep_until(&*renewer.clock, wakes_at) => {
                 for lock in renewer.take_overdue() {
-                    // Its renewer is blocked or has ended, and would not notice.
+                    // Announce an expired lease here, because the renewer's task is blocked or has ended.
                     if lock.notice_end() {
                         continue;
                     }

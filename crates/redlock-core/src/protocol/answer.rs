@@ -109,23 +109,23 @@ impl fmt::Display for ServerAnswer {
     }
 }
 
-/// The state of the counter of the key on one server, as an answer reports it.
+/// What an answer says about the key's fencing counter on one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(unreachable_pub, clippy::exhaustive_enums, reason = "public to checkers only")]
 pub enum Counter {
-    /// The server raised it from a smaller value to the token.
+    /// The server raised the counter from a smaller value to the proposed token.
     Raised {
-        /// A number for the incarnation of the server if only clocks put its counters above the tokens of earlier
-        /// incarnations; otherwise 0.
+        /// Non-zero if the server's counters were seeded from a clock, because a majority was new or had lost its data. The
+        /// value hashes the incarnation's id, so that `ClockBasis` recognizes its first token.
         by_clock: u64,
     },
-    /// It had reached the token already.
+    /// The counter may have been at or above the proposed token already.
     NotRaised,
-    /// Its value.
+    /// The counter was read, and has this value.
     At(u64),
 }
 
-/// An answer, and what came with it.
+/// A server's answer, with the state of the fencing counter or the kind of the failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Vote {
     pub(crate) answer: ServerAnswer,

@@ -76,8 +76,8 @@ pub fn is_raised(voters: Voters, counters: impl IntoIterator<Item = (usize, Coun
     voters.have_majority(raised.map(|(server, _)| server))
 }
 
-/// The largest number of proposals in one search. The counters are known after the second one, so later
-/// ones fail only if other locks raise the same counter at the same moment.
+/// The most proposals in one search for a fencing token. The second proposal also reads the counters, so later ones fail
+/// only if other locks raise the same counter at the same moment.
 const MAX_RAISES: u32 = 32;
 
 /// The search for a token to which a majority of the servers raises its counters.
@@ -85,7 +85,7 @@ const MAX_RAISES: u32 = 32;
 pub struct TokenSearch {
     voters: Voters,
     token: u64,
-    /// The largest number that is known to be taken.
+    /// The largest number that was proposed, or read from a counter. The next proposal is above it.
     largest: u64,
     raises: u32,
 }
@@ -113,7 +113,8 @@ impl TokenSearch {
         self.largest = self.largest.max(counter);
     }
 
-    /// Decides by the results for the last token, by server. `fresh` returns another proposal of this process.
+    /// Accepts the last proposal if a majority in `counters` has raised its counter to it. Otherwise proposes a larger
+    /// token, which is at least `fresh()`.
     pub fn next(
         &mut self,
         counters: impl IntoIterator<Item = (usize, Counter)>,

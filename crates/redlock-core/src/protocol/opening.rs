@@ -17,7 +17,7 @@ pub enum ServerState {
     Kept {
         /// Its largest counter.
         highest: u64,
-        /// The clock floor of its counters, or 0.
+        /// The value with which a clock seeded its counters, or 0.
         floor: u64,
     },
     /// The server lost its data and its quarantine is over.
@@ -33,8 +33,8 @@ pub enum ServerState {
 pub struct Opening {
     /// The value at which all counters begin.
     pub value: u64,
-    /// The clock floor, or 0: the last value at which counters began by the clock. Only clocks put later
-    /// tokens above earlier ones there. A server that is restored from others adopts theirs.
+    /// The last value with which a clock seeded the counters, because a majority had lost them, or 0. A server whose
+    /// counters are restored from other servers takes over their largest floor.
     pub floor: u64,
 }
 

@@ -19,8 +19,8 @@ pub(crate) enum Reply {
 }
 
 impl Reply {
-    /// Whether this reply to a release confirms that the token is not on the key. Data of another type
-    /// belongs to another program.
+    /// Whether this reply to a release confirms that the key no longer holds our token. `WRONGTYPE` confirms that too,
+    /// because the key then holds the data of another program.
     pub(crate) fn is_released(&self) -> bool {
         match self {
             Self::Vote(vote) => vote.answer.is_vote() || vote.cause == Some(CauseKind::WrongType),

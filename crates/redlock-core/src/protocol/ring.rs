@@ -74,7 +74,8 @@ impl Ring {
         })
     }
 
-    /// The owners of all possible keys, on this ring and on another one with the same scheme.
+    /// Each pair of a group on this ring and a group on `other` to which some key belongs. Both rings must have the same
+    /// scheme.
     pub(crate) fn owners_with(&self, other: &Self) -> BTreeSet<(usize, usize)> {
         // Between two neighboring points of either ring, both owners stay the same.
         let points = self.points.iter().chain(&other.points).map(|&(point, _)| point);

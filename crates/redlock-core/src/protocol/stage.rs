@@ -1,6 +1,6 @@
 //! The stage of a resharding on a server that lost its data.
 //!
-//! The server also lost its record of the configurations that it accepts. The other servers show how far the resharding
+//! The server also lost the list of configurations that it accepts. The other servers show how far the resharding
 //! is.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
@@ -14,11 +14,11 @@ pub enum Stage {
     /// This process does not know of a resharding.
     #[default]
     None,
-    /// The previous one, with this epoch, and the one that has the groups of both.
+    /// Accepts the previous configuration, which has this epoch, and the transitional one with the old and the new groups.
     Previous(u32),
-    /// Only the one that has the groups of both.
+    /// Accepts only the transitional configuration, which has the old and the new groups.
     Both,
-    /// The one that has the groups of both, and the next one.
+    /// Accepts the transitional configuration, and the next one, which has only the new groups.
     Next,
 }
 
@@ -48,19 +48,20 @@ impl Stage {
 /// The stage that one server reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReportedStage {
-    /// The stage in the server's record.
+    /// The stage in the server record.
     pub stage: Stage,
-    /// Whether the server kept its data. Otherwise any process may have written the record.
+    /// Whether the server kept its data. Otherwise any process may have written the server record.
     pub is_kept: bool,
 }
 
-/// Returns the stage for the servers of a group that lost their data: the stage of a majority that kept its data. `None`
-/// is a server that did not answer.
+/// Returns the resharding stage for the servers of a group that lost their data. `None` in `servers` did not answer.
 ///
-/// One server that accepts the next configuration is enough, because the previous one is locked out everywhere then.
-/// If a majority lost its data, a majority of every other group can show that as well (`others_accept_next`). Otherwise
-/// the counters that this group kept may still be smaller than the counters of the other groups. If too little is known, only
-/// processes that know both configurations are accepted.
+/// - `Next` if any server that kept its data is at `Next`, because all servers had refused the previous configuration by
+///   then.
+/// - `Next` also if no majority kept its data, and the other groups are at `Next` (`others_accept_next`). If a majority did
+///   keep its data, that is not enough: its counters may not have been raised to those of the other groups yet.
+/// - `Previous` if a majority kept its data and is at that stage.
+/// - Otherwise `Both`, which is always safe, because it accepts only processes that know both configurations.
 #[must_use]
 pub fn stage_of_lost(servers: &[Option<ReportedStage>], others_accept_next: bool) -> Stage {
     if servers.iter().flatten().all(|server| server.stage == Stage::None) {

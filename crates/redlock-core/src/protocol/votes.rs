@@ -10,7 +10,7 @@ pub(crate) use crate::protocol::answer::{Counter, Vote};
 use crate::protocol::voters::Voters;
 pub(crate) use crate::protocol::voters::majority;
 
-/// The decision of the servers on an acquisition. With two groups, the larger variant counts.
+/// The decision of the servers on an acquisition. If two groups vote, the worse verdict counts, which is the later variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     /// A majority granted the lock.
@@ -80,7 +80,7 @@ pub(crate) struct Tally {
     counters: SmallVec<[Option<Counter>; USUAL_SERVERS]>,
     /// The kind of each refusal and failure, with the number of its server.
     causes: Vec<(usize, CauseKind)>,
-    /// By group.
+    /// The counts of each group. The second group exists only while the key moves in a resharding.
     counts: [Counts; 2],
     verdict: Option<Verdict>,
 }
@@ -212,8 +212,8 @@ impl Tally {
         Majority::of_all(is_free).map(Majority::opposite)
     }
 
-    /// The servers of the group that decided: the one with the worse verdict. If both are equal, the one with
-    /// the key on more servers.
+    /// The indexes of the servers that an error should report. If two groups vote, that is the group with the worse
+    /// verdict, or in a tie the group in which more servers have the key locked.
     pub(crate) fn deciding(&self) -> Range<usize> {
         let mut first = 0;
         let mut deciding = (None, 0, 0..0);

@@ -3,7 +3,8 @@
 /// The share of its limit, in percent, from which a server is nearly full.
 const NEARLY_FULL_PERCENT: u64 = 80;
 
-/// The share below which it has room again. It is smaller, so that a server at the threshold is logged only once.
+/// The percentage below which a server stops being nearly full. The gap to `NEARLY_FULL_PERCENT` keeps a server that hovers
+/// at the threshold from being logged again and again.
 const HAS_ROOM_PERCENT: u64 = 70;
 
 /// The memory of a server, in bytes.
@@ -20,7 +21,7 @@ pub(crate) struct MemoryUse {
 pub(crate) enum Policy {
     /// It refuses writes.
     NoEviction,
-    /// It evicts keys with a time to live, so never its record.
+    /// It evicts only keys with a TTL, which includes locks but not the server record.
     Volatile,
     /// It may evict any key.
     AllKeys,

@@ -46,15 +46,16 @@ impl Observed {
 /// The clock of a server, as all observations together show it. Times are in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServerClock {
-    /// Its time at the origin of this process. A delay never makes it too large (`model --mutant M58`).
+    /// The server's time at `Proposals::origin`. It is a lower bound, so that a delayed request can't push fencing tokens
+    /// ahead of the clock that seeds the counters after a loss (`model --mutant M58`).
     pub(crate) at_origin: u64,
-    /// The shortest one.
+    /// The shortest round-trip time that was observed.
     pub(crate) round_trip: u64,
 }
 
 impl ServerClock {
-    /// Adds an observation of the server's `time`. The estimate moves only as far as the observation proves it wrong, so a
-    /// late one changes nothing.
+    /// Updates the estimate `before` with a `time` that the server read within `observed`. The estimate moves only as far
+    /// as needed to fit these bounds, so a slow reply, whose bounds are wide, changes nothing.
     pub(crate) fn of(before: Option<Self>, time: u64, observed: Observed, origin: Instant) -> Self {
         let at_origin_if =
             |moment: Instant| time.saturating_sub(micros(moment.saturating_duration_since(origin)));

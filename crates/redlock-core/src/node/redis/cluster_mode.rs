@@ -11,7 +11,8 @@ use crate::key::Key;
 const IS_SENTINEL: &str = "it is a Sentinel; use redis+sentinel://s1:26379,s2:26379,s3:26379/NAME, with all Sentinels \
                            and the name that follows `sentinel monitor` in their configuration";
 
-/// Adapts the failed checks of a Sentinel, or of a node of a cluster, to the way in which the configuration names it.
+/// Adapts the `failed` checks if the server is a Sentinel or a cluster node. Cluster mode is fine with a cluster URL. With
+/// the wrong kind of URL, the error names the right one.
 pub(super) fn adapt_checks(
     mut failed: Vec<(ServerCheck, String)>,
     info: &ServerInfo,
@@ -24,7 +25,7 @@ pub(super) fn adapt_checks(
     }
     failed.retain(|(check, _)| *check != ServerCheck::Mode);
     if !server.is_cluster() {
-        // First, because the URL also repairs the role of a replica.
+        // Report this first: the cluster URL finds the primary, so it also fixes a failed role check.
         failed.insert(0, (ServerCheck::Mode, wrong_url(server)));
     }
     for (check, reason) in &mut failed {
@@ -37,8 +38,8 @@ pub(super) fn adapt_checks(
     failed
 }
 
-/// Refuses a connection that only reads, if it leads to a Sentinel, or to a node of a cluster that does not have all keys. A list of its
-/// keys would silently lack locks.
+/// Refuses the connection of a `KeyReader` to a Sentinel, or to a cluster node that does not have all lock keys. A listing
+/// of that server's keys would silently miss locks.
 pub(super) async fn check_reader(
     connection: &mut PrimaryConnection,
     server: &CheckedServer,
@@ -48,7 +49,7 @@ pub(super) async fn check_reader(
     if !is_checked || server.is_cluster() || server.has_pool() {
         return Ok(());
     }
-    // Unlike INFO, it needs no permission.
+    // `HELLO` reports the server's mode too, and unlike `INFO` it needs no permission.
     connection.requests().command(2).arg("HELLO").arg("3");
     let Frame::Map(mut fields) = connection.reply().await? else { return Ok(()) };
     let _name = fields.find(|field| *field == Frame::Bulk(b"mode"));

@@ -17,7 +17,7 @@ use crate::key::Key;
 /// Returns 0 if scripts can't run `INFO`, and otherwise 1.
 const READS_INFO: &str = "return type(redis.pcall('INFO', 'replication')) == 'string' and 1 or 0";
 
-/// The settings of the process that the advice depends on.
+/// Builds the error for a server that hides its replication id. The fields are the settings on which its advice depends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Diagnosis<'a> {
     pub(super) server: &'a CheckedServer,
@@ -34,14 +34,14 @@ impl Diagnosis<'_> {
         connection: &mut PrimaryConnection,
         info: &ServerInfo,
     ) -> Option<Cause> {
-        // These have a better fix than the plain mode.
+        // A denied `INFO`, a replica and a Sentinel each have their own error, with a better fix than the plain mode.
         if info.is_refused() || info.is_replica() || info.field("redis_mode") == Some("sentinel") {
             return None;
         }
         let requests = connection.requests();
         let key = Key::internal(self.key_prefix, "preflight");
         requests.command(4).arg("EVAL").arg(READS_INFO).arg("1").arg(key.as_bytes());
-        // The names of two locks. A cluster has them in different slots, unless the prefix has a hash tag.
+        // Test whether one script may use two lock keys. A cluster answers `CROSSSLOT`, unless the prefix has a hash tag.
         let [one, other] = [b"a", b"b"].map(|name| [self.key_prefix, name].concat());
         requests.command(5).arg("EVAL").arg("return 1").arg("2").arg(one).arg(other);
         let hidden = match connection.reply().await.ok()? {
@@ -56,7 +56,7 @@ impl Diagnosis<'_> {
         Some(Cause::new(CauseKind::Unsuitable, self.advice(hidden, info, needs_tag)))
     }
 
-    /// The same for a connection on which the server has not described itself yet.
+    /// Like [`of`](Self::of), but first reads `INFO` from the connection.
     pub(super) async fn of_new(self, mut connection: PrimaryConnection) -> Option<Cause> {
         for section in SECTIONS {
             connection.requests().command(2).arg("INFO").arg(section);

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 /// one server twice.
 #[derive(Debug, Default)]
 pub(crate) struct Identities {
-    /// The address of each server, and its run id. Primaries of different Sentinels can have the same address, which is
-    /// their name, so the pointers are compared.
+    /// The address and the run id of each server. Addresses are compared by pointer: behind Sentinels the address is the
+    /// primary's name, and two sets of Sentinels can use the same name.
     run_ids: Mutex<Vec<(Arc<str>, Arc<str>)>>,
 }
 

@@ -28,11 +28,12 @@ pub(crate) struct LaterCall<'a> {
     pub(crate) lock: Option<(&'a Key, &'a Token)>,
 }
 
-/// Writes the request for the state of a server. `op` may change the state before it is returned. `failover` is the
-/// epoch of the failover after which Sentinels name the server.
+/// Writes a call of the quarantine script, which runs `op` and returns the server's state. `failover` is the failover epoch
+/// that Sentinels or the cluster reported for this primary.
 ///
-/// Without `later`, the request belongs to a handshake. It has the whole script then, because it must run before the
-/// [marks](super::scripts::CanaryScript) are probed, and so can't be sent again. The server keeps the script for later calls.
+/// If `later` is `None`, the call belongs to a handshake, and sends the whole script. A resend after `NOSCRIPT` would be
+/// too late, because the call must precede the test for the [canary scripts](super::scripts::CanaryScript). The server
+/// caches the script for later calls.
 pub(crate) fn encode_state(
     requests: &mut Requests,
     parameters: &GuardParameters,
@@ -94,9 +95,9 @@ pub(crate) fn arguments(
     let of_resharding = |config: fn(&Resharding) -> &str| resharding.map_or("", config).to_owned();
     more.extend([
         ("command", command.to_owned()),
-        // Of a new quarantine. Without it, nothing is changed.
+        // The id for a quarantine that this call may begin. An empty value makes the call read-only.
         ("number", text(if parameters.may_change_state() { fastrand::u64(1..) } else { 0 })),
-        // How many milliseconds a quarantine lasts, a lock of this process may live on, and processes may use a previous primary.
+        // Three times in milliseconds, which the top of `quarantine/parameters.rs` explains.
         ("length", parameters.promotion.length(parameters.quarantine_ms).to_string()),
         ("asked", asked.to_string()),
         ("leaving", parameters.leaving_for(op).to_string()),

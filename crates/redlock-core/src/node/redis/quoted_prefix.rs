@@ -18,10 +18,12 @@ use crate::key::Key;
 
 const SCRIPT: &str = include_str!("scripts/quoted_prefix.lua");
 
-/// Where both prefixes have a record, the quoted one is out of use after this time without a lock. It covers a daily job.
+/// If both the quoted and the unquoted prefix have a server record, the quoted one counts as abandoned after this time
+/// without a lock. It is longer than the interval of a daily job.
 const UNUSED_AFTER: Duration = Duration::from_secs(25 * 60 * 60);
 
-/// The time that the other processes have to write their record again, after a restart has deleted it.
+/// How long the server is still refused after the server record of the quoted prefix has vanished, as in a restart.
+/// Processes that still use that prefix write it again within this time.
 const HEAD_START: Duration = Duration::from_secs(5);
 
 /// The check of one server.
@@ -30,7 +32,8 @@ pub(crate) struct QuotedPrefix {
     /// The keys of the script.
     keys: [Key; 3],
     refusal: String,
-    /// For a server on which both prefixes have a record. Keeping the quotes would not share the locks of all processes.
+    /// The error if both prefixes are in use. Unlike `refusal`, it does not advise keeping the quotes, which would not
+    /// help.
     refusal_of_both: String,
     seen: Mutex<Seen>,
 }
@@ -44,7 +47,7 @@ enum Seen {
 }
 
 impl QuotedPrefix {
-    /// `None` if the prefix is as it was written, and in the plain mode, which has no records.
+    /// `None` if no quotes were stripped from the prefix, and in the plain mode, which has no server records.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let written =
             config.written_prefix.as_deref().filter(|_| config.safety() == Safety::Guarded)?;
@@ -73,7 +76,8 @@ impl QuotedPrefix {
         Some(Self { keys, refusal, refusal_of_both, seen: Mutex::new(Seen::Never) })
     }
 
-    /// Runs before the handshake, because that writes the record of this process.
+    /// Fails if other processes use the quoted prefix. Call it before the handshake, which writes a server record for our
+    /// prefix.
     pub(super) async fn check(&self, connection: &mut PrimaryConnection) -> Result<(), Cause> {
         let [record, counters, own] = self.keys.each_ref().map(Key::as_bytes);
         connection
@@ -87,7 +91,7 @@ impl QuotedPrefix {
             .arg(own)
             .number(UNUSED_AFTER.as_secs());
         let records = match connection.reply().await? {
-            // These can pass before the handshake.
+            // These errors are temporary. If they were ignored, the handshake could succeed without this check.
             Frame::Error(error) if matches!(error_code(error), "LOADING" | "BUSY") => {
                 return Err(describe(error));
             }

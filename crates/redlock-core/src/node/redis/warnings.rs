@@ -7,13 +7,14 @@ use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks, Config, Safety};
 
-/// The least time for the update of a DNS record, its TTL and all caches.
+/// The time that DNS should at least get after a failover, to update the server record and to let all caches expire.
 const TIME_FOR_DNS: Duration = Duration::from_secs(10);
 
-/// What the longer quarantine of a promoted replica leaves after a process has acted on the new address.
+/// The time that DNS gets beyond `max_ttl - ttl`: the extra quarantine of a promoted replica, less the time in which a
+/// process acts on a new address.
 const SPARE_TIME: Duration = Duration::from_secs(1);
 
-/// Returns the warning if nothing would lead a connection away from a primary that is cut off.
+/// Returns a warning if the server has a replica, and this process would keep using the old primary after a failover.
 pub(super) fn cut_off_primary(
     connection: &PrimaryConnection,
     info: &ServerInfo,
@@ -38,7 +39,7 @@ pub(super) fn little_time_for_dns(config: &Config) -> Option<String> {
     })
 }
 
-/// Whether only the resolver would lead a connection away from a primary that is cut off.
+/// Whether only a change in DNS would stop this process from using the old primary after a failover.
 pub(super) fn relies_on_dns(connection: &PrimaryConnection, info: &ServerInfo) -> bool {
     connection.address_of_name().is_some()
         && info.lists_a_replica()

@@ -30,7 +30,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 /// How long the connection is kept while no key is watched.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reply to `PTTL` for a key that does not exist. `GET` would return the whole value of another program.
+/// The reply to `PTTL` for a missing key. Keys are read with `PTTL`, because `GET` could return a large value of another
+/// program.
 const NO_KEY: Frame<'_> = Frame::Integer(-2);
 
 /// The requests that watch each key.
@@ -40,7 +41,7 @@ type Watched = HashMap<Arc<[u8]>, Vec<Arc<Notify>>>;
 #[derive(Debug)]
 pub(crate) struct Watcher {
     client: Client,
-    /// For a new connection, and for each answer on it.
+    /// The time limit for a new connection, and for each answer on it.
     deadline: Duration,
     reconnection: Backoff,
     tasks: TaskRuntime,
@@ -50,7 +51,7 @@ pub(crate) struct Watcher {
     link: watch::Sender<Option<Link>>,
     closed: SetOnce<()>,
     has_task: AtomicBool,
-    /// The last connection was refused, which was logged.
+    /// Whether the server refused the last `CLIENT TRACKING`. Only the first refusal in a row is logged.
     is_refused: AtomicBool,
 }
 

@@ -27,14 +27,16 @@ impl Obstacle {
     }
 }
 
-/// The delay of this machine. During the delay, another machine may have run the job, and its lock may have expired.
+/// For how long this machine could not reach the lock servers. Meanwhile another machine may have run the job, and its lock
+/// may have expired.
 #[derive(Debug)]
 pub(super) struct Delay {
     by_servers: Duration,
     by_resolver: Duration,
     /// The time up to which the delay is counted.
     counted: Instant,
-    /// `None` while the machine waits for a permit or the end of a quarantine, because the servers answer.
+    /// What the current wait is blamed on. `None` if it is no delay: the servers answer, but have no free permit or are in
+    /// quarantine.
     pub(super) obstacle: Option<Obstacle>,
 }
 

@@ -29,7 +29,8 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// The pause between attempts during an outage, which can end at any time.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The result of attempts. The outer error ends all waiting: the job has run on another machine, or may have.
+/// The result of attempts. An inner error may be retried. An outer error ends all waiting, for example because another
+/// machine may have run the job.
 type Attempted = Result<Result<Guard, LockError>, LockError>;
 
 /// One request with `server_wait`.
@@ -64,8 +65,9 @@ impl<'r> Job<'r> {
         self.delay.check(options.min_hold)?;
         let lock = &guard.lease().0;
         lock.store_long_hold(options.min_hold).await?;
-        // Before the check, so that `finish_jobs` either finds this job or stops it. If it is yet to be called, the job stays,
-        // because other machines may have seen the key.
+        // Begin `min_hold` before reading `finishing_jobs`, so that a concurrent `finish_jobs` either sees this job or
+        // stops it here. Until `finish_jobs` is called, even a stopping process runs the job: other machines may have seen
+        // the key and skipped it.
         lock.begin_min_hold(options.min_hold);
         let is_open = match context.finishing_jobs.initialized() {
             true => Err(self.leave_to_others()),
@@ -75,7 +77,8 @@ impl<'r> Job<'r> {
         Ok(guard)
     }
 
-    /// Logged, because callers usually ignore this error, and there may be no other instance.
+    /// Returns the error by which a stopping process skips a scheduled job. It also logs that, because callers usually
+    /// ignore this error, and there may be no other instance to run the job.
     fn leave_to_others(&self) -> LockError {
         tracing::info!(
             name = shown(self.request.options.name),
@@ -99,15 +102,15 @@ impl<'r> Job<'r> {
             match self.wait_for_servers(&mut left, needs_operator(&error)).await? {
                 // Other machines have waited for the servers too, and may have split the votes. Try again.
                 Err(error) if error.is_contended() => {}
-                // The cause is new, and the next turn reports it.
+                // The outage now needs an operator. The next iteration reports its new cause.
                 Err(error) if is_outage(&error) && !left.is_zero() => {}
                 result => return Ok(result),
             }
         }
     }
 
-    /// Tries again until a majority of the servers votes, or until no time is `left`. It also ends if an outage turns into
-    /// one that needs an operator, unless that `is_reported`.
+    /// Retries until a majority of the servers votes, or no time is `left`. Also returns if the outage turns into one that
+    /// needs an operator, so that the caller can report that, unless it `is_reported` already.
     async fn wait_for_servers(&mut self, left: &mut Duration, is_reported: bool) -> Attempted {
         loop {
             let began = Instant::now();
@@ -135,8 +138,8 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Tries to lock the key until the servers have decided. If late answers still hide the holder at the end of the usual
-    /// time, further attempts take from the time that is `left` for the servers.
+    /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. If the key is held but the
+    /// servers were too slow to name its holder, attempts go on beyond that, and use up the `server_wait` that is `left`.
     async fn decide(&mut self, left: &mut Duration) -> Attempted {
         let (began, mut was_denied) = (Instant::now(), false);
         loop {
@@ -196,10 +199,11 @@ impl<'r> Job<'r> {
         Ok(result)
     }
 
-    /// Whether a server may have evicted the key of an earlier run. That key has no entry, so nothing shows the run.
+    /// Whether a server may have evicted the key after another machine ran the job. Locks from before the first eviction
+    /// have no copy in the server record, so no trace of that run would be left.
     fn may_be_evicted(&self, key: &Key) -> bool {
         let (group, _) = self.request.context.locate(key);
-        // The counters only show roughly when a lock was granted.
+        // Look back two quarantine lengths, because the fencing counters show only roughly when the last lock was granted.
         let recent = micros(self.request.context.config.quarantine()).saturating_mul(2);
         let since = group.states().proposals().clock().saturating_sub(recent);
         group.reports().iter().flatten().any(|report| {
@@ -214,8 +218,8 @@ fn is_outage(error: &LockError) -> bool {
         && !has_majority_with(error, is_hopeless)
 }
 
-/// Whether the URL or the settings of this process are wrong, or the server is no suitable Redis. An operator's automation
-/// may still repair any other cause, such as a user that is created a moment after the start of its server.
+/// Whether waiting can't help: the URL or the settings of this process are wrong, or the server is no suitable Redis. Any
+/// other cause may still be fixed in time, such as an ACL user that is created just after its server starts.
 fn is_hopeless(cause: CauseKind) -> bool {
     matches!(
         cause,

@@ -86,7 +86,7 @@ impl Sightings {
             let has_lasted = longest.saturating_sub(remaining) >= MIN_LOCK_AGE;
             let copies = held.clone().filter(|(_, other, _)| *other == holder).count();
             let is_on_majority = copies > servers.len() / 2;
-            // No attempt sets a key on a server in quarantine.
+            // A key on a server in quarantine need not age first, because failed attempts set no keys there.
             let is_lock = has_lasted || is_on_majority && is_quarantined(server, attempt);
             is_lock.then(|| Sighting { holder: Arc::clone(holder), remaining, is_on_majority })
         });

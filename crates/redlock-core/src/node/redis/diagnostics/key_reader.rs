@@ -28,10 +28,11 @@ use crate::token::{Token, label_of};
 /// The deadline for the answers to one call.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The last byte that is read of a value. A longer value is no token.
+/// The offset of the last byte that `GETRANGE` reads of a value. Longer values can't be tokens.
 const END_OF_TOKEN: usize = 128;
 
-/// A scan first reads the fields with entries, a page in each call. Its cursor is then this bit and the number of the page.
+/// The bit that marks a cursor of `scan` as a page number. On a server with entries, `scan` first reads those page by page
+/// from the server record, and then continues with the cursors of `SCAN`.
 const PAGE_CURSOR: u64 = 1 << 63;
 const FIELDS_OF_PAGE: u16 = 1_024;
 const PAGES: u16 = 64;
@@ -40,7 +41,7 @@ const PAGES: u16 = 64;
 /// change in any release, which is why `redlock-cli` requires this crate with `=`.
 ///
 /// It uses the login and the certificates of the configuration. Unlike the connections of a
-/// [`Redlock`](crate::Redlock), it does not check the server and writes no record to it.
+/// [`Redlock`](crate::Redlock), it does not check the server and writes no server record to it.
 ///
 /// On a server that has evicted keys, a lock counts if its key or its entry exists.
 ///
@@ -48,10 +49,10 @@ const PAGES: u16 = 64;
 #[derive(Debug)]
 pub struct KeyReader {
     pub(super) server: CheckedServer,
-    /// `None` after a call that was not completed. Its replies would answer the next call.
+    /// `None` after a call failed or was cancelled, because its late replies would be mistaken for those of the next call.
     pub(super) connection: Option<PrimaryConnection>,
     pub(super) cluster_facts: Option<ClusterFacts>,
-    /// The record of the server, if locks have entries there.
+    /// The key of the server record, if it has entries (copies of locks whose keys may be evicted).
     record_with_entries: Option<Key>,
 }
 

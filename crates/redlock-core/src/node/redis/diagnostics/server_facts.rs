@@ -25,23 +25,23 @@ use crate::report::ServerReport;
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ServerFacts {
-    /// Facts for people, each after its name.
+    /// Pairs of a name and a value, for display.
     pub details: Vec<(&'static str, String)>,
     /// Further facts that are long, rarely useful, or part of [`memory`](Self::memory).
     pub further_details: Vec<(&'static str, String)>,
-    /// Whole sentences, each after its name. Empty if all is well.
+    /// Pairs of a name and a warning in whole sentences. Empty if all is well.
     pub warnings: Vec<(&'static str, String)>,
     /// `None` if the server does not report its memory or its limit.
     pub memory: Option<MemoryFacts>,
-    /// The epoch in the record of the server. `None` without a record.
+    /// The epoch in the server record. `None` without one.
     pub epoch: Option<u32>,
     /// The epoch of an unfinished resharding.
     pub resharding: Option<u32>,
-    /// Whether the record shows a quarantine.
+    /// Whether the server record shows a quarantine.
     pub is_quarantined: bool,
     /// Whether the reason for that quarantine is an eviction.
     pub has_evicted: bool,
-    /// The longest lifetime of a lock that a process has announced in the record.
+    /// The longest lifetime of a lock that a process has announced in the server record.
     pub longest_lock: Duration,
     /// Whether the server has idempotency records under the key prefix.
     pub has_records: bool,
@@ -61,7 +61,7 @@ pub struct MemoryFacts {
     pub is_nearly_full: bool,
     /// Whether the server evicts keys at the limit.
     pub evicts: bool,
-    /// Whether its policy also evicts keys without a time to live, such as its record.
+    /// Whether its policy also evicts keys without a time to live, such as the server record.
     pub evicts_all_keys: bool,
     /// Whether each lock has an entry that outlasts the eviction of its key.
     pub keeps_entries: bool,
@@ -221,7 +221,7 @@ async fn clock(
     Ok(facts)
 }
 
-/// Fields of the record of the default mode. `None` if the user may not read them.
+/// Reads fields of the server record. `None` if the user may not read them.
 async fn fields<const N: usize>(
     connection: &mut PrimaryConnection,
     config: &Config,
@@ -243,7 +243,7 @@ async fn fields<const N: usize>(
     Ok(values.exactly().map(|all| all.map(text)))
 }
 
-/// Adds the record of the default mode.
+/// Adds the epoch, the configuration and the quarantine from the server record.
 async fn add_record(
     facts: &mut ServerFacts,
     connection: &mut PrimaryConnection,
@@ -293,7 +293,8 @@ async fn add_idempotency_records(
 ) -> Result<(), Cause> {
     let [all, unfinished] = ["records:expiry", "records:unfinished"]
         .map(|name| Key::internal(config.key_prefix(), name));
-    // The user of locks may not run `ZCARD`, and each refusal fills the `ACL LOG` of the server.
+    // Look for records with `ZREVRANGE` first. An ACL user for locks alone lacks `ZCARD`, and each denial adds to the
+    // `ACL LOG`.
     connection.requests().command(4).arg("ZREVRANGE").arg(all.as_bytes()).arg("0").arg("0");
     let Frame::Array(mut last) = connection.reply().await? else { return Ok(()) };
     facts.has_records = last.next().is_some();

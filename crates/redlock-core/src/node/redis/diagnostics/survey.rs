@@ -1,4 +1,5 @@
-//! Questions of the program `redlock`: the key prefixes on a server, whether it accepts writes, and the servers behind its address.
+//! Queries of the program `redlock`: the key prefixes on a server, whether it accepts writes, and the servers behind its
+//! address.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +21,8 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 /// The most shards of a cluster that are searched.
 const MAX_SHARDS: usize = 16;
 
-/// Each probe has two connections, so a balancer that picks one of two servers at random stays unnoticed once in 2^19 times.
+/// How often an address is probed, with two connections each. A load balancer that picks one of two servers at random then
+/// stays unnoticed once in 2^19 times.
 const PROBES: usize = 10;
 
 impl KeyReader {
@@ -73,7 +75,7 @@ impl KeyReader {
     ///
     /// Dropping the future closes the new connections.
     pub async fn has_several_servers(&self) -> bool {
-        // These addresses are found anew for each connection, and checked there.
+        // With a cluster or Sentinels, each connection looks up the primary and checks it by itself.
         if self.server.is_cluster() || !self.server.sentinels.is_empty() {
             return false;
         }

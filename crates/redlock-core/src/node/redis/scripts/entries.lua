@@ -1,5 +1,5 @@
--- Entries: copies of the locks in the record of the server, KEYS[1], which has no time to live. This text stands in
--- front of `with_entries.lua` and of `quarantine.lua`. `diagnostics/key_reader/entries.rs` reads the same stored format.
+-- Entries: copies of the locks in the server record, KEYS[1], which has no TTL. These functions are put in front of
+-- `with_entries.lua` and `quarantine.lua`. `diagnostics/key_reader/entries.rs` reads the same stored format.
 --
 -- The field `entries:<4 hexadecimal digits of the SHA-1 of the key>` has a line `<end in ms since 1970> <token> <key>`
 -- for each of its locks. A write drops the lines of its field that have ended, and `sweep.lua` drops the others.
@@ -10,7 +10,7 @@ local function field_of(key)
   return 'entries:' .. sub(sha1hex(key), 1, 4)
 end
 
--- The key as it stands in a line. Two plain searches cost much less than the replacement.
+-- Escapes newlines and `%` in a key. Most keys have neither, and two plain searches cost much less than `gsub`.
 local function name_of(key)
   if not (find(key, '\n', 1, true) or find(key, '%', 1, true)) then return key end
   return (string.gsub(key, '[\n%%]', {['\n'] = '%0A', ['%'] = '%25'}))
@@ -33,7 +33,7 @@ local function find_entry(lines, name, now)
   return token, left, other_lines
 end
 
--- Formatting a number is slow, and the locks of one call usually end together.
+-- A cache of formatted expiry times. Formatting a number is slow, and the locks of one call usually expire together.
 local formatted_ends = {}
 
 local function with_line(other_lines, ends, token, name)

@@ -1,13 +1,14 @@
--- Removes ended entries from the record, KEYS[1]. `entries.lua` has their format. This text stands in front of
--- `quarantine.lua`, whose `sweep` decides when a page is due.
+-- Removes expired entries (copies of locks) from the server record, KEYS[1]. `entries.lua` has their format. These
+-- functions are put in front of `quarantine.lua`, whose `sweep` decides when a page of fields is due.
 --
--- The fields are read by their names, because the user of locks may not scan a hash.
+-- The fields are read by their names, because the ACL user for locks has no permission for HSCAN.
 local PAGES, FIELDS_OF_PAGE = 64, 1024
 
 -- About the bytes that an empty field takes.
 local FIELD_BYTES = 64
 
--- `HDEL` is an optional permission. Redis 7 can be asked for it, which leaves no refusal in its `ACL LOG`.
+-- Deletes the fields if the user may run HDEL. Redis 7 is asked for that permission first, to keep denials out of its
+-- `ACL LOG`.
 local function delete_fields(fields)
   local is_known, is_allowed = pcall(function() return redis.acl_check_cmd('HDEL', KEYS[1], fields[1]) end)
   if is_known and not is_allowed then return 0 end

@@ -1,6 +1,6 @@
 -- The operations on locks of a server that has evicted keys. A lock is held if its key or its entry says so.
 --
--- KEYS  the record of the server, then the key of each lock
+-- KEYS  the server record, then the key of each lock
 -- ARGV  `one` for a single answer or `each` for an array, then a name in OPERATIONS, a token and a TTL for each lock. With
 --       an argument behind these, one MGET reads all keys, so no operation may set a key.
 --
@@ -27,15 +27,15 @@ end
 
 local function integer(value) return string.format('%.0f', value) end
 
--- Returns the token under the key, and the answer if the lock is not that of `token`. The entry counts even if the key
--- has the token, because a void vote may have set the key: `model --mutant M81`.
+-- Returns the key's value, and a refusal unless `token` holds the lock. Another holder's entry wins even if the key has
+-- `token`, because a vote that did not count may have set the key after an eviction (`model --mutant M81`).
 local function compare(i, token, entry, left)
   local key = KEYS[i + 1]
   -- MGET does not tell a missing key from one of another type.
   local holder = holders[i] or pcall('GET', key)
   if holder and holder ~= token then
     if type(holder) == 'table' then return nil, holder end
-    -- No token is longer.
+    -- Cut the value: a token has at most 128 bytes, and another program's value may be large.
     return holder, {sub(holder, 1, 129), call('PTTL', key)}
   end
   if entry and entry ~= token then return holder, {entry, left} end
@@ -47,10 +47,10 @@ end
 local OPERATIONS = {}
 
 function OPERATIONS.acquire(i, token, ttl, entry, left)
-  -- In a hand-off.
+  -- In a hand-off, the key that this call has released must be deleted before it can be set again.
   if released[1] then delete_released() end
   if entry then
-    -- An evicted key comes back, because waiting requests watch the key.
+    -- The lock is held. Restore its key if that was evicted, because waiting requests watch the key.
     pcall('SET', KEYS[i + 1], entry, 'NX', 'PX', integer(math.max(left, 1)))
     return false
   end
@@ -72,7 +72,7 @@ function OPERATIONS.extend(i, token, ttl, entry, left)
   return OPERATIONS.expire(i, token, integer(math.max(tonumber(ttl), left, call('PTTL', KEYS[i + 1]))), entry, left)
 end
 
--- Removes the key and the entry, each only if it has the token: `model --mutant M87`.
+-- Removes the key and the entry, each only if it has the token: the entry may be another holder's (`model --mutant M87`).
 function OPERATIONS.release(i, token, _, entry, left)
   local holder, refusal = compare(i, token, entry, left)
   if holder == token then released[#released + 1] = KEYS[i + 1] end

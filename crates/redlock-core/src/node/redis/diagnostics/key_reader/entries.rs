@@ -1,4 +1,4 @@
-//! Reads the entries of locks from the record of a server. `scripts/entries.lua` defines their format.
+//! Reads the entries of locks from the server record. `scripts/entries.lua` defines their format.
 
 use std::str;
 use std::time::Duration;
@@ -21,7 +21,8 @@ pub(super) struct Entry {
     pub(super) left: Duration,
 }
 
-/// Whether entries hold locks: with a notice, and during a quarantine that may have removed one.
+/// Whether the entries in the server record count as held locks. They do while it has an eviction notice, and during a
+/// quarantine, which may have removed the notice, until all entries are swept.
 pub(super) async fn entries_count(
     connection: &mut PrimaryConnection,
     record: &Key,
@@ -52,7 +53,7 @@ pub(super) fn field_of(key: &[u8]) -> u16 {
     u16::from_be_bytes([hash[0], hash[1]])
 }
 
-/// Returns the entries in some fields that have not ended.
+/// Returns the unexpired entries in these fields of the server record.
 pub(super) async fn read(
     connection: &mut PrimaryConnection,
     record: &Key,
