@@ -43,8 +43,7 @@ impl HeldLock {
             drop(validity);
             return Err(self.lost_error(reason));
         }
-        // Send nothing after the release: on a single server an extension is a reclaim, which would set the deleted key
-        // again.
+        // Send nothing after the release: a single server in quarantine would set the deleted key again.
         if validity.is_released() {
             return Err(LockError::released());
         }

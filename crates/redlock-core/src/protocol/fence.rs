@@ -22,9 +22,9 @@
 //!
 //! - *Granted.* A server that denied the lock may have raised its counter for B before A had the lock
 //!   (`model --mutant M52`, `model --mutant M53`).
-//! - *Raised to exactly the token.* Another attempt raised a counter that already is at the proposal or above it
-//!   (`model --mutant M23`, `model --mutant M29`). Answers for two numbers do not form one majority
-//!   (`model --mutant M28`).
+//! - *Raised to exactly the token.* If a counter already is at the proposal or above it, another attempt may have that
+//!   token or a larger one (`model --mutant M23`, `model --mutant M29`). The same can happen if raises to two different
+//!   numbers are counted as one majority (`model --mutant M28`).
 //! - *Lost nothing.* A stale copy has the id of the incarnation. Only the replication id reveals it, for votes
 //!   (`model --mutant M24`) and for counters that are read (`model --mutant M25`).
 //! - *Read after that.* An attempt that runs at the loss may complete its majority during the quarantine
