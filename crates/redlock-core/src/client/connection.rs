@@ -86,14 +86,16 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Whether a new connection gets a reply to `PING`, and ends at `HELLO`. A port that expects TLS answers neither.
+    /// Whether the server behaves like a proxy such as twemproxy: it answers `PING` on a new connection, and closes that
+    /// connection at `HELLO`. A port that expects TLS answers neither.
     async fn is_proxy(server: &CheckedServer) -> bool {
         let Ok(addresses) = addresses(server).await else { return false };
         let Ok(stream) = Stream::open(server, &addresses).await else { return false };
         let mut connection = Self::over(stream);
         connection.requests.command(1).arg("PING");
         match connection.reply().await {
-            // A server at its connection limit sends an error, and ends the connection too.
+            // A server at its connection limit also ends the connection, but sends an error first. It must not be mistaken
+            // for a proxy.
             Ok(Frame::Error(error)) if error_code(error) != "NOAUTH" => return false,
             Ok(_) => {}
             Err(_) => return false,
@@ -124,7 +126,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let requests = &mut self.requests;
         match login {
             None => {
-                // Without notifications, the older protocol does too. The crate `redis` reads its texts faster.
+                // Only notifications need RESP3. Otherwise use RESP2, whose strings the crate `redis` parses faster.
                 let protocol = if server.gets_notifications() { "3" } else { "2" };
                 requests.command(2).arg("HELLO").arg(protocol);
             }
@@ -199,7 +201,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.complete = self.scan.end(unread)?;
             if self.complete.is_some() {
                 if self.take_reply_to_login() {
-                    // Registers the timer of the next renewal.
+                    // Poll again, so that the timer of the next login renewal is registered.
                     return self.poll_reply(cx);
                 }
                 return Poll::Ready(Ok(()));
@@ -214,7 +216,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Takes the complete reply if it is the one to a renewed login, for which no caller waits.
+    /// Consumes the next reply if it answers the `AUTH` of a login renewal, for which no caller waits. Returns whether it
+    /// did.
     fn take_reply_to_login(&mut self) -> bool {
         let Some(mut renewal) = self.renewal.take_if(|renewal| renewal.awaits(self.answered))
         else {
@@ -276,7 +279,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Grows the buffer by what has arrived, and not by the announced length, which may be wrong.
+    /// Makes room in `input` for the next read. The buffer doubles only when it is full, and never grows to the length that
+    /// a reply announces, because that length may be wrong.
     fn make_room(&mut self) {
         if self.begin == self.end {
             (self.begin, self.end) = (0, 0);

@@ -75,7 +75,7 @@ impl Cause {
                 "; another node of the cluster owns the slot of the key, and only a redis+cluster:// URL finds that node",
             ),
             "ASK" => (Kind::Migrating, MIGRATING),
-            // Scripts use this code too.
+            // Our scripts return `TRYAGAIN` too, so the code alone does not show a migration.
             "TRYAGAIN" if details.contains("slot") => (Kind::Migrating, MIGRATING),
             "CLUSTERDOWN" => (
                 Kind::Other,
@@ -186,7 +186,8 @@ impl Cause {
     }
 }
 
-/// The reason for a server that runs in cluster mode. It has neither the user nor the password.
+/// The error message for a server that runs in cluster mode but was not configured as a cluster. It suggests the right URL,
+/// without the user and the password.
 pub(crate) fn wrong_url(server: &CheckedServer) -> String {
     let scheme = if server.tls.is_some() { "rediss" } else { "redis" };
     let (address, same) = match &server.endpoint {
@@ -209,7 +210,7 @@ fn explain(error: &TlsError) -> Option<(&'static str, &'static str)> {
     use AlertDescription as Alert;
     use CertificateError as Certificate;
     Some(match error {
-        // A wrong signature comes from another authority with the same name.
+        // `BadSignature` means that the issuer only has the same name as a trusted authority.
         TlsError::InvalidCertificate(Certificate::UnknownIssuer | Certificate::BadSignature) => (
             "the certificate of the server is signed by an unknown authority",
             "set tls_ca_file, or ca in a URL",

@@ -50,7 +50,7 @@ impl LoginRenewal {
                     requests.command(3).arg("AUTH").arg(login.user()).arg(&*login.password);
                     self.step = Step::Sent { reply, next: login.renewal };
                 }
-                // Polled once more, which registers the timer.
+                // The loop then polls the retry that `failed` sets up, which registers its timer.
                 Poll::Ready(Err(cause)) => self.failed(&cause),
             }
         }

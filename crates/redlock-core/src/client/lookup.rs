@@ -1,13 +1,13 @@
 //! Lookups of host names.
 //!
-//! The resolver of a machine can take many seconds, because it waits for each name server that is down. So a lookup has
-//! a thread of its own, and goes on when its caller gives up. The next connection to the same name gets the result.
+//! The resolver of a machine can take many seconds, because it waits for each name server that is down. So a lookup has a
+//! thread of its own, and goes on when its caller gives up. The next connection to the same name gets the result.
 //!
-//! All connections of the process share each result for a second, so that an outage of a server does not flood the
-//! resolver. That does not delay the check of the primary, which counts from the start of the lookup that it uses.
+//! All connections of the process share each result for a second, so that an outage of a server does not flood the resolver.
+//! Sharing does not delay the detection of a failover, because `PrimaryCheck` dates a result from the start of its lookup.
 //!
-//! While the resolver gives no answer, a connection uses the addresses from the last answer. Every new answer replaces
-//! these addresses, even the answer that the name does not exist.
+//! While the resolver gives no answer, a connection uses the addresses from the last answer. Every new answer replaces these
+//! addresses, even the answer that the name does not exist.
 
 mod last_known;
 mod shared;
@@ -37,10 +37,11 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Records the run of the server at the end of the route, or refuses it.
+    /// Records the run id of the server that this route has reached. At a last known address, fails unless the run id is the
+    /// recorded one.
     ///
-    /// Another server may have got a last known address, and would grant locks that others hold. So only the run that
-    /// the name has led to is accepted there, as if the connection to it had never broken.
+    /// While the resolver is silent, the address may have passed to another server, which would grant locks that others
+    /// hold. An unchanged run id proves that it is the same server process.
     pub(crate) fn reached(&self, run_id: Option<&Arc<str>>) -> Result<(), Cause> {
         let Some(name) = &self.name else { return Ok(()) };
         if !self.is_last_known {
@@ -72,7 +73,7 @@ pub(crate) fn blame_resolver(server: &CheckedServer, cause: Cause) -> Cause {
     }
 }
 
-/// Returns the addresses of a server. None for a server without a host name, or behind a pool.
+/// Returns the addresses of a server. Empty for a server without a host name, or behind a pool.
 pub(crate) async fn addresses(server: &CheckedServer) -> Result<Vec<SocketAddr>, Cause> {
     Ok(route(server).await?.addresses)
 }

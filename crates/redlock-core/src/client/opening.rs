@@ -37,7 +37,8 @@ impl OpenedStream {
     }
 }
 
-/// The time for a new connection. Sentinels, the resolver and a credentials provider have their own.
+/// The time budget for opening one connection. Waits for Sentinels, the resolver and a credentials provider don't count,
+/// because they have their own deadlines.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectTime {
     whole: Duration,

@@ -10,7 +10,8 @@ use bb8_redis::redis::{Value, cmd};
 use crate::config::{CheckedServer, ServerPool};
 use crate::tasks::reporter;
 
-/// Finds the database of the locks, and tells the pool. Fails if it contradicts the one that is set.
+/// Finds out which database the connection will use for locks, and stores it in `pool`. Fails if it contradicts the database
+/// that is set on the `Server`.
 pub(crate) async fn settle(
     connection: &mut MultiplexedConnection,
     server: &CheckedServer,
@@ -18,13 +19,14 @@ pub(crate) async fn settle(
 ) -> io::Result<()> {
     let in_url = u32::try_from(connection.get_db()).map_err(io::Error::other)?;
     let set = server.database;
-    // The login selects a database above 0.
+    // If the URL and the `Server` agree on a database above 0, there is no need to ask: our login sends `SELECT` for it.
     let selected = if set > 0 && set == in_url { Some(set) } else { ask(connection, pool).await? };
     let database = match selected {
         _ if pool.chooses_database() => selected.unwrap_or(in_url),
         Some(selected) if selected == set => set,
         None if in_url == 0 => set,
-        // Processes of version 0.2.0 with these settings lock in the selected database, so the locks stay there.
+        // The pool's customizer has selected another database than the configured one. Version 0.2.0 locks in the selected
+        // one, so we do too, to exclude its processes.
         Some(selected) if in_url == set => {
             if pool.is_first_with_wrong_name() {
                 reporter::warn!(

@@ -21,10 +21,12 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::pool_database;
 use crate::config::{CheckedServer, ServerPool};
 
-/// The time between two checks of an idle connection. The crate `redis` reports a closed one only to commands.
+/// The interval at which an idle connection sends `PING`. The crate `redis` reports a closed connection only when a command
+/// fails.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The lanes have their own deadlines. This one ends an idle connection whose server has disappeared.
+/// The response timeout given to the crate `redis`. It ends an idle connection whose server no longer answers `PING`. Lock
+/// commands have their own deadlines.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(60);
 
 type Replies = RedisResult<Vec<Value>>;
@@ -37,11 +39,11 @@ enum Sent {
 
 pub(crate) struct PoolStream {
     connection: MultiplexedConnection,
-    /// The next flush sends them.
+    /// Commands that were written to the stream. The next flush sends them.
     written: Pipeline,
     /// The oldest first.
     sent: VecDeque<Sent>,
-    /// The only command that was sent is a check, and no caller waits for the reply.
+    /// The only command in `sent` is the `PING` of an idle connection, whose reply is discarded.
     is_check: bool,
     next_check: Pin<Box<Sleep>>,
     replies: Vec<u8>,
@@ -74,7 +76,8 @@ impl PoolStream {
         self.poll_sent(cx);
     }
 
-    /// Polls all in order, because the connection sends them when they are polled.
+    /// Polls the futures in `sent`, oldest first. Each sends its commands when it is first polled, so this keeps the
+    /// commands in order.
     fn poll_sent(&mut self, cx: &mut Context<'_>) {
         for sent in &mut self.sent {
             if let Sent::Waiting(waiting) = sent
@@ -150,7 +153,7 @@ impl AsyncWrite for PoolStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.written.is_empty() {
             if take(&mut self.is_check) {
-                // The crate `redis` drops the late reply.
+                // Abandon the idle `PING`. The crate `redis` discards its reply.
                 self.sent.clear();
             }
             let written = take(&mut self.written);
@@ -239,7 +242,7 @@ fn length(to: &mut Vec<u8>, kind: u8, length: usize) {
     line(to, kind, Buffer::new().format(length).as_bytes());
 }
 
-/// Formatting macros would cost more than the rest of a short reply.
+/// Appends one line of RESP. It avoids `write!`, which would cost more than the rest of a short reply.
 fn line(to: &mut Vec<u8>, kind: u8, text: &[u8]) {
     to.push(kind);
     to.extend_from_slice(text);

@@ -18,7 +18,8 @@ use crate::config::{CheckedServer, Endpoint, Login};
 /// The largest number of addresses of one host name that are compared.
 pub(super) const MAX_ADDRESSES: usize = 4;
 
-/// Connections to a host name with one address, which may belong to a load balancer.
+/// The number of probes to a host with a single address. The address may belong to a load balancer, so that each connection
+/// can reach a different server.
 const TRIES: usize = 2;
 
 /// The deadline for asking the server at one address.
@@ -34,7 +35,7 @@ impl Probes {
         self.0.lock().iter().cloned().collect()
     }
 
-    /// Asks the servers behind further connections to the same address.
+    /// Opens extra connections to `server` and records their run ids, to find out whether several servers share its address.
     pub(crate) async fn ask_behind(&self, server: &CheckedServer, login: Option<&Login>) {
         let Ok(Route { addresses, .. }) = route(server).await else { return };
         let tried = match addresses.len() {
@@ -46,8 +47,8 @@ impl Probes {
 
     /// Asks the servers at the other addresses in the next answer of the resolver.
     ///
-    /// A name may lead to several servers in turn, with one address in each answer. Only another lookup shows that. Call this
-    /// after a server has answered, so that an outage causes no lookups.
+    /// A name may resolve to several servers in turn, with one address in each answer. Only another lookup shows that. Call
+    /// this after a server has answered, so that an outage causes no lookups.
     pub(crate) async fn ask_in_turn(
         &self,
         server: &CheckedServer,

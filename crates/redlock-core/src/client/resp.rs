@@ -5,10 +5,11 @@
 
 use std::fmt;
 
-/// The longest reply. The value of another program under a key may be long.
+/// The maximum length of a reply in bytes. It is generous, because another program may have stored a long value under the
+/// key of a lock.
 pub(crate) const MAX_REPLY: usize = 16 << 20;
 
-/// The longest reply with stored data. Redis stores strings of up to 512 MiB.
+/// The maximum length of a reply after `allow_long_replies`. Redis stores strings of up to 512 MiB.
 const MAX_LONG_REPLY: usize = 1 << 30;
 
 /// The longest line of a reply: a header, a status or an error.
@@ -53,7 +54,8 @@ impl Requests {
     fn header(&mut self, kind: u8, number: usize) {
         let digit = |number: usize| b'0' + (number % 10) as u8;
         match number {
-            // Most of them. One call each, because there are up to twenty for each lock.
+            // Fast paths: most numbers have one or two digits, and a lock needs up to twenty headers, so each is appended in
+            // one call.
             0..10 => self.bytes.extend_from_slice(&[kind, digit(number), b'\r', b'\n']),
             10..100 => {
                 let line = [kind, digit(number / 10), digit(number), b'\r', b'\n'];
@@ -139,7 +141,7 @@ impl fmt::Display for Malformed {
 #[derive(Debug)]
 pub(crate) struct Scan {
     at: usize,
-    /// Frames without an end so far.
+    /// The number of frames that still have to arrive before the reply is complete.
     missing: usize,
     /// The longest reply.
     limit: usize,
@@ -329,7 +331,8 @@ impl<'b> Frame<'b> {
     }
 }
 
-/// Reads the first frame if it is one of the usual answers to a lock and a release, and returns the rest.
+/// The fast path for the usual replies to a lock and a release: `+OK` and one-digit integers. Returns the frame and the
+/// remaining bytes, or `None` for any other reply.
 #[inline]
 fn short(bytes: &[u8]) -> Option<(Frame<'_>, &[u8])> {
     match bytes {

@@ -48,8 +48,10 @@ impl ServerInfo {
         self.field("run_id").map(Arc::from)
     }
 
-    /// An id that is certain to change when client ids begin again. `None` for a server that hides its replication id,
-    /// because its run id may belong to a database behind a proxy, and never change.
+    /// A string that changes whenever the server may reuse the numbers of `CLIENT ID`, as after a restart. It consists of
+    /// the run id and the replication id.
+    ///
+    /// `None` if the server hides its replication id. It may then be a database behind a proxy, whose run id never changes.
     pub(crate) fn scope_of_client_ids(&self) -> Option<Arc<str>> {
         let is_random = |id: &&str| id.len() == RANDOM_ID_LENGTH && id.bytes().any(|c| c != b'0');
         let replication_id = self.field("master_replid").filter(is_random)?;

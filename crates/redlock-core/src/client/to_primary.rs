@@ -61,7 +61,8 @@ impl Client {
         Ok(connection)
     }
 
-    /// Finds the primary, and opens a stream to it. The caller has to pass the run id of the server to the route.
+    /// Finds the primary, and opens a stream to it. After the login, the caller must pass the server's run id to
+    /// `Route::reached`, which refuses a different server at a last known address.
     pub(crate) async fn begin(&self, deadline: Duration) -> Result<Connecting, Cause> {
         // Boxed, because the futures are large.
         let (mut check, owner) = match (&self.cluster, &self.server.endpoint) {
@@ -101,7 +102,8 @@ impl Client {
 }
 
 impl Connecting {
-    /// Takes a connection that a pool has logged in as it is, so that its server needs no `HELLO`.
+    /// Skips the login, for a connection that a pool has already logged in. Its server then does not have to support
+    /// `HELLO`.
     pub(super) fn without_login(self) -> PrimaryConnection {
         PrimaryConnection { connection: Connection::over(self.opened.stream), check: None }
     }
@@ -124,7 +126,7 @@ impl Connecting {
 }
 
 impl PrimaryConnection {
-    /// The epoch of the failover after which Sentinels or a cluster name the server.
+    /// The epoch of the failover that made this server the primary. `None` without Sentinels or a cluster.
     pub(crate) fn failover(&self) -> Option<u64> {
         Some(self.check.as_ref()?.primary()?.failover)
     }
@@ -134,7 +136,7 @@ impl PrimaryConnection {
         self.check.is_some()
     }
 
-    /// The address of the server if only a host name leads to it.
+    /// The IP address of the server, if failovers are detected through its host name.
     pub(crate) fn address_of_name(&self) -> Option<IpAddr> {
         self.check.as_ref()?.address_of_name()
     }
@@ -166,7 +168,8 @@ impl PrimaryConnection {
     /// Sends the requests. Ready when a complete reply can be [taken](Self::take_reply).
     pub(crate) fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let received = self.connection.poll_reply(cx)?;
-        // After the reply was read, because it counts only if the server was the primary until now.
+        // Check the primary after reading, not before: a reply is valid only if its server was still the primary when the
+        // reply was read.
         if let Some(check) = &mut self.check {
             ready!(check.poll(cx))?;
         }

@@ -1,4 +1,4 @@
-//! The host names of each server, and the run of the server that each name has led to.
+//! The host names of each server, and the run id of the server process that was last reached through each name.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use super::shared::last_addresses;
 /// The largest number of names. Beyond it, the one that was unused for longest is forgotten.
 const MAX_NAMES: usize = 1_024;
 
-/// All connections of the process share it. The name that was unused for longest is the first.
+/// The host names that the connections of this process have used, least recently used first.
 static KNOWN: Mutex<VecDeque<Known>> = Mutex::new(VecDeque::new());
 
 /// The host name of a server.
@@ -19,7 +19,7 @@ static KNOWN: Mutex<VecDeque<Known>> = Mutex::new(VecDeque::new());
 pub(crate) struct Name {
     /// The server as reports name it.
     server: String,
-    /// As the resolver gets it.
+    /// The host name in the form that is passed to the resolver.
     pub(super) host: String,
 }
 
@@ -57,19 +57,21 @@ impl Name {
         self.with(|known| known.has_answer = true);
     }
 
-    /// Keeps the run id of the server that an answer has led to.
+    /// Remembers the run id of the server that was reached at a freshly resolved address.
     pub(super) fn note_run(&self, run_id: Option<&Arc<str>>) {
         self.with(|known| known.run_id = run_id.cloned());
     }
 
-    /// The addresses of the last answer, if it had any. The first connection to a server has none, even if another server
-    /// has the same host: only a known run is accepted at such an address.
+    /// The addresses from the resolver's last answer, as a fallback while it is silent.
+    ///
+    /// `None` if the name has never resolved for this server, even if it has for another server on the same host. A fallback
+    /// address is accepted only with a known run id, and there is none yet.
     pub(super) fn addresses(&self) -> Option<Vec<SocketAddr>> {
         let has_answer = self.with(|known| known.has_answer)?;
         Some(last_addresses(&self.host)).filter(|addresses| has_answer && !addresses.is_empty())
     }
 
-    /// The last run that an answer has led to.
+    /// The run id of the server that was last reached at a freshly resolved address.
     pub(crate) fn run_id(&self) -> Option<Arc<str>> {
         self.with(|known| known.run_id.clone()).flatten()
     }

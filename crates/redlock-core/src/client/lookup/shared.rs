@@ -27,33 +27,34 @@ const RESULT_LIFETIME: Duration = Duration::from_secs(30);
 /// The largest number of names. Beyond it, the one with the oldest lookup is forgotten.
 const MAX_HOSTS: usize = 1_024;
 
-/// The name with the oldest lookup is the first.
+/// The lookup state of each host name, ordered by the start of its latest lookup, oldest first.
 static HOSTS: Mutex<VecDeque<Host>> = Mutex::new(VecDeque::new());
 
 #[derive(Debug)]
 struct Host {
     name: String,
     latest: Lookup,
-    /// Of the last lookup that has ended.
+    /// The result of the last lookup that has ended.
     result: Option<Kept>,
-    /// Of the last answer. Empty if the name does not exist.
+    /// The addresses from the resolver's last answer. Empty if the name does not exist.
     addresses: Vec<SocketAddr>,
 }
 
 #[derive(Debug)]
 struct Kept {
     resolution: Resolution,
-    /// When its time of [`REUSE`] began.
+    /// New connections use the result for [`REUSE`] from this moment.
     since: Moment,
-    /// It came so late that its callers may have given up, and no connection has taken it since.
+    /// The result came so late that its callers may have given up, and no connection has taken it since.
     is_late: bool,
 }
 
-/// One question to the resolver.
+/// One query to the resolver.
 #[derive(Clone, Debug)]
 pub(super) struct Lookup {
     pub(super) began: Moment,
-    /// A child process has no thread that ends the lookup of its parent.
+    /// The id of the process that began the lookup. A forked child lacks the thread of the lookup, so it must not wait for
+    /// the result.
     process: u32,
     result: watch::Receiver<Option<Resolution>>,
 }
@@ -102,7 +103,7 @@ pub(super) fn last_addresses(name: &str) -> Vec<SocketAddr> {
     with(name, |host| host.addresses.clone()).unwrap_or_default()
 }
 
-/// The same without ports, in the spelling of the peer of a connection.
+/// The IPs of [`last_addresses`] in canonical form, for comparison with the peer of a connection.
 pub(super) fn last_ips(name: &str) -> Vec<IpAddr> {
     last_addresses(name).iter().map(|address| address.ip().to_canonical()).collect()
 }
@@ -121,7 +122,8 @@ impl Host {
             self.addresses = resolution.addresses.clone().unwrap_or_default();
         }
         let since = system_now();
-        // With a last known address, nothing is lost by asking again.
+        // A late result is saved for the next connection, unless the resolver gave no answer and a last known address
+        // exists. That connection can use the address, and ask again.
         let is_news = !resolution.is_missing || self.addresses.is_empty();
         let is_late = is_news && since.since(began) >= KNOWN_NAME_WAIT;
         self.result = Some(Kept { resolution, since, is_late });
@@ -144,13 +146,13 @@ impl Lookup {
     }
 
     fn is_running(&self) -> bool {
-        // An error means that the thread has ended.
+        // `has_changed` fails once the thread of the lookup has ended and dropped its sender.
         self.process == process::id()
             && self.result.borrow().is_none()
             && self.result.has_changed().is_ok()
     }
 
-    /// Returns the result, unless the lookup takes longer than a caller with a known address waits.
+    /// Waits for the result until [`KNOWN_NAME_WAIT`] after the start of the lookup.
     pub(super) async fn briefly(&mut self) -> Option<Resolution> {
         self.within(KNOWN_NAME_WAIT.saturating_sub(system_now().since(self.began))).await
     }
@@ -174,9 +176,11 @@ fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     Ok((host, 0).to_socket_addrs()?.collect())
 }
 
-/// Whether a lookup failed because no name server answered. An unknown error counts as the answer of one.
+/// Whether a lookup failed because no name server answered. Any unrecognized error counts as the answer that the name does
+/// not exist.
 fn is_no_answer(error: &io::Error) -> bool {
-    /// `WSATRY_AGAIN`. On Windows, answers have an error code as well.
+    /// `WSATRY_AGAIN`. On Windows, "no such host" has an OS error code too, so only this code means that no name server
+    /// answered.
     const TRY_AGAIN: i32 = 11_002;
     // The standard library has only the message of `EAI_AGAIN`, in the wording of glibc and the BSDs, or of musl.
     let text = error.to_string();

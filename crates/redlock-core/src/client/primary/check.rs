@@ -1,4 +1,4 @@
-//! Ends a connection that may lead to a previous primary.
+//! Ends a connection whose server may no longer be the primary.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -14,21 +14,23 @@ use crate::cause::{Cause, CauseKind};
 use crate::clock::{Moment, system_now};
 use crate::config::LEAVING_TIME;
 
-/// The time from one question of a source to the next. A single question without an answer does not end a connection.
+/// The interval at which the [`Source`] is asked who the primary is. It is short enough that one unanswered query does not
+/// end a connection.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long after the start of a lookup the replies of a server behind a host name count.
+/// How long a DNS lookup confirms that a host name still resolves to the connected server, counted from the start of the
+/// lookup. After that, replies wait for the next lookup.
 const LOOKUP_LIFETIME: Duration = Duration::from_secs(2);
 
-/// The check of one connection.
+/// Checks continuously that the server of one connection is still the primary.
 pub(in crate::client) struct PrimaryCheck {
     source: Source,
     confirmed: Arc<Confirmed>,
-    /// The questions of the source, until it reports that the primary has moved.
+    /// The future that keeps querying `source`. It is replaced by `Err` once the primary has moved.
     watching: Result<Pin<Box<dyn Future<Output = Cause> + Send>>, Cause>,
 }
 
-/// The third party, and what it has said when the connection was opened.
+/// Who says which server is the primary, with the answer given when the connection was opened.
 #[derive(Debug)]
 pub(super) enum Source {
     Sentinels(Primary),
@@ -83,7 +85,7 @@ impl PrimaryCheck {
         }
     }
 
-    /// The address to which a host name has led.
+    /// The address to which the host name resolved, if the source is a host name.
     pub(in crate::client) const fn address_of_name(&self) -> Option<IpAddr> {
         match self.source {
             Source::HostName(address) => Some(address),
@@ -97,11 +99,12 @@ impl PrimaryCheck {
         cause.reworded(format!("{cause} ({} name the address {primary})", self.source))
     }
 
-    /// Ready if a reply that has arrived by now counts. Fails if the connection must not be used any longer. Call it after
-    /// the reply has arrived, because the process may have been suspended in between.
+    /// Ready if the server was recently confirmed as the primary, so that its replies can be trusted. Fails if the
+    /// connection must not be used any longer. Call it after a reply has arrived, because the process may have been
+    /// suspended in between.
     ///
-    /// Without a recent confirmation, a connection by Sentinels or to a cluster ends. Behind a host name its replies only
-    /// wait for the next lookup, because an outage of the resolver must not end connections.
+    /// Without a recent confirmation, a connection that relies on Sentinels or a cluster ends. Behind a host name its
+    /// replies only wait for the next lookup, because an outage of the resolver must not end connections.
     pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;
         if let Poll::Ready(moved) = watching.as_mut().poll(cx) {
@@ -123,7 +126,8 @@ impl PrimaryCheck {
     }
 }
 
-/// Runs a step of connecting, and keeps asking the source meanwhile. The step can take longer than a confirmation lasts.
+/// Runs one `step` of connecting, and polls `check` meanwhile. Otherwise the confirmation of the primary could expire during
+/// a slow step.
 pub(in crate::client) async fn while_checking<T>(
     check: &mut Option<PrimaryCheck>,
     step: impl Future<Output = Result<T, Cause>>,
@@ -138,8 +142,10 @@ pub(in crate::client) async fn while_checking<T>(
     .await
 }
 
-/// The kind for a source without a majority, of which `asked` servers were asked. The kind of their `failures` is kept if it says
-/// more than `otherwise`: the resolver is slow, or half of the servers or more fail for one reason that is not an outage.
+/// Chooses the `CauseKind` to report when no majority of the `asked` Sentinels or cluster nodes names a primary.
+///
+/// The kind of one of the `failures` is used if it is more telling than `otherwise`: the resolver is slow, or at least half
+/// of the servers fail for one reason that is not an outage.
 pub(super) fn kind_without_majority<'a>(
     failures: impl Iterator<Item = &'a Cause> + Clone,
     asked: usize,

@@ -58,7 +58,7 @@ struct Sentinels {
 
 struct Sentinel {
     server: CheckedServer,
-    /// Kept for the next question.
+    /// Kept for the next query.
     connection: Option<Connection>,
 }
 
@@ -98,7 +98,7 @@ impl Sentinels {
             let sent_at = system_now();
             let has_moved = |answers: &Answers| match answers.majority() {
                 Some(now) if *now == current => {
-                    // At once, because a Sentinel that is down answers late.
+                    // Confirm as soon as a majority agrees, because `ask` goes on waiting for Sentinels that are down.
                     confirmed.renew(sent_at);
                     false
                 }
@@ -133,7 +133,8 @@ impl Sentinel {
         let answer = answer.await;
         answer.map_err(|cause| {
             let address = self.server.address();
-            // The usual hints are about the login in front of the hosts, which is that of the primary.
+            // Replace the usual advice for a failed login. It points to `user:password@` in the URL, which is the login of
+            // the primary and not of the Sentinels.
             let problem = match cause.kind {
                 CauseKind::MissingLogin => "it needs a password",
                 CauseKind::WrongLogin => "it rejects the user or the password",
@@ -148,7 +149,8 @@ impl Sentinel {
         mut connection: Connection,
         name: &str,
     ) -> Result<Option<Primary>, Cause> {
-        // During a failover, the first command still has the previous address.
+        // `SENTINEL MASTER` gives the epoch. During a failover it still reports the previous address, so the address comes
+        // from the second command.
         for command in ["MASTER", "GET-MASTER-ADDR-BY-NAME"] {
             connection.requests().command(3).arg("SENTINEL").arg(command).arg(name);
         }
@@ -160,8 +162,8 @@ impl Sentinel {
     }
 }
 
-/// A name is looked up within the same time, because the others must be asked again soon. The lookup goes on, and
-/// the next question uses its result.
+/// Connects to a Sentinel within [`CONNECT_DEADLINE`], including the DNS lookup, so that it can't delay the next query to
+/// the other Sentinels for long. A slow lookup continues in the background, and the next query uses its result.
 async fn connect(sentinel: &CheckedServer) -> Result<Connection, Cause> {
     let connecting = async {
         let login = sentinel.login().await.map_err(Cause::other)?;
@@ -219,7 +221,7 @@ fn decode_address(reply: Frame<'_>) -> Result<Option<(String, u16)>, Cause> {
     Err(Cause::other("its answer is not an address"))
 }
 
-/// The answers of the Sentinels to one question.
+/// The answers of the Sentinels to one query.
 #[derive(Debug, Default)]
 struct Answers {
     asked: usize,

@@ -27,10 +27,12 @@ use crate::tasks::reporter;
 /// The most calls in the queue, and the most that one connection has not answered.
 pub(super) const MAX_CALLS: usize = 1024;
 
-/// For how long after the start of an attempt to connect calls wait for it. The attempt itself goes on.
+/// How long calls wait for a new connection, counted from the start of the attempt to connect. They then fail, but the
+/// attempt continues.
 pub(super) const CONNECT_WAIT: Duration = MAX_CONNECT_DEADLINE;
 
-/// The same if there is an expired connection. Calls then use it, so that an outage of the resolver does not stop them.
+/// How long calls wait for the replacement of an expired connection. They then use the expired one, so that an outage of the
+/// resolver does not stop them.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The shortest time between the starts of two attempts to connect.
@@ -39,24 +41,27 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long before a connection expires its replacement begins.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(1);
 
-/// The time from a failed replacement to the next one. A connection to the wrong server is kept for as long.
+/// The pause after a failed attempt to replace a connection. A connection whose server says that it is not the primary is
+/// also kept until it has this age, which limits reconnects.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A connection that has owed a reply for this long gets no more calls. Its server may have died without closing it.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 
-/// The time between two looks at the clock while a call is held, and otherwise.
+/// The intervals at which the driver checks its deadlines: the first while a call waits in `Driver::held`, the second
+/// otherwise.
 const TICKS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 
-/// The time of the first call since the task last ran.
+/// When the first call arrived since the driver last ran. The driver clears it, so an old value shows that the driver has
+/// stalled.
 pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
 
-/// `None` if the call was for another connection.
+/// The result of a call. `Ok(None)` if it was not sent, because `Call::only` names a connection that has been replaced.
 pub(super) type Answer = Result<Option<(LineId, Reply)>, CallError>;
 
 type ReplySender = oneshot::Sender<Answer>;
 
-/// The number of connections so far. It belongs to no task, because a task may be replaced.
+/// The next `LineId`. The counter is global, so that ids stay unique when a driver is replaced.
 static LINES: AtomicU64 = AtomicU64::new(0);
 
 pub(super) struct Call {
@@ -84,7 +89,7 @@ struct Line {
     id: LineId,
     connection: PrimaryConnection,
     awaited: VecDeque<ReplySender>,
-    /// The time of the last reply, or of the first call after it.
+    /// When the server's current silence began: at its last reply, or at the call that ended an idle period.
     heard_at: Instant,
     opened_at: Instant,
     /// From this time, calls wait for a new connection.
@@ -108,7 +113,7 @@ impl Driver {
 
     /// Runs until no call can arrive and none is waiting, or until the owner of the task aborts it.
     pub(super) async fn run(mut self, waiting_since: WaitingSince) {
-        // One timer for all turns, because a new one takes a mutex of the runtime twice.
+        // Reuse one timer for all iterations, because a new one locks a mutex of the runtime twice.
         let mut tick = pin!(sleep(TICKS.1));
         while !self.queue.is_closed() || self.has_calls() {
             let due = Instant::now() + if self.held.is_some() { TICKS.0 } else { TICKS.1 };
@@ -146,7 +151,8 @@ impl Driver {
     fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut has_news = false;
         self.retired.retain_mut(|line| line.receive(cx, |_| {}).is_ok());
-        // An idle connection of a pool would send `PING`, for which the user may lack the permission.
+        // Don't poll an idle connection of a pool. Polling would make it send `PING`, for which the Redis user may lack the
+        // permission.
         let is_polled = |line: &Line| !line.awaited.is_empty() || !self.route.server().has_pool();
         if let Some(mut line) = self.current.take_if(|line| is_polled(line)) {
             let mut hint = Hint::None;
@@ -175,7 +181,8 @@ impl Driver {
         if has_news { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Keeps the current connection for as long as the hint of its server allows.
+    /// Puts `line` back as the current connection, unless its server has redirected us. If the server is not a working
+    /// primary, the connection expires, provided that it is [`RETRY_AFTER`] old.
     fn keep(&mut self, mut line: Line, hint: Hint) {
         match hint {
             Hint::Redirect(_) => {
@@ -193,7 +200,8 @@ impl Driver {
     fn connect_if_due(&mut self) {
         let is_needed = self.held.is_some();
         let is_due = match &self.current {
-            // The connections of a pool expire so soon that only a call replaces them.
+            // Replace a connection shortly before it expires. Those of a pool live only seconds, so they are replaced only
+            // when a call is waiting.
             Some(line) => {
                 line.expires_within(REPLACEMENT_LEAD)
                     && (is_needed || !self.route.server().has_pool())
@@ -234,7 +242,8 @@ impl Driver {
                 self.retired.extend(current.replace(line));
             }
             (Err(error), Some(old)) => {
-                // An attempt that ends late, as after the process was suspended, gives the old connection no more time.
+                // Keep the old connection until the next try. The `min` keeps an attempt that ends late, as after a
+                // suspension of the process, from prolonging its life further.
                 old.expires_at =
                     Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + REPLACEMENT_LEAD);
                 if !std::mem::replace(&mut old.has_warned, true) {

@@ -1,7 +1,7 @@
 //! A connection that concurrent callers share. The idempotency records of `tower-redlock` use it.
 //!
 //! Callers put their commands into a bounded queue. One task, the [`driver`], sends them and replaces the connection, and
-//! [`route`] decides where the next connection leads.
+//! [`route`] decides which server to connect to next.
 
 mod command;
 mod driver;
@@ -30,13 +30,15 @@ use crate::config::{CheckedServer, Config, ConfigError, Server};
 /// The deadline for a reply. It is long, because a caller has to learn the result of a late write.
 const REPLY_WAIT: Duration = Duration::from_secs(120);
 
-/// A task that has ignored a call for this long is replaced. Its runtime may exist and no longer run.
+/// A driver task that has not run for this long after a call is replaced. Its runtime may still exist without being driven,
+/// as between two calls of `block_on`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The longest life of a connection that may lead to a proxy. It is half of the default `max_ttl`.
+/// The upper limit for the lifetime of a connection that may go through a proxy, where only reconnecting reveals a failover.
+/// It is half of the default `max_ttl`.
 const MAX_AGE: Duration = Duration::from_secs(15);
 
-/// The shortest one, which leaves time to open the next connection.
+/// The lower limit for the lifetime of a connection. It leaves time to open the next one.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// A connection to one server, which is opened at the first call. Dropping it ends its task.
@@ -44,7 +46,8 @@ const MIN_AGE: Duration = Duration::from_secs(2);
 /// Only for `tower-redlock`. It is no part of the documented API.
 pub struct SharedConnection {
     server: CheckedServer,
-    /// The life of a connection that shows no failover. It has to end before the quarantine of a new primary does.
+    /// The lifetime of a connection that may miss a failover, as behind a proxy. It has to be replaced before the new
+    /// primary ends its quarantine and grants locks.
     age: Duration,
     task: Mutex<Option<Task>>,
 }
@@ -52,11 +55,11 @@ pub struct SharedConnection {
 struct Task {
     calls: mpsc::Sender<Call>,
     waiting_since: WaitingSince,
-    /// Also has earlier tasks, until they have passed on their last replies.
+    /// Owns the current driver task, and replaced ones until they have delivered their last replies.
     owner: JoinSet<()>,
 }
 
-/// Tells the connections of a [`SharedConnection`] apart, because the next one may lead to another server.
+/// Tells the connections of a [`SharedConnection`] apart, because the next one may reach another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LineId(u64);
 
@@ -141,7 +144,7 @@ impl SharedConnection {
         Self { server, age, task: Mutex::default() }
     }
 
-    /// Prepares another connection to the same server. In a cluster, it leads to the owner of this key's hash tag.
+    /// Prepares another connection to the same server. In a cluster, it connects to the owner of this key's hash tag.
     #[must_use]
     pub fn for_key(&self, key: &str) -> Self {
         Self::new(self.server.for_key(key), self.age)

@@ -1,4 +1,4 @@
-//! Where the next connection of a shared connection leads.
+//! Chooses the server to which a `SharedConnection` connects next.
 //!
 //! Usually that is the primary, as the client finds it for any other connection. A cluster can't be asked for it if the URL
 //! names a single server, or if the user may not run `CLUSTER NODES`. The route then follows the `MOVED` of a seed.
@@ -38,7 +38,8 @@ pub(super) struct Route {
     /// The target of the last redirect.
     owner: Option<CheckedServer>,
     has_connected: bool,
-    /// The life of a connection to an address, which may belong to a proxy.
+    /// How long a connection to a fixed address is used. The address may belong to a proxy, where only reconnecting reveals
+    /// a failover.
     age: Duration,
 }
 
@@ -61,14 +62,14 @@ impl Route {
         (!self.seeds.is_empty()).then_some(self.age)
     }
 
-    /// Changes the hint if this error of a server is one.
+    /// Updates `hint` if this error reply says that the next connection should go to another server.
     pub(super) fn read_hint(&self, code: &str, message: &str, hint: &mut Hint) {
         match (code, message.rsplit_once(' ')) {
             ("MOVED", Some((_, node))) if !self.client.server.has_pool() => {
                 *hint = Hint::Redirect(node.into())
             }
             ("MOVED" | "READONLY" | "CLUSTERDOWN" | "MASTERDOWN", _) => *hint = Hint::Elsewhere,
-            // No connection sends `ASKING`, because the target of a migration would report a key that has not arrived
+            // `ASK` is deliberately not followed: the target of a slot migration would report a key that has not moved yet
             // as missing.
             _ => {}
         }
@@ -100,7 +101,8 @@ impl Route {
                 opened = open(&self.seeds[0], deadline).await;
             }
         }
-        // The last owner comes after the seeds, because its address may belong to another server by now.
+        // Try the target of the last redirect only after all seeds have failed, because its address may belong to another
+        // server by now.
         match (opened, &self.owner) {
             (Err(cause), Some(owner)) => open(owner, deadline).await.map_err(|_| cause),
             (opened, _) => opened,
@@ -134,7 +136,7 @@ impl Route {
         false
     }
 
-    /// The server at the `host:port` of a redirect. A node that knows no host for the other one shares its own.
+    /// The server at the `host:port` of a `MOVED`. If the host is empty or `?`, the host of the current seed is used.
     fn redirected(&self, node: &str) -> Option<CheckedServer> {
         let (host, port) = node.rsplit_once(':')?;
         let host = match (host, &self.seeds.first()?.endpoint) {

@@ -1,8 +1,8 @@
-//! The check of the owner that all connections of a configuration share.
+//! Keeps checking which cluster node owns the slot of the locks. All connections of a configuration share one check.
 //!
-//! The check has one connection to each primary, and runs on its own thread. The lock connections that depend on it
-//! belong to different runtimes, and a handler that blocks one runtime must not stop the renewals of the standby. The
-//! thread starts with the first lock connection, and ends a few seconds after the last one has closed.
+//! The check has one connection to each primary, and runs on its own thread. The lock connections that depend on it belong
+//! to different runtimes, and a handler that blocks one runtime must not stop the renewals of the standby. The thread starts
+//! with the first lock connection, and ends a few seconds after the last one has closed.
 
 use std::collections::{HashMap, HashSet};
 use std::process;
@@ -28,8 +28,8 @@ use crate::clock::{Moment, system_now};
 use crate::config::CheckedServer;
 use crate::tasks::{reporter, run_on_thread};
 
-/// The age up to which answers are good enough for a new connection. It is also the shortest time from one question
-/// to the next at the same address.
+/// A new connection relies on answers to `CLUSTER NODES` up to this age. It is also the minimum interval between two queries
+/// to the same address.
 const MAX_ANSWER_AGE: Duration = Duration::from_millis(100);
 
 /// How long the thread goes on without a connection that needs it. It covers the pause between two attempts to connect.
@@ -57,9 +57,11 @@ pub(in crate::client) struct SharedCheck {
     /// Nodes that were last asked before this moment are asked again.
     due: Mutex<Moment>,
     is_due: Notify,
-    /// The process of the thread, and a value that the thread owns. A child process has no copy of the thread.
+    /// The id of the process that started the thread, and a `Weak` that is alive while the thread runs. The id reveals a
+    /// fork, after which the child has to start its own thread.
     thread: Mutex<(u32, Weak<()>)>,
-    /// The members at the last confirmation. The seeds may be gone by the time at which they are needed again.
+    /// The members of the cluster at the last confirmation. They are asked when no owner has a majority, because the seed
+    /// nodes from the URL may be gone by then.
     members: Mutex<Vec<Member>>,
     has_warned: AtomicBool,
 }
@@ -144,13 +146,15 @@ impl SharedCheck {
         let mut targets = survey.publish();
         let mut idle: HashMap<Target, Connection> = HashMap::new();
         let (mut asked, mut queries) = (HashSet::new(), FuturesUnordered::new());
-        // Apart from the answers, because a target that is dropped and wanted again has none.
+        // The earliest time of the next query to each target. It is not derived from `survey.answers`, which forgets a
+        // target that is dropped and then wanted again.
         let mut paused_until: HashMap<Target, Instant> = HashMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut needed_at = system_now();
         loop {
-            // The next connection to a seed may lead to a node that knows more.
+            // Close the connections that are no longer needed. While searching for the owner, also close those to seeds: a
+            // new connection may reach a node that knows more.
             idle.retain(|one, _| {
                 targets.contains(one) && (one.id.is_some() || !survey.is_searching)
             });
@@ -184,7 +188,8 @@ impl SharedCheck {
                 }
                 () = self.is_due.notified() => needed_at = system_now(),
                 _ = ticks.tick() => {
-                    // Under the lock, so that a new connection either keeps this thread or starts another.
+                    // Decide about exiting under the mutex that `subscribe` takes, so that a new connection either keeps
+                    // this thread alive or starts another.
                     let _thread = self.thread.lock();
                     let now = system_now();
                     if self.status.receiver_count() > 0 {
@@ -199,7 +204,7 @@ impl SharedCheck {
     }
 }
 
-/// The knowledge of the thread.
+/// What the checking thread currently knows about the cluster.
 struct Survey<'a> {
     check: &'a SharedCheck,
     cluster: &'a CheckedServer,
@@ -219,7 +224,7 @@ impl Survey<'_> {
         let mut targets = tally.voters();
         match &confirmation {
             Ok(confirmed) => self.remember(tally.members(&confirmed.owner)),
-            // Any node may know the present primaries.
+            // No owner has a majority, so ask all remembered members. Any of them may know the current primaries.
             Err(_) => {
                 let members = self.check.members.lock();
                 targets.extend(members.iter().flat_map(|member| tally.routes.targets_of(member)));
@@ -241,7 +246,8 @@ impl Survey<'_> {
         targets
     }
 
-    /// A cluster without any known member is used all the same, because one that was rebuilt at the same addresses has none.
+    /// Stores the members of the cluster, and warns if none of them was known before. That is not an error, because a
+    /// cluster that was rebuilt at the same addresses has only new node ids.
     fn remember(&self, members: Vec<Member>) {
         let mut known = self.check.members.lock();
         let is_known = |member: &Member| known.iter().any(|one| one.id == member.id);

@@ -4,16 +4,17 @@
 //! has taken over. So the rules of [Sentinels](super::sentinel) apply, with the primaries of the cluster in their place:
 //!
 //! 1. A connection is used only while a majority of the primaries has named its node as the owner within
-//!    [`LEAVING_TIME`](crate::config::LEAVING_TIME). The quarantine is longer by that time (`model --mutant M62`).
-//! 2. The config epoch of the owner is the epoch of the failover, so each new epoch begins a quarantine
-//!    (`model --mutant M63`).
+//!    [`LEAVING_TIME`](crate::config::LEAVING_TIME). The quarantine is longer by that time, because the previous owner may
+//!    grant locks for that long (`model --mutant M62`).
+//! 2. The config epoch of the owner is the epoch of the failover, so each new epoch begins a quarantine. Nothing else shows
+//!    that a node that gets the slot back lacks the locks granted in between (`model --mutant M63`).
 //! 3. The uptime of a node never shortens its quarantine, because another node had the slot before
 //!    (`model --mutant M64`). This holds for every connection that has the epoch of a failover.
 //!
 //! No connection sends `ASKING` (`model --mutant M65`). While the slot migrates, the source answers a new key with
 //! `ASK` and the target with `MOVED`, so nobody gets a lock.
 //!
-//! [`check`] puts a [`query`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
+//! [`check`] sends a [`query`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
 //! [`routes`] finds the address of each node.
 
 mod check;
@@ -46,7 +47,8 @@ const DEADLINE: Duration = Duration::from_secs(4);
 const ONE_SHARD: &str = "The cluster has one shard, so nothing protects against a primary that is cut off while its \
                          replica takes over, and two processes can then hold the same lock. Use three shards or more.";
 
-/// The user of locks may not read that setting, so the text covers both values.
+/// The warning about shards without a replica. Our Redis user may lack the permission to read
+/// `cluster-require-full-coverage`, so the text covers both values.
 const FULL_COVERAGE: &str = "If one of them fails, all locks stop, unless `cluster-require-full-coverage` is `no`. Add replicas.";
 
 /// Returns the owner of the slot, and the check for a connection to it.
@@ -60,7 +62,7 @@ pub(in crate::client) async fn locate(
         let is_usable = |one: &Confirmation| one.at >= since && one.address.is_ok();
         status.confirmation.as_ref().is_ok_and(is_usable) || status.complete_since >= Some(since)
     };
-    // After the deadline, the last status has the reason.
+    // A timeout needs no error of its own: the last status says why there is no owner.
     let _in_time = timeout(DEADLINE, status.wait_for(is_decided)).await.is_ok();
     let confirmation = status.borrow_and_update().confirmation.clone();
     let confirmation = confirmation.map_err(|cause| blame_resolver(cluster, cause))?;
@@ -82,19 +84,22 @@ pub(in crate::client) async fn locate(
     let (renewed, server) = (Arc::clone(&confirmed), cluster.address().to_owned());
     let watching = follow(status, owner, move |confirmation| {
         renewed.renew(confirmation.at);
-        // A replica can be added at any time.
+        // Check at every confirmation, because a cluster of one shard can get a replica at any time, and only then needs the
+        // warning.
         check.warn_once(&server, confirmation);
     });
     Ok((PrimaryCheck::new(Source::Cluster(primary), confirmed, watching), node))
 }
 
-/// The node to which a new connection has to lead.
+/// The cluster node that owns the slot, and that a new connection therefore has to reach.
 #[derive(Clone, Debug)]
 pub(in crate::client) struct OwnerNode(Target);
 
 impl OwnerNode {
-    /// Refuses a connection to another node. The address may lead to several nodes, and a previous owner that is cut off
-    /// would grant locks under the confirmations of its successor.
+    /// Fails unless `connection` has reached the owner of the slot, judged by its node id.
+    ///
+    /// One address may connect to several nodes. A previous owner that is cut off would still grant locks, and the
+    /// confirmations of the new owner would keep that connection open.
     pub(in crate::client) async fn check(
         &self,
         node: &CheckedServer,

@@ -24,7 +24,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(1);
 /// The most addresses of one seed that are asked.
 const MAX_OTHER_ADDRESSES: usize = 16;
 
-/// Returns the answer, and the connection for the next question unless it has failed.
+/// Sends `CLUSTER NODES` to `target`. Returns the answer and, on success, the connection for reuse.
 pub(super) async fn ask(
     cluster: &CheckedServer,
     target: &Target,
@@ -57,15 +57,15 @@ pub(super) async fn ask(
     }
 }
 
-/// The addresses of a host name that has several. A connection to the name takes the first one that accepts it, even if
-/// the node there hangs or has not joined the cluster.
+/// The addresses of a seed whose host name resolves to several, so that each can be asked. A connection by name takes the
+/// first address that accepts it, even if the node there hangs or has not joined the cluster.
 async fn other_addresses_of(seed: &CheckedServer) -> Vec<NodeAddress> {
     let all = addresses(seed).await.ok().filter(|all| all.len() > 1).unwrap_or_default();
     let all = all.into_iter().take(MAX_OTHER_ADDRESSES);
     all.map(|one| NodeAddress { host: one.ip().to_string(), port: one.port() }).collect()
 }
 
-/// Fails if the connection leads to another node than the target names.
+/// Runs `CLUSTER NODES`. Fails if the target has a node id and a different node answers.
 pub(super) async fn view_of(
     node: &CheckedServer,
     Target { address, id }: &Target,

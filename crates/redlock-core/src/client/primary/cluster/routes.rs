@@ -1,8 +1,8 @@
 //! The addresses at which to ask a node, and the address for connections to it. It has no I/O.
 //!
-//! A node is known by its id. Its address is uncertain: after a restart at another IP address, its line about itself keeps the
-//! previous one, and behind a forwarded port no line has the address that this process needs. So the addresses are tried
-//! in turn, and the one at which the node answers is kept for as long as it answers there.
+//! A node is known by its id. Its address is uncertain: after a restart at another IP address, its own line in its
+//! `CLUSTER NODES` keeps the previous address, and behind a forwarded port no line has the address that this process needs.
+//! So the addresses are tried in turn, and the one at which the node answers is kept for as long as it answers there.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -16,28 +16,28 @@ use crate::config::NodeAddress;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Target {
     pub(super) address: NodeAddress,
-    /// The node that has to answer. `None` for a seed, which may lead to any node.
+    /// The id of the node that has to answer. `None` for a seed, where any node may answer.
     pub(super) id: Option<String>,
 }
 
 /// The last answer of a node.
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// The node had this view at that moment or later.
+    /// When the query was sent. `view` is at least this recent.
     pub(super) sent_at: Moment,
     pub(super) view: Result<View, Cause>,
-    /// The addresses of a seed whose host name has several. Each may lead to another node.
+    /// The addresses of a seed whose host name has several. Each may belong to another node.
     pub(super) other_addresses: Vec<NodeAddress>,
 }
 
-/// Sorted, so that equal answers lead to equal decisions.
+/// The last answer of each target. The map is sorted, so that decisions are deterministic.
 pub(super) type Answers = BTreeMap<Target, Answer>;
 
 /// What the last answers show about the addresses of the nodes.
 pub(super) struct Routes<'a> {
     answers: &'a Answers,
-    /// The address at which each node has answered, by its id. A seed does not count, because its next connection may lead
-    /// to another node.
+    /// The address at which each node has answered, by its id. A seed does not count, because its next connection may reach
+    /// another node.
     reached: HashMap<&'a str, &'a Target>,
 }
 
@@ -48,8 +48,10 @@ impl<'a> Routes<'a> {
         Self { answers, reached: reached.collect() }
     }
 
-    /// The address at which a member has answered. Otherwise its addresses up to the first one that has not failed, and
-    /// the seeds that lead to it.
+    /// Where to send the next queries for `member`: the address at which it has answered, if any.
+    ///
+    /// Otherwise its candidate addresses up to the first untried one, so that each failure adds one candidate, and the seeds
+    /// at which it has answered.
     pub(super) fn targets_of(&self, member: &Member) -> Vec<Target> {
         if let Some(&reached) = self.reached.get(&*member.id) {
             return vec![reached.clone()];
@@ -67,7 +69,7 @@ impl<'a> Routes<'a> {
             return Ok(reached.address.clone());
         }
         let targets = self.to_try(member);
-        // A host name may lead to other nodes as well.
+        // Prefer a seed with an IP address, because a host name may resolve to other nodes too.
         let is_name = |seed: &&Target| seed.address.host.parse::<IpAddr>().is_err();
         if targets.iter().all(|target| self.answers.contains_key(target))
             && let Some(seed) = self.seeds_of(member).min_by_key(is_name)
@@ -82,7 +84,7 @@ impl<'a> Routes<'a> {
             failure.reworded(format!("{}: {failure}", target.address))
         });
         let failures = failures.reduce(|all, next| {
-            // Another address may work at the next attempt.
+            // The failure is permanent only if it is permanent at every address.
             let kind = if all.kind.is_permanent() { next.kind } else { all.kind };
             Cause::new(kind, format!("{all}; {next}"))
         });
@@ -97,7 +99,7 @@ impl<'a> Routes<'a> {
         (has_failed && !self.reached.contains_key(&*member.id)).then_some(target.address)
     }
 
-    /// The member with the address at which it has answered as its first one.
+    /// A copy of `member` whose addresses begin with the one at which it has answered, if any.
     pub(super) fn to_remember(&self, member: &Member) -> Member {
         let mut member = member.clone();
         if let Some(reached) = self.reached.get(&*member.id) {
@@ -130,8 +132,11 @@ impl<'a> Routes<'a> {
         targets
     }
 
-    /// The seeds whose node announces the port of the seed, but has answered only on the host of the seed. Without this
-    /// sign of published ports, another port of that host may belong to a stranger, who must not get the login.
+    /// The seeds that look like published ports, as with Docker: the node announces the seed's port on another host, but has
+    /// answered only at the seed's address.
+    ///
+    /// Only on such a host are the ports of other nodes tried. On any other host, those ports may belong to a stranger, who
+    /// must not get our credentials.
     fn seeds_with_another_host(&self) -> impl Iterator<Item = &'a NodeAddress> {
         self.seeds().filter_map(|(Target { address: seed, .. }, view)| {
             let own = &view.member(&view.myself)?.addresses;

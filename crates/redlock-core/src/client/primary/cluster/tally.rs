@@ -11,7 +11,7 @@ use crate::client::primary::check::kind_without_majority;
 use crate::clock::Moment;
 use crate::config::NodeAddress;
 
-/// The most answers that the reason for a missing majority lists.
+/// The maximum number of node answers that are listed in the error about a missing majority.
 const MAX_REASONS: usize = 4;
 
 /// The owner of the slot. The same node with another epoch is another owner, because it may have lost the slot in
@@ -33,12 +33,13 @@ pub(super) struct Confirmation {
     pub(super) shards: usize,
     /// The number of shards that have no replica.
     pub(super) bare_shards: usize,
-    /// The announced addresses of primaries that have answered at none of them.
+    /// The first announced address of each primary that can't be reached at any announced address.
     pub(super) unreached: Vec<NodeAddress>,
 }
 
 impl Confirmation {
-    /// Whether the owner is its own majority, and a replica can take over without its knowledge.
+    /// Whether the cluster has a single shard, with a replica. The only primary then confirms itself as the owner, and would
+    /// keep doing so if it were cut off and its replica took over.
     pub(super) fn is_unprotected(&self) -> bool {
         self.shards == 1 && self.bare_shards == 0
     }
@@ -70,8 +71,8 @@ impl<'a> Tally<'a> {
             if authority(view) > authority(candidate.view) {
                 (candidate.owner, candidate.view) = (owner, view);
             }
-            // A primary votes for a replica only after it has marked the owner as failed, and may learn the result much
-            // later. Without this rule, it and the previous owner would be a majority meanwhile.
+            // A primary that has marked the owner as failed does not confirm it. It may already have voted for a replica,
+            // and may learn the result much later. Until then, it and the replaced owner could form a majority.
             if view.is_of_primary && !owner.has_failed {
                 let vote = candidate.votes.entry(&view.myself).or_insert(answer.sent_at);
                 *vote = answer.sent_at.max(*vote);
@@ -105,8 +106,8 @@ impl<'a> Tally<'a> {
         })
     }
 
-    /// The primaries of each view that names an owner. In a cluster of one shard also the replicas, because nobody else
-    /// knows that one of them has taken over.
+    /// The nodes to keep asking: the primaries of each view that names an owner. In a cluster of one shard also the
+    /// replicas, because nobody else knows that one of them has taken over.
     pub(super) fn voters(&self) -> HashSet<Target> {
         let members = self.candidates.iter().flat_map(|Candidate { view, .. }| {
             let has_one_shard = view.primaries().count() == 1;
@@ -143,7 +144,8 @@ impl<'a> Tally<'a> {
             };
             reasons.push((answer.view.is_ok(), reason));
         }
-        // Failures first, and always in the same order, because the log has each new reason.
+        // List failures first. A stable order also keeps the message the same, so that the outage log does not take it for a
+        // new cause.
         reasons.sort_unstable();
         reasons.dedup();
         let more = if reasons.len() > MAX_REASONS { "; and more" } else { "" };
@@ -163,11 +165,13 @@ impl<'a> Tally<'a> {
             ),
         };
         let failures = self.answers.values().filter_map(|answer| answer.view.as_ref().err());
-        // One seed is enough, so a node that is only down may still bring a majority.
+        // Report a permanent failure only if all failures are permanent. A node that is merely down may come back, and one
+        // working seed is enough to find the primaries.
         let may_pass = failures.clone().any(|failure| !failure.kind.is_permanent());
         let failures = failures.filter(|failure| !(may_pass && failure.kind.is_permanent()));
         let kind = kind_without_majority(failures, self.answers.len(), kind);
-        // Further seeds would refuse the same login.
+        // Suggest more seeds only if none has answered and the failure may pass. A wrong login, for example, would fail on
+        // every seed.
         let needs_seeds =
             !kind.is_permanent() && reasons.iter().all(|(has_answered, _)| !has_answered);
         let fact = if needs_seeds { fact + "; list several nodes in the URL" } else { fact };
@@ -177,7 +181,8 @@ impl<'a> Tally<'a> {
 }
 
 impl Candidate<'_> {
-    /// The last moment since which more than half of the primaries have named it.
+    /// The latest moment since which a majority of the primaries has named this candidate as the owner. `None` without a
+    /// majority.
     fn confirmed_at(&self) -> Option<Moment> {
         let votes = self.view.primaries().filter_map(|primary| self.votes.get(&*primary.id));
         let mut votes: Vec<Moment> = votes.copied().collect();
@@ -186,8 +191,8 @@ impl Candidate<'_> {
     }
 }
 
-/// Orders the views that name the same owner: first the view of a primary, then the view that demands the largest majority,
-/// then the view that knows the most failovers.
+/// Ranks the views that name the same owner, to choose whose list of primaries defines the majority. It prefers the view of
+/// a primary, then the view that demands the largest majority, then the view that knows the most failovers.
 fn authority(view: &View) -> (bool, usize, u128) {
     let epochs = view.primaries().map(|primary| u128::from(primary.epoch)).sum();
     (view.is_of_primary, view.primaries().count(), epochs)
