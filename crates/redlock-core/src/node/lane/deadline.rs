@@ -7,25 +7,26 @@ use std::time::Duration;
 use crate::clock::micros;
 use crate::config::Config;
 
-/// A server has this number of round trips for its answer, if that is more than the least time.
+/// The deadline for a batch, in round-trip times of the server. [`ServerDeadline`] clamps the result.
 const ROUND_TRIPS: u32 = 4;
 
-/// The same for a new connection with all checks.
+/// The deadline for a new connection with all its checks, in round-trip times of the server.
 const ROUND_TRIPS_TO_CONNECT: u32 = 10;
 
-/// The least time of a server that is alone in its group, where nobody else can answer. It may stall, for example when a
-/// large Redis begins to save its data, or when a packet is lost.
+/// The minimum default deadline for the only server of a group. It is generous, because no other server can answer while
+/// this one stalls, as when a large Redis begins to save its data or a packet is lost.
 const SINGLE_SERVER_DEADLINE: Duration = Duration::from_millis(500);
 
 /// The deadline for the answers of one server. Unless the user has set it, it is longer for a server that is far away or
 /// alone.
 ///
-/// It follows the shortest of the last round trips. A server that hangs has none, so it never gets more time.
+/// It is a multiple of the shortest recent round-trip time. A server that hangs completes no round trip, so it never gets
+/// more time.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerDeadline {
     least: Duration,
     most: Duration,
-    /// The distance of the server in microseconds.
+    /// The shortest recent round-trip time of the server, in microseconds.
     round_trip: Arc<AtomicU64>,
 }
 
@@ -36,7 +37,7 @@ impl ServerDeadline {
         Self::between(config.server_deadline.max(least).min(most), most)
     }
 
-    /// The same deadline at any distance.
+    /// A deadline that does not depend on the round-trip time.
     #[cfg(feature = "test-util")]
     pub(crate) fn fixed(deadline: Duration) -> Self {
         Self::between(deadline, deadline)
@@ -46,12 +47,12 @@ impl ServerDeadline {
         Self { least, most, round_trip: Arc::default() }
     }
 
-    /// For the answer to a batch.
+    /// The deadline for the answer to a batch.
     pub(crate) fn get(&self) -> Duration {
         self.of(ROUND_TRIPS)
     }
 
-    /// For a new connection, while commands wait for it.
+    /// How long commands wait for a new connection.
     pub(crate) fn to_connect(&self) -> Duration {
         self.of(ROUND_TRIPS_TO_CONNECT)
     }
@@ -61,7 +62,7 @@ impl ServerDeadline {
         round_trip.saturating_mul(round_trips).clamp(self.least, self.most)
     }
 
-    /// Sets the distance of the server.
+    /// Sets the round-trip time from which the deadlines are computed.
     pub(crate) fn follow(&self, round_trip: Duration) {
         self.round_trip.store(micros(round_trip), Ordering::Relaxed);
     }
@@ -75,7 +76,7 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// The deadlines for servers at these distances.
+    /// The deadlines for round-trip times of 0, 10, 80 and 5,000 ms.
     fn deadlines(config: &Config, is_alone: bool) -> [Duration; 4] {
         [0, 10, 80, 5_000].map(|round_trip| {
             let deadline = ServerDeadline::new(config, is_alone);

@@ -20,7 +20,7 @@ const REPEATED_HANG_PERIOD: Duration = Duration::from_secs(1);
 /// The task of a lane. It owns the connection.
 pub(crate) struct Driver<C: Connector> {
     lane: Arc<Lane<C>>,
-    /// Its number in the mailbox.
+    /// The id by which the mailbox tells this driver from its predecessors and successors.
     pub(crate) driver_id: u64,
     /// Failures since the last batch that was answered.
     failures: u32,
@@ -29,7 +29,8 @@ pub(crate) struct Driver<C: Connector> {
     /// Connections that may still run commands: the current one, and earlier ones that were not killed.
     abandoned: Vec<ConnectionId>,
     connects_early: bool,
-    /// Releases that are left when it is dropped are not sent from a thread.
+    /// If set, dropping the driver does not start a thread for unsent releases. It is set once `run` has finished, and for
+    /// the driver on such a thread.
     is_final: bool,
 }
 
@@ -38,12 +39,13 @@ impl<C: Connector> Drop for Driver<C> {
         let lane = &self.lane;
         lane.abandoned.lock().append(&mut self.abandoned);
         lane.mailbox.driver_ended(self.driver_id);
-        // A driver that is dropped before it has finished belongs to a runtime that ends.
+        // A driver is dropped before it has finished only when its runtime shuts down. The process may exit next, so send
+        // the remaining releases from a thread now.
         if !self.is_final && lane.mailbox.has_releases() {
-            // A second panic would abort the process if `main` has panicked.
+            // Catch panics: this drop may run while `main` unwinds, and a second panic would abort the process.
             let _sent = caught_now("the last release", || lane.flush_and_wait());
         }
-        // Callers in another runtime may wait for their releases.
+        // Answer the commands that are still queued, because callers on another runtime may be waiting for them.
         lane.mailbox.answer_waiting();
         lane.shutdown.driver_ended();
     }
@@ -113,8 +115,8 @@ impl<C: Connector> Driver<C> {
             };
             let Err(failure) = served else { return };
             let pause = lane.reconnection.delay(self.failures.saturating_sub(1));
-            // An idle connection is replaced before the next command. If it breaks repeatedly, that
-            // counts as a failure.
+            // A connection that broke while idle is replaced at once, and is no failure of the server. If it broke soon
+            // after it was opened, it does count, to avoid a busy loop.
             reconnects = matches!(failure, Failure::Idle(_)) && connected_at.elapsed() > pause;
             if reconnects {
                 self.failures = 0;
@@ -156,22 +158,23 @@ impl<C: Connector> Driver<C> {
 
     /// Sends batches until the lane is closed or the connection fails.
     async fn serve(&mut self, mut link: C::Link) -> Result<(), Failure> {
-        // Until its first command, the connection itself needs no kill.
+        // Kill the earlier connections before adding this one to `abandoned`. If that fails, this one has sent no lock
+        // command, so it needs no kill itself.
         self.kill_abandoned(&mut link).await?;
         self.abandoned.extend(link.id().cloned());
         let lane = Arc::clone(&self.lane);
         lane.send_pending(&mut link).await?;
         exchange(&lane, &mut link, &mut self.failures).await?;
-        // Nothing is in flight.
+        // The lane has closed with nothing in flight, so this connection needs no kill.
         self.abandoned.clear();
         Ok(())
     }
 
-    /// Kills earlier connections, because commands that are in flight on them could arrive after their
-    /// releases.
+    /// Sends `CLIENT KILL` for the lane's earlier connections. Otherwise an acquisition that is still in flight on one of
+    /// them could arrive after its release, and leave the key locked.
     async fn kill_abandoned(&mut self, link: &mut C::Link) -> Result<(), Failure> {
-        // A restart has closed the connections of an earlier run, and their ids may belong to other
-        // clients now.
+        // Kill only connections to the same server process. A restart has closed the others, and their client ids may belong
+        // to other clients now.
         if let Some(run) = link.id().map(|id| Arc::clone(&id.run_id)) {
             let kills = self.abandoned.iter().filter(|id| id.run_id == run).cloned();
             let kills: Vec<Call> = kills.map(Call::Kill).collect();

@@ -15,14 +15,14 @@ use tokio::time::Instant;
 /// Nagle's algorithm is assumed when batches were held back for this number of round trips, and seldom passed freely.
 const ROUND_TRIPS_OF_EVIDENCE: u32 = 8;
 
-/// A slow server or a busy runtime can cause the same times. But they also delay a batch that travels alone, which Nagle's
-/// algorithm does not. The assumption ends when this number of such batches in a row are slow.
+/// The detector stops assuming Nagle's algorithm after this many slow batches in a row that were sent with nothing else in
+/// flight. The algorithm never delays such a batch, so the cause must be a slow server or a busy runtime.
 const SLOW_BATCHES: u32 = 8;
 
-/// How long the assumption lasts at most. The lane then tries a wide window again.
+/// How long Nagle's algorithm is assumed at most. The lane then tries overlapping batches again.
 const ASSUMED_FOR: Duration = Duration::from_secs(10);
 
-/// A larger batch may be late because it is much work, so it shows nothing.
+/// The detector ignores batches with more commands than this, because their size alone can make them late.
 const SMALL_BATCH: usize = 16;
 
 /// When a batch was sent and answered.
@@ -44,7 +44,7 @@ pub(crate) struct NagleDetector {
 }
 
 impl NagleDetector {
-    /// Takes note of the next batch that a server at this distance has answered.
+    /// Updates the evidence for Nagle's algorithm with the next answered batch.
     pub(crate) fn observe(&mut self, flight: Flight, min_rtt: Duration) {
         self.assumed_until.take_if(|until| *until <= flight.answered_at);
         let Some(previous) = self.last_answered_at.replace(flight.answered_at) else { return };
@@ -62,7 +62,7 @@ impl NagleDetector {
         }
         let gap = flight.answered_at - previous;
         self.evidence = match gap >= min_rtt * 3 / 4 {
-            // One long pause counts no more than a short one.
+            // Add `min_rtt` and not `gap`, so that one long stall is not enough evidence.
             true => self.evidence + min_rtt,
             false => self.evidence.saturating_sub(2 * gap),
         };

@@ -37,9 +37,9 @@ struct State {
 }
 
 impl State {
-    /// The end of the time, which begins now if it has not begun.
+    /// Returns the end of the grace period, and starts the period if none is running.
     fn end(&mut self, now: Instant) -> Instant {
-        // Another runtime may have ended long ago.
+        // Ignore a grace period that is long over: it was for the shutdown of another runtime.
         let until = self.until.filter(|until| now < *until + SHUTDOWN_GRACE);
         *self.until.insert(until.unwrap_or(now + SHUTDOWN_GRACE))
     }
@@ -60,7 +60,7 @@ impl ShutdownGrace {
 pub(crate) struct LaneShutdown {
     /// `None`: the lane does not outlive its runtime, because its server is simulated.
     grace: Option<Arc<ShutdownGrace>>,
-    /// The last driver on a thread for which nobody has waited yet.
+    /// The id of the latest driver that `flush_in_background` has started, until `wait_for_flush` waits for it.
     flushing: Mutex<Option<u64>>,
 }
 
@@ -75,8 +75,10 @@ impl LaneShutdown {
         }
     }
 
-    /// Begins the time anew, once a runtime runs a driver. One that has ended also takes new drivers, and drops them at
-    /// once.
+    /// Resets the grace period, so that the next shutdown gets all of it.
+    ///
+    /// A driver calls this when it first runs, and not when it is created: a runtime that has shut down still accepts new
+    /// drivers and drops them at once, and each would get a new period.
     pub(crate) fn renew(&self) {
         if let Some(grace) = &self.grace {
             grace.0.lock().until = None;
@@ -92,18 +94,19 @@ impl LaneShutdown {
 }
 
 impl<C: Connector> Lane<C> {
-    /// Sends the remaining releases on a thread. There is no runtime, so nobody waits before the last handle is dropped.
+    /// Sends the remaining releases on a thread, for a caller without a runtime. Does not wait: `wait_for_flush` does that
+    /// when the last handle is dropped.
     pub(crate) fn flush_in_background(self: &Arc<Self>) {
         self.shutdown.renew();
         if let Some(driver_id) = self.flush() {
-            // Another thread may have started a later one by now.
+            // Keep the larger id, because another thread may have started a later driver by now.
             let mut last = self.shutdown.flushing.lock();
             *last = (*last).max(Some(driver_id));
         }
     }
 
-    /// Sends the remaining releases on a thread, and waits for the lane's share of the time. Blocks the
-    /// calling thread, which is fine where a runtime ends.
+    /// Sends the remaining releases on a thread, and waits for the lane's share of [`SHUTDOWN_GRACE`]. Blocks the calling
+    /// thread, which is fine where a runtime ends.
     pub(crate) fn flush_and_wait(self: &Arc<Self>) {
         let Some(grace) = &self.shutdown.grace else { return };
         let share = grace.share();
@@ -112,7 +115,7 @@ impl<C: Connector> Lane<C> {
         }
     }
 
-    /// Waits for a flush in the background, for the lane's share of the time.
+    /// Waits for a flush in the background, for the lane's share of [`SHUTDOWN_GRACE`].
     pub(crate) fn wait_for_flush(&self) {
         let driver_id = self.shutdown.flushing.lock().take();
         if let (Some(driver_id), Some(grace)) = (driver_id, &self.shutdown.grace) {
@@ -131,7 +134,7 @@ impl<C: Connector> Lane<C> {
             lane.mailbox.allow_flush(SHUTDOWN_GRACE);
             spawn(driver.run());
             let all_sent = async {
-                // Another runtime may post further commands, which this driver has to send. Once retired it is not polled
+                // Another runtime may enqueue further commands, which this driver has to send. Once retired it is not polled
                 // again, so it can't replace the waker of the next driver.
                 while !lane.mailbox.retire_driver() {
                     lane.mailbox.drained().await;
@@ -149,8 +152,10 @@ impl<C: Connector> Lane<C> {
 }
 
 impl TaskRuntime {
-    /// Lets the caller's runtime end only after the last releases were sent from the other thread, or after
-    /// [`SHUTDOWN_GRACE`]. The process may end right after the runtime.
+    /// With `own_thread`, makes the shutdown of the caller's runtime wait until that thread has sent the last releases, for
+    /// [`SHUTDOWN_GRACE`] at most. The process may exit right after the runtime.
+    ///
+    /// It spawns a task that owns a [`LastReleases`], which blocks when the runtime drops the task.
     pub(crate) fn delay_runtime_end(
         &self,
         nodes: impl FnOnce() -> Vec<Arc<dyn Node>>,
@@ -168,7 +173,7 @@ impl TaskRuntime {
                 closing.wait().await;
                 let drained = join_all(last.nodes.iter().map(|node| node.drained()));
                 let _sent_or_late = timeout(SHUTDOWN_GRACE, drained).await;
-                // Otherwise its drop would wait, and block this runtime.
+                // The wait is done. With nodes left, dropping `last` would wait again, and block this runtime.
                 last.nodes.clear();
             });
         }
@@ -195,7 +200,7 @@ impl Drop for LastReleases {
     fn drop(&mut self) {
         let Some(own) = &self.tasks.own else { return };
         own.is_awaited.store(false, Ordering::Release);
-        // A child process may have copied locked mutexes.
+        // Don't wait in a forked child, which may have inherited mutexes in the locked state.
         if !self.tasks.is_forked() {
             let end = Instant::now() + SHUTDOWN_GRACE;
             for node in &self.nodes {

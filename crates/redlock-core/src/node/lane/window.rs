@@ -1,14 +1,14 @@
 //! The window of a lane: the number of batches that may be in flight at once.
 //!
-//! A command that waits for a place in the window loses up to a round trip. But each batch costs the client and the server a
-//! system call and, in the default mode, a witness. So the window is wide while both have time to spare, and narrow when they
-//! are busy, which makes the batches fewer and larger.
+//! A command that waits for room in the window loses up to a round trip. But each batch costs the client and the server a
+//! system call and, in the default mode, a witness. So the window is wide while both have time to spare, and narrow when
+//! they are busy, which makes the batches fewer and larger.
 //!
-//! The round trips show which is the case. The shortest round trip of a small batch is the *distance* of the server. The
-//! average time by which round trips exceed the distance is their *queueing* time: batches wait for the client or the server,
-//! or are being worked on. The window has one place for each half of the queueing time that fits into the distance. With
-//! evenly spread commands, the wait for a place is then shorter than the queueing time. Nothing paces the batches, so a burst
-//! can take all places at once.
+//! The round trips show which is the case. The shortest round trip of a small batch is the *minimum round-trip time*,
+//! `min_rtt`. The average time by which round trips exceed `min_rtt` is their *queueing* time: batches wait for the client
+//! or the server, or are being worked on. The window allows `min_rtt / (queueing / 2)` batches. With evenly spread commands,
+//! the wait for room is then shorter than the queueing time. Nothing paces the batches, so a burst can fill the window at
+//! once.
 
 use std::time::Duration;
 
@@ -18,26 +18,29 @@ const MAX_WINDOW: u128 = 16;
 /// The largest window while the client or the server is busy.
 const MAX_BUSY_WINDOW: u128 = 8;
 
-/// If nothing is busy, the window has one place for each of these in a round trip. That is about the CPU time of a small batch.
+/// The lower limit of the spacing between batches, where the window size is `min_rtt / spacing`. It is about the CPU time of
+/// a small batch.
 const MIN_SPACING: Duration = Duration::from_micros(40);
 
-/// The same if the client or the server is busy. A longer time would leave both idle while batches travel.
+/// The upper limit of the spacing between batches, reached when the client or the server is busy. A longer spacing would
+/// leave both idle while batches travel.
 const MAX_SPACING: Duration = Duration::from_micros(350);
 
-/// A shorter round trip consists mostly of the work of the client and the server, so more batches only add work.
+/// Below this round-trip time, the server counts as local and gets one batch at a time. Such a round trip is mostly CPU time
+/// of the client and the server, so more batches only add work.
 const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(120);
 
 /// The queueing time is an average over about this number of batches.
 const AVERAGED_BATCHES: u32 = 16;
 
-/// A batch with at most this number of commands measures the distance.
+/// A batch with at most this number of commands is a sample for the minimum round-trip time.
 const SMALL_BATCH: usize = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// Of all batches.
+    /// The shortest recent round trip of batches of any size.
     recent: Shortest<64>,
-    /// Of small batches. It lasts through a time of high load, in which there are few of them.
+    /// The shortest round trip of small batches. It outlasts a period of high load, in which few batches are small.
     min_rtt: Shortest<256>,
     queueing: Duration,
     size: usize,
@@ -51,7 +54,7 @@ impl Window {
             self.min_rtt.observe(round_trip);
         }
         let min_rtt = self.min_rtt();
-        // Limited, so that one long pause does not narrow the window for long.
+        // Cap the sample, so that one long stall does not narrow the window for long.
         let queueing = round_trip.saturating_sub(min_rtt).min(2 * min_rtt);
         self.queueing = (self.queueing * (AVERAGED_BATCHES - 1) + queueing) / AVERAGED_BATCHES;
         let spacing = (self.queueing / 2).clamp(MIN_SPACING, MAX_SPACING);
@@ -78,8 +81,8 @@ impl Window {
         self.size.max(self.size_when_busy())
     }
 
-    /// The least size. It follows the round trips of all batches, so the window also opens if the path to the server gets
-    /// longer while no batch is small enough to measure the distance.
+    /// The lower limit of the window size. It follows the round trips of all batches, so the window also grows if the
+    /// latency rises while no batch is small enough to update `min_rtt`.
     pub(crate) fn size_when_busy(&self) -> usize {
         let batches = self.shortest().as_micros() / MAX_SPACING.as_micros();
         batches.clamp(1, MAX_BUSY_WINDOW) as usize

@@ -16,18 +16,18 @@ use tokio::time::sleep;
 
 use super::Round;
 
-/// Ends rounds whose callers wait for longer than a limit, and at most for half of it more.
+/// Ends each round whose caller has waited for `limit`. The check is periodic, so a wait can last up to 1.5 × `limit`.
 #[derive(Debug)]
 pub(crate) struct RoundLimit {
     limit: Duration,
     waits: Mutex<Waits>,
-    /// Notified when a caller waits and no look is due.
+    /// Wakes `enforce` when a caller begins to wait while no tick is scheduled.
     begun: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Waits {
-    /// The rounds with a waiting caller, and the number of looks before each.
+    /// Each awaited round, with the tick at which its wait began. `enforce` ticks every `limit / 2`.
     rounds: Slab<(u64, Arc<Round>)>,
     ticks: u64,
     is_tick_due: bool,
@@ -70,12 +70,13 @@ impl RoundLimit {
         }
     }
 
-    /// The rounds whose callers have waited for the limit. No further look is due if no caller waits.
+    /// Counts one tick, and returns the rounds whose callers have waited for `limit`. Ticking stops if no caller waits.
     fn overdue(&self) -> Vec<Arc<Round>> {
         let mut waits = self.waits.lock();
         waits.is_tick_due = !waits.rounds.is_empty();
         waits.ticks += 1;
-        // The first look may have followed at once.
+        // Two intervals make one `limit`, but the first tick may come right after the wait began. So a round is overdue only
+        // at its third tick.
         let overdue = waits.rounds.iter().filter(|(_, (before, _))| waits.ticks - before > 2);
         overdue.map(|(_, (_, round))| Arc::clone(round)).collect()
     }

@@ -1,4 +1,4 @@
-//! The double of `with_entries.lua`: the operations on locks of a server that has evicted keys.
+//! The Rust copy of `with_entries.lua`: the operations on locks of a server that has evicted keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,7 @@ impl Dataset {
         answer
     }
 
-    /// Never shortens the lock.
+    /// Sets the key and its entry to expire after `ttl`, or later if either has more time left.
     pub(super) fn extend_with_entry(
         &mut self,
         request: &Request,
