@@ -169,7 +169,8 @@ impl ConfigBuilder {
             self.settings.safety,
             self.effective_key_prefix(),
         )?;
-        // After the servers, because a mistake in the URL of a cluster looks like another server beside it.
+        // Check the URLs first. A malformed cluster URL can be split into a cluster and a second server, which would give a
+        // misleading error here.
         self.check_cluster_settings().map_err(|error| self.name_variables(error))?;
         let config = Config { previous, ..self.finish(groups) };
         check_fingerprints(source, &config)?;
@@ -458,7 +459,8 @@ impl ConfigBuilder {
     pub(super) fn finish(self, groups: Vec<CheckedGroup>) -> Config {
         let memory = self.source == Source::Memory;
         let ttl = self.effective_ttl();
-        // The TTL is longer only where no quarantine depends on it: in memory and in the plain mode.
+        // `ttl` can exceed the default only in memory and in the plain mode, which have no quarantine. In the default mode,
+        // `check_max_ttl` has refused such a `ttl`.
         let max_ttl = self.max_ttl.unwrap_or_else(|| DEFAULT_MAX_TTL.max(ttl));
         let clock = self.clock.clone().unwrap_or_else(|| match memory {
             true => Arc::new(TokioClock::default()),

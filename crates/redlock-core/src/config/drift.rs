@@ -25,8 +25,9 @@ use std::time::Duration;
 /// of a millisecond.
 const CLOCK_PRECISION: Duration = Duration::from_millis(2);
 
-/// The number of times that `max_clock_skew` counts. Two processes compare their clocks with the clock of a server: the holder,
-/// and the one that finds the key expired. Each of the two clocks and each of the two comparisons may be wrong by that much.
+/// How many times `max_clock_skew` is subtracted from a lease. Two processes compare their clocks with the clock of a
+/// server: the holder, and the one that finds the key expired. Each of the two clocks and each of the two comparisons may be
+/// wrong by that much.
 const SKEWS: u32 = 4;
 
 /// The largest difference between clocks during one lease.
@@ -61,17 +62,17 @@ impl Drift {
     }
 }
 
-/// For how long servers have to expect locks.
+/// Computes how long a lock may still be held after its server has forgotten it, and so how long a quarantine has to last.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
-    /// If Sentinels name a server, other processes may acquire locks on its previous primary for this time after its
-    /// quarantine began.
+    /// How long other processes may still acquire locks on the previous primary after the new one has begun its quarantine.
+    /// Zero without Sentinels or a cluster.
     pub(crate) leaving: Duration,
     pub(super) drift: Drift,
 }
 
 impl Lifetimes {
-    /// The time for which a lock with this time to live may live on.
+    /// How long a forgotten lock with this TTL may still be held: the TTL, `leaving` and the clock drift.
     pub(crate) fn of(self, ttl: Duration) -> Duration {
         let longest = ttl.saturating_add(self.leaving);
         longest.saturating_add(self.drift.of(longest))

@@ -107,7 +107,8 @@ impl Config {
                 values.insert(name.to_owned(), value.into());
             }
         }
-        // Empty quotes are a prefix for a process that keeps quotes, so that text is remembered.
+        // Empty values count as unset, except for the key prefix. A process that does not strip quotes takes `""` literally
+        // and locks other keys, and detecting that needs the text as written.
         values.retain(|name, value| {
             name == "REDLOCK_KEY_PREFIX"
                 || value.to_str().is_none_or(|value| !text::bare(value).is_empty())
@@ -158,7 +159,8 @@ pub fn read_variable(name: &str) -> Result<Option<String>, ConfigError> {
     };
     let value = unicode(name, value)?;
     let bare = text::bare(&value);
-    // The password in a URL, in front of its address or among its parameters, can have any characters.
+    // A password in a URL may look like a variable or a comment. So a URL is accepted if its address, without the login and
+    // the parameters, passes the check.
     let address = bare.split_once("://").map(|(_, rest)| {
         let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
         address.split_once('?').map_or(address, |(address, _)| address)
@@ -209,13 +211,16 @@ fn unknown_variable(name: &str) -> ConfigError {
 }
 
 impl ConfigBuilder {
-    /// Names the variables in an error about their values. Leaves out a variable whose value a method of the
-    /// builder has replaced.
+    /// Makes `error` name the environment variable instead of the setting, if the variable has caused it.
+    ///
+    /// A builder method may have overridden the variable. So its value is applied again, and the variable is blamed only if
+    /// that gives the same error.
     pub(super) fn name_variables(&self, error: ConfigError) -> ConfigError {
         let mut names = Vec::new();
         let mut restored = self.clone();
         for (setting, value) in &self.variables {
-            // The field `retry_interval` has two variables.
+            // Match by prefix, because an error about `retry_interval` concerns both `retry_interval_base` and
+            // `retry_interval_max`.
             if setting.name.starts_with(error.field()) {
                 names.push(variable(setting.name));
                 restored = match setting.set(restored, value) {

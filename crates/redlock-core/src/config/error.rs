@@ -43,7 +43,7 @@ impl ConfigError {
         Self { fix: format!("{part}: {}", self.fix), ..self }
     }
 
-    /// The same error with its place in a file.
+    /// The same error with its position in a file.
     #[cfg(feature = "serde")]
     pub(crate) fn at(self, position: impl fmt::Display) -> Self {
         Self { fix: format!("{} ({position})", self.fix), ..self }

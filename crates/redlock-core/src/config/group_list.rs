@@ -13,7 +13,7 @@ fn group(list: &str) -> Group {
     let servers =
         |list: &str| split_urls(text::bare(list)).into_iter().map(Server::from).collect::<Vec<_>>();
     match list.split_once('=') {
-        // A URL has a colon in front of any equals sign.
+        // Tell `name=URL` from a URL with `?name=value`, which has a colon before the equals sign.
         Some((name, list)) if !name.contains([':', ',']) => {
             Group::named(text::bare(name), servers(list))
         }

@@ -111,17 +111,20 @@ pub struct Config {
     pub(crate) ttl: Duration,
     pub(crate) max_ttl: Duration,
     pub(crate) server_deadline: Duration,
-    /// The deadline for a server that is far away. It is the same if the user has set one.
+    /// The upper limit to which `server_deadline` grows with the round-trip time. It equals `server_deadline` if the user
+    /// has set that.
     pub(crate) longest_server_deadline: Duration,
     pub(crate) key_prefix: Arc<[u8]>,
-    /// The text of the prefix in a variable or a file, if it has quotes or anything else that is not part of the value.
+    /// The key prefix as written in a variable or a file, if quotes or spaces were stripped from it. It serves to detect
+    /// processes that use the unstripped text, and so lock other keys.
     pub(crate) written_prefix: Option<Arc<str>>,
     pub(crate) label: Arc<str>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) memory: bool,
     pub(crate) settings: Settings,
     pub(crate) read_only: bool,
-    /// Common to all clones, which share a lock service. A method that changes a setting replaces it.
+    /// Identifies this configuration and its clones by pointer, so that `Redlock::from` gives them one lock service. A
+    /// method that changes a setting replaces it.
     pub(crate) identity: Arc<()>,
 }
 
@@ -162,7 +165,7 @@ impl Config {
         ConfigBuilder::new(Vec::new(), Source::Servers).finish(vec![group])
     }
 
-    /// The same with the clock of a test.
+    /// Like `in_memory`, with the clock of a test.
     #[cfg(feature = "test-util")]
     pub(crate) fn in_memory_by(clock: impl Clock) -> Self {
         ConfigBuilder::memory().clock(clock).finish(vec![builder::memory_group()])
@@ -205,13 +208,14 @@ impl Config {
         Ok(usable)
     }
 
-    /// Whether a `min_hold` is too long to be the TTL of a lease. Only the key lasts that long then, and no quarantine waits
-    /// for it.
+    /// Whether `min_hold` exceeds `max_ttl` in the default mode, and so can't be the TTL of a lease. Such a hold only
+    /// prolongs the key on the servers. A quarantine does not wait for it, so a loss of data can end it early.
     pub(crate) fn is_long_hold(&self, min_hold: Duration) -> bool {
         self.settings.safety == Safety::Guarded && min_hold.as_millis() > self.max_ttl.as_millis()
     }
 
-    /// The TTL of a lock with this `min_hold`. It covers a hold that is not long, so that the key outlasts this process.
+    /// The TTL for a lock with this `min_hold`: the longer of the two, so that the hold survives a crash of this process. If
+    /// `is_long_hold`, it is `ttl`, because a second command stores the hold.
     pub(crate) fn ttl_with_hold(
         &self,
         ttl: Duration,
@@ -285,7 +289,7 @@ impl Config {
     /// Whether this process learns at once that others have released a key.
     pub(crate) fn gets_notifications(&self) -> bool {
         let mut servers = self.all_groups().flat_map(CheckedGroup::servers).peekable();
-        // Simulated servers are not configured.
+        // Simulated servers send no notifications. They are not in the configuration, so `all` alone would be true for them.
         let are_known = self.memory || servers.peek().is_some();
         let is_push = self.settings.wake_up == WakeUp::Push;
         is_push && are_known && servers.all(CheckedServer::gets_notifications)

@@ -10,7 +10,8 @@ use self::Cause::{Comment, Quote, Template, Variable};
 
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// The marks around a placeholder of Jinja, Helm, ERB, Puppet and others. `{shop}` is none: it is a hash tag of Redis.
+/// The delimiters of placeholders in Jinja, Helm, ERB, Puppet and other templates. Single braces are not listed, because
+/// `{shop}` is a hash tag of Redis.
 const PLACEHOLDERS: [(&str, &str); 6] =
     [("{{", "}}"), ("{%", "%}"), ("<%", "%>"), ("#{", "}"), ("%{", "}"), ("%(", ")")];
 
@@ -53,7 +54,8 @@ pub(super) fn bare(text: &str) -> &str {
     unquoted(text).map_or(text, |(_, inner)| trimmed(inner))
 }
 
-/// Returns the value that the text has for a reader, or the reason why it has none.
+/// Strips outer spaces and quotes. Fails if the text has a comment, an unclosed quote, an unexpanded variable or a template
+/// placeholder. Text in single quotes is taken literally.
 pub(super) fn value(text: &str) -> Result<&str, Cause> {
     let text = trimmed(text);
     match unquoted(text) {
@@ -76,8 +78,8 @@ pub(super) fn value(text: &str) -> Result<&str, Cause> {
     }
 }
 
-/// Whether the text has a placeholder that can't be meant as it is, not even in single quotes or in code. It has a space,
-/// as `{{ prefix }}` does, or names a field, as `{{.Prefix}}` does.
+/// Whether the text has a template placeholder so unmistakable that it is refused even in single quotes or in code: one with
+/// a space, as in `{{ prefix }}`, or with a field, as in `{{.Prefix}}`.
 pub(super) fn is_certainly_template(text: &str) -> bool {
     let is_certain = |inner: &str| inner.contains(char::is_whitespace) || inner.starts_with('.');
     text.contains(NO_VALUE) || placeholders(text).any(is_certain)
@@ -103,7 +105,7 @@ pub(super) fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Returns a number in the spelling of Rust. TOML separates digits by underscores.
+/// Removes the underscores between digits, as in `7_000`, which TOML allows and `parse` does not.
 pub(super) fn number(text: &str) -> Cow<'_, str> {
     let digits = |part: &str| part.starts_with(|c: char| c.is_ascii_digit());
     match text.split('_').skip(1).all(digits) && !text.starts_with('_') && text.contains('_') {
@@ -114,7 +116,7 @@ pub(super) fn number(text: &str) -> Cow<'_, str> {
 
 /// Parses a time. The error is the way to correct it.
 pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
-    // The parser takes it for a month.
+    // `humantime` reads `M` as months, but the user may mean minutes.
     if text.contains('M') {
         return Err("M can mean minutes or months: write 1m for a minute, or 30d for a month");
     }
@@ -150,8 +152,8 @@ fn has_comment(text: &str) -> bool {
         || text.match_indices('#').any(|(at, _)| text[..at].ends_with(char::is_whitespace))
 }
 
-/// Whether the text has `${NAME}`, `$(NAME)` or `$NAME`. A name in small letters counts only at the beginning, because
-/// `a$b` can be meant.
+/// Whether the text has `${NAME}`, `$(NAME)` or `$NAME`. A lower-case `$name` counts only at the start of the text, because
+/// `a$b` may be a literal value.
 fn has_variable(text: &str) -> bool {
     text.match_indices('$').any(|(at, _)| {
         let rest = &text[at + 1..];
@@ -168,7 +170,7 @@ fn has_variable(text: &str) -> bool {
 
 /// Whether the text has a placeholder between marks, or `%NAME%` or `@NAME@`.
 fn has_placeholder(text: &str) -> bool {
-    // Two characters between percent signs are an encoded byte.
+    // Require more than two characters, so that percent-encoding such as `%C3%A4` is not taken for a placeholder.
     let is_name = |name: &str| {
         name.len() > 2
             && name.starts_with(|c: char| c.is_ascii_uppercase())

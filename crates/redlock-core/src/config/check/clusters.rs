@@ -4,10 +4,10 @@ use crate::config::server::{DEFAULT_PREFIX, hash_tag, with_hash_tag};
 use crate::config::{ConfigBuilder, ConfigError, Group, Server};
 
 impl ConfigBuilder {
-    /// The prefix that was set, or the default of clusters.
+    /// The key prefix that was set, or else `DEFAULT_PREFIX` for Redis Clusters.
     ///
-    /// Beside other servers there is no default. Their keys would get another name than in the processes without the
-    /// cluster, and two processes could hold the same lock.
+    /// The default applies only if all servers are clusters. In a mixed list it would rename the keys on the other servers
+    /// too, and a process without the cluster could then hold the same lock.
     pub(in crate::config) fn effective_key_prefix(&self) -> &str {
         let has_only_clusters = self.has_cluster() && self.all_servers().all(Server::is_cluster);
         match self.key_prefix.is_empty() && has_only_clusters {
@@ -50,8 +50,8 @@ impl ConfigBuilder {
     }
 }
 
-/// Refuses a cluster beside other servers of its group, and a group of a ring that is named after the seeds of its
-/// cluster.
+/// Refuses a group that has a Redis Cluster and further servers. If there are several groups, a cluster's group also needs
+/// an explicit name: the name decides which keys it owns, and the default name changes with the seeds.
 pub(super) fn check_cluster_group(
     field: &str,
     group: &Group,
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn the_quarantine_of_a_cluster_is_longer() {
-        // 30 s and 3 s, 1% of both, and 2 ms.
+        // `max_ttl` (30 s) and `LEAVING_TIME` (3 s), plus a drift of 1% and 2 ms.
         assert_eq!(one().build().unwrap().quarantine().as_millis(), 33_332);
     }
 }

@@ -31,7 +31,7 @@ impl Source {
         }
     }
 
-    /// The name of the epoch that belongs to the groups.
+    /// The name of the epoch setting in errors about these groups.
     fn epoch(self) -> &'static str {
         match self {
             Self::PreviousEnvironment => EPOCH_VARIABLE,
@@ -71,8 +71,8 @@ pub(in crate::config) fn check_groups(
         let fix = "a cluster needs a group of servers: name at least one";
         return Err(ConfigError::new(source.field(), "(empty)", fix));
     }
-    // All servers come first. A separator in a wrong place leaves a part that is no URL, and the other parts may be
-    // pieces of a password.
+    // Check every URL before the group checks, whose errors show addresses. An unescaped `,` or `;` in a password splits its
+    // URL, and a part of the password can then pass for an address.
     let check_servers = |(index, group): (usize, &Group)| {
         let check = |(server_index, server): (usize, &Server)| match server.check() {
             Ok(server) => Ok(server.with_slot_of(key_prefix)),
@@ -99,8 +99,8 @@ pub(in crate::config) fn check_groups(
     Ok(checked)
 }
 
-/// Checks the groups before a resharding. Each has the servers of one group of the present configuration, or
-/// none of its servers.
+/// Checks the groups from before a resharding. A previous group and a current group must have either exactly the same
+/// servers, or none in common.
 pub(in crate::config) fn check_previous(
     source: Source,
     previous: &[Group],
@@ -161,7 +161,7 @@ pub(in crate::config) fn check_fingerprints(
     Err(ConfigError::new(source.field(), "(the same groups)", fix))
 }
 
-/// Checks that other processes can name the servers of pools alike.
+/// With several servers, requires an address for each pool, so that all processes identify the servers in the same way.
 #[cfg(feature = "bb8-redis")]
 pub(in crate::config) fn check_pools(
     groups: &[Group],
@@ -176,7 +176,7 @@ pub(in crate::config) fn check_pools(
     Err(ConfigError::new("servers", "(a pool)", fix))
 }
 
-/// The field that named each server, or each group, first.
+/// Maps each server or group name to the field in which it first appeared, for errors about duplicates.
 type FirstSeen = HashMap<String, String>;
 
 fn check_is_new(server: &Server, field: String, seen: &mut FirstSeen) -> Result<(), ConfigError> {
@@ -206,7 +206,7 @@ fn check_name(name: &str, group: String, seen: &mut FirstSeen) -> Result<(), Con
     Err(ConfigError::new(field, name.escape_debug(), fix))
 }
 
-/// Refuses servers beside one that Sentinels name.
+/// Refuses a group that has a server behind Sentinels and further servers.
 fn check_is_alone(field: &str, servers: &[Server]) -> Result<(), ConfigError> {
     match servers.iter().find(|server| server.is_found_by_sentinels()) {
         Some(server) if servers.len() > 1 => {

@@ -39,7 +39,7 @@ impl ConfigBuilder {
             check_max_clock_skew(skew, self.settings.safety)?;
         }
         let usable = usable_ttl(ttl, self.drift(), self.effective_server_deadline());
-        // A default that is too short follows a `max_ttl` that is too short.
+        // If `ttl` is unset and was derived from `max_ttl`, blame `max_ttl`, which the user has set.
         usable.map_err(|error| match (self.ttl, self.max_ttl) {
             (None, Some(max_ttl)) if max_ttl == ttl => error.of("max_ttl"),
             _ => error,
@@ -65,8 +65,8 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// A promoted replica can lack locks. If it restarts before a process has connected, only the quarantine
-    /// after a restart protects them.
+    /// Refuses `durable` with Sentinels. `durable` skips the quarantine after a restart. But a promoted replica can lack
+    /// locks, and if it restarts before any process has connected, only that quarantine protects them.
     fn check_durable(&self) -> Result<(), ConfigError> {
         let mut servers = self.groups.iter().chain(&self.previous).flat_map(Group::servers);
         if self.settings.durable && servers.any(Server::is_found_by_sentinels) {
@@ -120,7 +120,7 @@ pub(super) fn usable_ttl(
     let drifted = drift.of(whole);
     let deadlines = server_deadline.saturating_mul(2);
     if whole <= drifted.saturating_add(deadlines) {
-        // The TTL that equals its own drift plus the deadlines.
+        // Solve `ttl = drift(ttl) + deadlines`, to suggest the shortest usable TTL.
         let fixed = drift.fixed().saturating_add(deadlines);
         let least_millis = fixed.as_secs_f64() / (1.0 - drift.factor) * 1000.0;
         let longer = match least_millis < YEAR.as_secs_f64() * 1000.0 {
@@ -321,7 +321,7 @@ pub(super) mod tests {
     #[test]
     fn the_quarantine_of_a_server_that_sentinels_name_is_longer() {
         let config = Config::servers([Server::sentinel("a", ["redis://s1"])]).build().unwrap();
-        // 30 s and 3 s, 1% of both, and 2 ms.
+        // `max_ttl` (30 s) and `LEAVING_TIME` (3 s), plus a drift of 1% and 2 ms.
         assert_eq!(config.quarantine(), millis(33_332));
         assert_eq!(one().build().unwrap().quarantine(), millis(30_302));
     }

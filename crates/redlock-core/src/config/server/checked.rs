@@ -14,18 +14,19 @@ use crate::config::server::{Endpoint, Fault, NodeAddress, Password, Server, Tls}
 pub(crate) struct CheckedServer {
     pub(super) address: String,
     pub(crate) endpoint: Endpoint,
-    /// The host names that were written with a final dot. They keep it where a node or a Sentinel announces them.
+    /// The host names that the user wrote with a final dot, stored without it. Lookups add the dot again, even if the name
+    /// came from a cluster node or a Sentinel.
     pub(super) absolute_names: Arc<[String]>,
     pub(super) username: Option<Arc<str>>,
     pub(super) password: Password,
     pub(crate) database: u32,
     /// Set if the endpoint uses TLS.
     pub(crate) tls: Option<Arc<Tls>>,
-    /// Empty for a server with an address of its own.
+    /// The Sentinels that name this server's primary. Empty if it does not use Sentinels.
     pub(crate) sentinels: Arc<[Self]>,
-    /// Only a cluster uses it.
+    /// The hash slot of the keys. Only used for a Redis Cluster.
     pub(crate) slot: u16,
-    /// Common to all clones, which share the check of a cluster.
+    /// Identifies this server and its clones by pointer, so that they share one `SharedCheck` of a cluster.
     pub(crate) identity: Arc<()>,
     /// For a node of a cluster: the seeds of that cluster. Its certificate may have the name of a seed.
     pub(crate) seeds_of_cluster: Arc<[NodeAddress]>,
@@ -40,7 +41,8 @@ impl CheckedServer {
         &self.address
     }
 
-    /// A host name as the resolver gets it. Only here does it have its final dot, which turns the search domains off.
+    /// The name to pass to the resolver. Restores the final dot if the user wrote one, because it turns the search domains
+    /// off.
     pub(crate) fn name_to_look_up(&self, host: &str) -> String {
         match self.absolute_names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
             true => format!("{host}."),
@@ -48,7 +50,8 @@ impl CheckedServer {
         }
     }
 
-    /// The address in the fingerprint, which servers store. Reports have a better name for a pool without an address.
+    /// The address for the fingerprint of the configuration, which servers store. It differs from `address` only for a pool
+    /// without an address: `pool:0/0` instead of "the Redis pool".
     pub(in crate::config) fn stored_address(&self) -> String {
         #[cfg(feature = "bb8-redis")]
         if let (Some(pool), Endpoint::Tcp { host, port, .. }) = (&self.pool, &self.endpoint)
@@ -86,7 +89,7 @@ impl CheckedServer {
         self.username.is_some() || !matches!(self.password, Password::Fixed(None))
     }
 
-    /// Whether its connections receive what the server sends without a request.
+    /// Whether its connections can receive push messages. Those of a pool can't.
     pub(crate) fn gets_notifications(&self) -> bool {
         !self.has_pool()
     }
@@ -121,7 +124,7 @@ impl CheckedServer {
         Self { slot, identity: Arc::default(), ..self.clone() }
     }
 
-    /// The same server in reports about Sentinels, which have no databases.
+    /// Drops the database number from the address in reports, because a Sentinel has no databases.
     pub(super) fn into_sentinel(self, server: &Server) -> Self {
         Self { address: server.identity(), ..self }
     }
@@ -167,7 +170,8 @@ impl Server {
             }
         };
         if let Password::File(path) = &self.password {
-            // The path may be the password itself, by mistake.
+            // A relative path may be the password itself, entered by mistake. Refuse it before an error of `read_password`
+            // shows it.
             if path.is_relative() {
                 let fix = "password_file needs an absolute path, such as /run/secrets/redis";
                 return Err(error(fix.into()));

@@ -139,7 +139,7 @@ impl Provider {
         match timeout(PROVIDER_DEADLINE, answer).await {
             Ok(Ok(Ok(credentials))) => Ok(credentials),
             Ok(Ok(Err(error))) => Err(format!("the credentials provider failed: {error}")),
-            // The message may have a secret, because `unwrap` shows the value of the error.
+            // Don't repeat the panic message. It may contain a secret, because `unwrap` prints the error.
             Ok(Err(_)) => Err("the credentials provider panicked".into()),
             Err(_) => {
                 Err(format!("the credentials provider did not answer within {PROVIDER_DEADLINE:?}"))

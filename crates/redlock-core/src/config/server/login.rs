@@ -62,7 +62,7 @@ impl Login {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalTime {
     pub(crate) at: Instant,
-    /// The pause after a renewal that failed. About ten retries fit into the last quarter of the life.
+    /// The pause after a renewal that failed. About ten retries fit into the last quarter of the credentials' lifetime.
     pub(crate) retry: Duration,
 }
 
@@ -81,7 +81,7 @@ impl CheckedServer {
     pub(crate) async fn login(&self) -> Result<Option<Login>, String> {
         let username = self.username.clone();
         let login = match &self.password {
-            // Without a password the server would not receive the name. A user with `nopass` accepts any.
+            // `AUTH` can't send a user name alone, so send an empty password. A user with `nopass` accepts any password.
             Password::Fixed(None) if username.is_some() => {
                 Login { username, password: Arc::from(""), renewal: None }
             }

@@ -155,10 +155,10 @@ pub struct Server {
     tls: TlsSettings,
     /// Whether the port was set. A Sentinel without one gets 26379.
     has_port: bool,
-    /// Whether the database was set. A pool without a name and without one chooses it.
+    /// Whether the database was set. If not, a pool without an address uses its own database.
     #[cfg(feature = "bb8-redis")]
     has_database: bool,
-    /// Empty for a server with an address of its own.
+    /// The Sentinels that name this server's primary. Empty if it does not use Sentinels.
     sentinels: Vec<Self>,
     /// Makes the connections.
     #[cfg(feature = "bb8-redis")]
@@ -179,7 +179,7 @@ pub(crate) enum Endpoint {
         primary: String,
         tls: bool,
     },
-    /// The owner of one slot in the cluster that has these nodes. There is at least one.
+    /// A Redis Cluster, of which only the owner of the locks' slot is used. `seeds` is never empty.
     Cluster {
         seeds: Vec<NodeAddress>,
         tls: bool,
@@ -216,7 +216,7 @@ impl Server {
         match Self::on_host(&host, false) {
             Ok(server) => server,
             Err(fix) if host.is_empty() => Self::unusable(Fault::new("(empty)", fix)),
-            // The text may be a whole URL, or a password.
+            // Hide the text, because it may be a whole URL or a password.
             Err(fix) => Self::unusable(Fault::new("***", fix)),
         }
     }

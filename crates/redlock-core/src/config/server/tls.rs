@@ -17,7 +17,7 @@ use crate::config::server::file::{in_background, read};
 /// How long the authorities of the system are kept. An operator can add one while the process runs.
 const SYSTEM_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The labels of files in PEM that are taken for certificates, each with its fix.
+/// PEM labels of files that users mistake for certificates, each with the advice for the error.
 const OTHER_CONTENTS: [(&str, &str); 3] = [
     (
         "BEGIN PKCS7",
@@ -52,8 +52,8 @@ pub(super) enum Pem {
 pub(crate) struct Tls {
     authorities: Authorities,
     client: Option<ClientCertificate>,
-    /// Made by the first connection, because reading the authorities of the system takes milliseconds. Not
-    /// kept if the settings are in files, because files may change.
+    /// The cached configuration, because reading the system's certificate authorities takes milliseconds. It is not cached
+    /// if any setting is a file, because files may change.
     config: Kept<ClientConfig>,
 }
 
@@ -63,7 +63,7 @@ enum Authorities {
     File(Arc<Path>),
 }
 
-/// The last value, until it is too old.
+/// A cache for one value, which expires after `longest`.
 struct Kept<T> {
     longest: Duration,
     last: Mutex<Option<(Instant, Arc<T>)>>,
@@ -205,7 +205,7 @@ impl ClientCertificate {
 
     fn unusable(&self, error: &dyn fmt::Display) -> String {
         let (cert, key) = (self.cert.display(), self.key.display());
-        // The type of this error is not public.
+        // Match on the message, because rustls does not export the type of this error.
         if error.to_string().contains("UnsupportedCertVersion") {
             return format!(
                 "{cert} has no extensions (X.509 version 1): sign it again, with `-extfile` and a file with the line \
@@ -219,7 +219,7 @@ impl ClientCertificate {
 fn certificates_in(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let has = |text: &str| pem.windows(text.len()).any(|part| part == text.as_bytes());
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    // The errors of the parser have the line, which may be a private key.
+    // Don't pass on the parser's error: it quotes the line, which may be part of a private key.
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ if has("PRIVATE KEY-----") => Err("it has a private key".into()),

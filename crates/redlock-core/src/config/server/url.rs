@@ -72,7 +72,7 @@ impl From<&str> for Server {
             return Self::unusable(Fault::new("(empty)", fix));
         }
         Self::parse(url).unwrap_or_else(|fix| {
-            // A dollar sign in a password can be meant.
+            // Look for an unexpanded variable only after the login, because a password may contain `$`.
             let address = url.rsplit_once('@').map_or(url, |(_, address)| address);
             let fix = text::value(address).map_or_else(|cause| cause.fix().into(), |_| fix);
             Self::unusable(Fault::new(masked(url), fix))
@@ -151,7 +151,7 @@ impl Server {
     }
 
     /// Parses `redis+sentinel://login@s1,s2/name/database`, of which `scheme` and `rest` are the parts around
-    /// `+sentinel://`. The URL type has only one host.
+    /// `+sentinel://`. The hosts are split here, because `Url` accepts only one.
     fn parse_sentinel(scheme: &str, rest: &str) -> Result<Self, String> {
         let (authority, path) = rest.split_once('/').ok_or(SENTINEL_FIX)?;
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -304,7 +304,8 @@ fn parse_path(path: &str) -> Result<PathBuf, String> {
 }
 
 fn decoded(login: &str) -> Result<String, String> {
-    // The URL type has encoded the braces. In a password that is meant so, the dollar sign can be written as %24.
+    // Refuse an unexpanded `${NAME}`, whose braces `Url` has percent-encoded. A password that really has this form can write
+    // its dollar sign as `%24`.
     if text::is_variable(&login.replace("%7B", "{").replace("%7D", "}")) {
         return Err(text::Cause::Variable.fix().into());
     }

@@ -69,7 +69,8 @@ impl Fields {
         self.parsed(name, "write true or false", text::flag)
     }
 
-    /// A number may be in quotes, because some readers hand on every value as a text.
+    /// Parses the field from its text, so that a quoted number or flag works too. Some deserializers deliver every value as
+    /// a string.
     fn parsed<T>(
         &mut self,
         name: &str,
@@ -82,7 +83,8 @@ impl Fields {
         value.map(Some).ok_or_else(|| self.wrong(name, fix))
     }
 
-    /// A number is refused, because it has lost its zeros.
+    /// Takes a field that must be a string. A number is refused, because parsing may have changed it, as from `1.10` to
+    /// `1.1`.
     fn exact(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         match self.take(name) {
             None => Ok(None),
@@ -96,7 +98,7 @@ impl Fields {
     }
 }
 
-/// The error for a value of another type. The value may be a password on the wrong line.
+/// The error for a value of the wrong type. It hides the value, which may be a misplaced password.
 pub(super) fn wrong(field: impl Into<String>, fix: impl Into<String>) -> ConfigError {
     ConfigError::new(field, "***", fix)
 }

@@ -32,7 +32,7 @@ struct File {
     servers: Option<Vec<Server>>,
     cluster: Option<Vec<Group>>,
     names: Vec<String>,
-    /// The error that ended the reading, and whether the format knows its line.
+    /// The error that ended the reading, and whether the deserializer's position is the line at fault.
     refused: Option<(ConfigError, bool)>,
 }
 
@@ -136,7 +136,7 @@ impl File {
         Ok(())
     }
 
-    /// Keeps the error, and returns its text for the format.
+    /// Stores the error for `read`, and returns its text, because serde can carry only a message.
     fn refuse(&mut self, error: ConfigError, has_line: bool) -> String {
         let text = error.to_string();
         self.refused = Some((error, has_line));
@@ -168,7 +168,7 @@ impl<'de> Visitor<'de> for &mut File {
         f.write_str("the settings of a lock service")
     }
 
-    // The errors of serde would repeat the value.
+    // Reject scalars with our own message, because that of serde would repeat the value.
     refuse!(visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
     refuse!(visit_i128(i128), visit_u128(u128));
 
@@ -180,7 +180,7 @@ impl<'de> Visitor<'de> for &mut File {
     }
 }
 
-/// Reads a field. Its error is raised while the format still knows the line.
+/// Reads one field, and validates it during deserialization, so that the deserializer adds the field's line to an error.
 struct Field<'a>(&'a mut File, &'a str);
 
 impl<'de> DeserializeSeed<'de> for Field<'_> {
@@ -192,7 +192,7 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
             return Err(D::Error::custom(file.refuse(unknown_field(name), true)));
         }
         deserializer.deserialize_any(ValueVisitor(|value: Value| {
-            // For a list, the error would name its last line.
+            // Report no line for a list or a table, because the deserializer is already at its end.
             let has_line = !matches!(value, Value::List(_) | Value::Fields(_));
             file.set(name, value).map_err(|error| file.refuse(error, has_line))
         }))

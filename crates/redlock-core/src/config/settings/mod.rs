@@ -188,7 +188,8 @@ impl Setting {
     }
 }
 
-/// Hides a URL, which may have a password. It is there if two settings were mixed up.
+/// The value as an error may show it. Anything like a URL is hidden, because a URL with a password may have been put into
+/// the wrong setting.
 pub(super) fn shown(value: &str) -> String {
     match value {
         "" => "(empty)".into(),
@@ -197,14 +198,15 @@ pub(super) fn shown(value: &str) -> String {
     }
 }
 
-/// The error for a name that no setting has. It does not show the value, which may be a password. A misplaced colon can
-/// make a URL a name.
+/// The error for an unknown setting, with a suggestion. It hides the value, which may be a password. It also hides a name
+/// that looks like a URL, which a misplaced colon in a file can produce.
 pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>) -> ConfigError {
     let name = shown(name);
     let known: Vec<String> = known.collect();
     let own = name.strip_prefix("REDLOCK_").unwrap_or(&name);
     let distance = |known: &&String| strsim::damerau_levenshtein(&name, known);
-    // `REDLOCK_PREFIX` for `REDLOCK_KEY_PREFIX`, or half of the name misspelled.
+    // Suggest a name with the same ending, such as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`. Otherwise suggest the nearest
+    // name, if at most half of the characters differ.
     let longer = known.iter().find(|known| own.len() > 3 && known.ends_with(own));
     let nearest = known.iter().min_by_key(distance);
     let nearest = nearest.filter(|nearest| 2 * distance(nearest) <= own.chars().count());

@@ -107,7 +107,7 @@ fn server(field: &str, value: Value) -> Result<Server, ConfigError> {
     if let Some(path) = fields.text("tls_key_file")? {
         server = server.tls_key_file(path);
     }
-    // Certificates turn TLS on, so this is the last word.
+    // Apply `ssl` after the certificates, whose setters turn TLS on and would override it.
     if let Some(ssl) = fields.flag("ssl")? {
         server = server.ssl(ssl);
     }

@@ -55,7 +55,8 @@ fn line_at(text: &str, position: usize) -> usize {
     1 + before.filter(|byte| **byte == b'\n').count()
 }
 
-/// The position of a field such as `cluster[1].servers[0].port`, or of the last part of it that is there.
+/// The byte offset of a field such as `cluster[1].servers[0].port` in the file. If the field is missing, the offset of its
+/// nearest parent.
 fn position(document: DeTable<'_>, field: &str) -> Option<usize> {
     let mut value = DeValue::Table(document);
     let mut position = None;
@@ -63,7 +64,7 @@ fn position(document: DeTable<'_>, field: &str) -> Option<usize> {
         let found = match value {
             DeValue::Array(list) => match part.parse() {
                 Ok(at) => list.into_iter().nth(at),
-                // A group without a name is the list of its servers.
+                // An unnamed group is a bare list, so skip the part `servers` of the path.
                 Err(_) => {
                     value = DeValue::Array(list);
                     continue;

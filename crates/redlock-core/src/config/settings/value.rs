@@ -20,7 +20,8 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// The text of a value that is neither a list nor a table. A number has lost its zeros.
+    /// The text of a value that is neither a list nor a table. A number may differ from how it was written: `1.10` gives
+    /// `1.1`.
     pub(super) fn into_text(self) -> Option<String> {
         match self {
             Self::Flag(flag) => Some(flag.to_string()),
@@ -38,8 +39,8 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-/// Passes the value to a function. A format adds the line of the value to the error of this function, and the line of
-/// whatever follows to any later error.
+/// A visitor that passes the value to a function, so that it is validated during deserialization. The deserializer then adds
+/// the value's own line to an error. An error raised later would get the line of whatever follows.
 pub(super) struct ValueVisitor<F>(pub(super) F);
 
 impl<F> ValueVisitor<F> {
