@@ -69,7 +69,7 @@ pub(crate) fn system_now() -> Moment {
     CLOCK.now()
 }
 
-/// Whole milliseconds, the unit of the servers. Rounds down, as the validity does.
+/// Whole milliseconds, the unit of Redis. Rounds down.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -148,7 +148,8 @@ mod linux {
 
     use super::Moment;
 
-    /// Smaller differences between the two clocks come from the time between the reads.
+    /// The smallest change of the offset between wall clock and boot clock that counts as a step, in nanoseconds. Smaller
+    /// changes are noise, because the clocks are read one after the other.
     const SMALLEST_STEP: u64 = 1_000_000;
 
     pub(super) fn boottime() -> Duration {
@@ -188,16 +189,18 @@ mod linux {
             Moment(boot + Duration::from_nanos(self.sum.load(Ordering::Relaxed)))
         }
 
-        /// Reads the clocks again, because another thread may have seen the same step.
+        /// Measures the offset between the clocks again, and adds a forward step to `sum`. The mutex keeps two threads from
+        /// counting the same step.
         ///
-        /// The process can be stopped between two reads. The offset is therefore known as a range only, and a
-        /// step is counted if the known offset is outside of it.
+        /// The process can be paused between two reads, so the offset is only known to lie in `least..=most`. A step is
+        /// assumed only if the stored offset is outside that range.
         fn update(&self, realtime: impl Fn() -> Duration, boottime: impl Fn() -> Duration) {
             let _updating = self.updating.lock();
             let (before, real, after) = (boottime(), realtime(), boottime());
             let (least, most) = (difference(real, after), difference(real, before));
             let known = self.offset.load(Ordering::Relaxed);
-            // At first the largest, so that a pause does not count as a step later.
+            // The first measurement takes the upper bound, so that a pause during these reads is not later mistaken for a
+            // forward step.
             let offset = if known == 0 { most } else { known.max(least).min(most) };
             if offset > known {
                 self.sum.fetch_add(offset.abs_diff(known), Ordering::Relaxed);

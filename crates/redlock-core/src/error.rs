@@ -84,7 +84,7 @@ impl LockError {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// Whether a server or its connection failed before the servers had decided. That often passes at once.
+    /// Whether a server or its connection failed before the servers had decided. An immediate retry then often succeeds.
     pub(crate) fn was_interrupted(&self) -> bool {
         let broke = |server: &ServerReport| matches!(server.answer, ServerAnswer::Failed(_));
         self.is_unavailable() && self.0.servers.iter().any(broke)
@@ -207,7 +207,8 @@ impl LockError {
         Self::held(holding.label, holding.free_in).with_servers(servers)
     }
 
-    /// Contended by values of another program that never expire, on too many servers.
+    /// The error for a key under which another program keeps a value without expiry, on so many servers that no majority can
+    /// be locked.
     pub(crate) fn foreign(servers: Vec<ServerReport>) -> Self {
         let reason = "the value under the key is not a token of this library and never expires; set \
                       `key_prefix`";
@@ -236,7 +237,7 @@ impl LockError {
         Self::new(ErrorKind::Contended, reason).with(|inner| inner.retry_after = free_in)
     }
 
-    /// The wait queue for this key is full. It moves on after `retry_after`.
+    /// The wait queue for this key is full. `retry_after` estimates when it has room again.
     pub(crate) fn queue_full(
         waiting: usize,
         holder: Option<Arc<str>>,
@@ -287,7 +288,7 @@ impl LockError {
         Self::new(ErrorKind::Expired, reason)
     }
 
-    /// A lock was lost before a majority had its long hold.
+    /// A lock was lost before a majority had stored its `min_hold`, which takes a second command if it exceeds `max_ttl`.
     pub(crate) fn lost_before_hold(reason: LostReason) -> Self {
         if reason == LostReason::Closed {
             return Self::closed();
@@ -300,7 +301,7 @@ impl LockError {
         Self::lost_by(reason, None)
     }
 
-    /// A lock was lost by a fault of this process.
+    /// Like `lost`, with the fault of this process that explains the loss, if there is one.
     pub(crate) fn lost_by(reason: LostReason, own_fault: Option<&str>) -> Self {
         let reason = match own_fault {
             Some(own_fault) => format!("the lock was lost: {reason}: {own_fault}"),
@@ -350,7 +351,8 @@ impl LockError {
         self.with(|inner| inner.has_unread_holder = is_unread)
     }
 
-    /// Whether another attempt may find the holder, or that the votes were only split.
+    /// Whether the lock was denied, and too few servers answered in time to identify a holder. Another attempt may find one,
+    /// or show that competing attempts had only split the votes.
     pub(crate) fn has_unread_holder(&self) -> bool {
         self.0.has_unread_holder
     }
@@ -381,7 +383,7 @@ impl LockError {
         Self(Arc::clone(&self.0))
     }
 
-    /// The same error some time later.
+    /// A copy of the error whose `retry_after` is reduced by the time that has passed.
     pub(crate) fn aged(&self, by: Duration) -> Self {
         match self.0.retry_after {
             None => self.shared(),
@@ -396,7 +398,7 @@ impl LockError {
 impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.reason)?;
-        // The others may be healthy: a majority had decided before they answered.
+        // Leave out servers without an answer. They may be healthy, and only slower than the majority.
         let mut left: Vec<&ServerReport> = self.0.servers.iter().collect();
         left.retain(|report| report.answer != ServerAnswer::NoAnswer);
         let mut separator = " (";

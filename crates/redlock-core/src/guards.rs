@@ -69,7 +69,8 @@ impl Guards {
     /// [`Safety::Plain`](crate::Safety::Plain).
     pub fn fencing_token(&self, key: impl IntoKey) -> Option<FencingToken> {
         let key = key.into_key().ok()?;
-        // The guards are sorted by their keys. The first lock of a writer is the one that only writers have.
+        // The guards are sorted by key. A write lock has several guards for one key, and the first is for the lock that only
+        // writers take.
         let first = self.0.get(self.0.partition_point(|guard| *guard.key() < key))?;
         first.fencing_token().filter(|_| *first.key() == key)
     }
@@ -100,7 +101,7 @@ impl Guards {
     /// # Ok(()) }
     /// ```
     pub fn downgrade(mut self) -> Self {
-        // Keeps the last lock of each key. For a writer that is the slot of one reader.
+        // A write lock has several guards for one key. Keep only the last, which holds the slot of one reader.
         let keys: Vec<_> = self.0.iter().map(|guard| guard.key().clone()).collect();
         let mut is_last = keys.iter().enumerate().map(|(at, key)| keys.get(at + 1) != Some(key));
         self.0.retain(|_| is_last.next() == Some(true));

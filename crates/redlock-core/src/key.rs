@@ -24,7 +24,7 @@ use sha2::{Digest, Sha256};
 #[derive(Clone)]
 pub struct Key {
     bytes: Arc<[u8]>,
-    /// Each lock needs it several times.
+    /// The hash of `bytes`, cached because each lock needs it several times.
     hash: u64,
 }
 
@@ -112,7 +112,7 @@ impl Key {
         Self::unchecked([prefix, Self::RESERVED.as_bytes(), b":", name.as_bytes()].concat())
     }
 
-    /// The key of a lock that is a part of this one.
+    /// The key `KEY#name`, for a lock that belongs to this key, such as one slot of a semaphore.
     pub(crate) fn part(&self, name: impl fmt::Display) -> Self {
         Self::unchecked([self.as_bytes(), format!("#{name}").as_bytes()].concat())
     }
@@ -169,8 +169,8 @@ fn is_reserved(bytes: &[u8]) -> bool {
     bytes.windows(reserved.len()).any(|window| window == reserved)
 }
 
-/// Whether any key behind `prefix` would contain [`Key::RESERVED`]. This is so if the prefix contains it or
-/// ends with the first characters of it.
+/// Whether `prefix` followed by some valid key could contain [`Key::RESERVED`]: the prefix contains that string, or ends
+/// with its first characters.
 pub(crate) fn may_become_reserved(prefix: &[u8]) -> bool {
     let reserved = Key::RESERVED.as_bytes();
     is_reserved(prefix) || (1..reserved.len()).any(|len| prefix.ends_with(&reserved[..len]))

@@ -13,9 +13,11 @@ const LEN: usize = 16;
 /// The number of tokens for which bytes are drawn in advance.
 const TOKENS_PER_DRAW: usize = 8;
 
-/// Bytes are drawn in advance for locks that a thread acquires within this time, because each call to the system costs
-/// about a microsecond. A restored snapshot of the machine uses them a second time, as it does with the tokens of all
-/// locks that are held or requested at that moment.
+/// How long random bytes that were drawn in advance may be used. Drawing in advance saves a system call per token, about a
+/// microsecond.
+///
+/// The time is short, because a restored snapshot of the machine would use the same bytes again. A snapshot also repeats the
+/// tokens of all locks that are held or requested at that moment.
 const DRAW_LIFETIME: Duration = Duration::from_millis(1);
 
 /// Returns random bytes that no other token has.
@@ -23,7 +25,7 @@ pub(crate) fn token_bytes() -> Result<[u8; LEN], Error> {
     thread_local! {
         static DRAWN: RefCell<Drawn> = RefCell::new(Drawn::default());
     }
-    // The thread may be about to end.
+    // The thread-local may already be destroyed if the thread is exiting. Draw directly then.
     DRAWN.try_with(|drawn| drawn.borrow_mut().next(Instant::now())).unwrap_or_else(|_| draw())
 }
 
@@ -36,7 +38,8 @@ fn draw<const N: usize>() -> Result<[u8; N], Error> {
 struct Drawn {
     unused: SmallVec<[[u8; LEN]; TOKENS_PER_DRAW]>,
     at: Option<Instant>,
-    /// A child process would use the bytes of its parent. `None`: the system can't report forks.
+    /// Detects a fork, after which the child must not reuse the bytes of its parent. `None` if the system can't report
+    /// forks, and no bytes are drawn in advance then.
     fork_guard: Option<ForkGuard>,
 }
 
@@ -52,7 +55,7 @@ impl Drawn {
         if is_forked || self.at.is_none_or(|at| now.duration_since(at) >= DRAW_LIFETIME) {
             self.unused.clear();
             self.at = Some(now);
-            // Possibly the only lock for some time.
+            // Draw for one token only, because no further lock may follow within `DRAW_LIFETIME`.
             return draw();
         }
         if self.unused.is_empty() {

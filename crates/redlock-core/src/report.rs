@@ -85,7 +85,7 @@ impl GroupHealth {
 /// The holder of a key, as far as the answers of a group show it.
 #[derive(Debug, Default)]
 pub(crate) struct Holding {
-    /// The label of the token that stays for the longest.
+    /// The label of the holder whose key has the most time left.
     pub(crate) label: Option<Arc<str>>,
     /// The time until a majority is free, if the key is neither extended nor released.
     pub(crate) free_in: Option<Duration>,

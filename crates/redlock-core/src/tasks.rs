@@ -60,8 +60,8 @@ impl TaskRuntime {
         tasks
     }
 
-    /// Whether this process is a child of the one with the tasks. A fork copies neither threads nor the other end of a
-    /// connection. The process id would show it as well, but reading that is a system call for each lock.
+    /// Whether this process was forked from the one that runs the tasks. The child then lacks their threads, and must not
+    /// use their connections. Comparing process ids would work too, but would cost a system call for each lock.
     pub(crate) fn is_forked(&self) -> bool {
         let fork_guard = self.fork_guard.get().and_then(Option::as_ref);
         fork_guard.is_some_and(|fork_guard| fork_guard.clone().detected_fork())
@@ -109,7 +109,8 @@ pub(crate) fn run_on_thread<F: Future>(
 ) -> io::Result<()> {
     let run = move || {
         reporter::detach_this_thread();
-        // Not before the thread starts. If the system refused it, a caller within a runtime could not drop this one.
+        // Build the runtime on the new thread. Otherwise a failed `spawn` would drop it on the caller's thread, and dropping
+        // a runtime in async code panics.
         let runtime = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {
@@ -117,7 +118,7 @@ pub(crate) fn run_on_thread<F: Future>(
             }
         };
         runtime.block_on(async { work().await });
-        // Does not wait for reads of files, which may be on a network that hangs.
+        // Don't wait for blocking tasks: the read of a file may hang on a network file system.
         runtime.shutdown_background();
     };
     thread::Builder::new().name(name.into()).spawn(run).map(drop)

@@ -43,8 +43,8 @@ static RELEASES: Metric = Metric::new("redlock_release_total", "outcome");
 static LOSSES: Metric = Metric::new("redlock_lost_total", "reason");
 
 pin_project! {
-    /// An acquisition whose outcome is reported. An `async` block would copy the future of the acquisition
-    /// and reserve memory for each copy.
+    /// Wraps the future of an acquisition, and reports its outcome to logs and metrics. It is written by hand, because an
+    /// `async` block would reserve memory for the large inner future twice.
     pub(crate) struct Watched<F, L> {
         #[pin]
         acquire: Instrumented<F>,

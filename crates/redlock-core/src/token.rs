@@ -11,8 +11,8 @@ use crate::random::token_bytes;
 /// The longest label, in bytes.
 pub(crate) const MAX_LABEL_LEN: usize = 64;
 
-/// The token of a slot ends in one of these marks, and the number of the slot in three digits. Each mark stands beside
-/// the name of such slots before their number.
+/// How a token names the slot of a shared lock. Each pair has a marker in the token, and the prefix of the slot's name: a
+/// token for `KEY#3` ends in `ff0003`, and one for the reader slot `KEY#r3` in `ff1003`.
 const SLOT_MARKS: [(&str, &str); 2] = [("ff0", ""), ("ff1", "r")];
 
 /// The token of a lock, which is the value of its key on the servers. It is cheap to clone.
@@ -47,8 +47,8 @@ impl Token {
         Ok(Self(str::from_utf8(&text[..len]).unwrap_or_default().into()))
     }
 
-    /// The same token for the lock on `key`. If that is a slot, such as `KEY#3` or `KEY#r3`, the token names it, and keeps
-    /// the form that earlier versions read.
+    /// If `key` is a slot of a shared lock, such as `KEY#3` or `KEY#r3`, encodes the slot in the token's last six digits, so
+    /// that `unlock` and `adopt` can find it. The token keeps the form `label:<32 hex digits>`, which all versions read.
     pub(crate) fn naming_slot_of(self, key: &[u8]) -> Self {
         let is_digit = |byte: &&u8| byte.is_ascii_digit();
         let (rest, number) =

@@ -133,8 +133,8 @@ fn is_valid(state: LeaseState) -> bool {
     matches!(state, LeaseState::Held | LeaseState::Jeopardy)
 }
 
-/// Reads the leader from the servers until they agree. The pause continues in the next call if this one is
-/// dropped.
+/// Polls the servers until they show that the key is free, or that one leader has a majority. The backoff is kept in
+/// `next_read` and `reads`, so that it survives if this future is dropped.
 async fn read_role(
     election: &Election,
     next_read: &mut Instant,

@@ -208,7 +208,8 @@ impl Election {
         if output.is_none() && self.redlock.context.renewer.kept_keys.includes_all() {
             guard.keep_on_close();
         }
-        // The output of a resigned term does not count. Tasks of the work may resign the term once it is released.
+        // Discard the output if the term was resigned. Check that before the release, because tasks spawned by the work may
+        // resign in reaction to the release.
         let output = output.filter(|_| !term.is_resigned());
         guard.release().await;
         output

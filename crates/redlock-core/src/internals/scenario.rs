@@ -90,7 +90,7 @@ struct Names {
 }
 
 impl Names {
-    /// Replaces the count in a command by the number of that quarantine.
+    /// Replaces a scenario's ordinal of a quarantine (1, 2, …) in `op` by that quarantine's random number.
     fn resolve(&self, mut op: Op) -> Op {
         if let Op::Open { number, .. } | Op::Backdate { number } = &mut op {
             let named = (1..).zip(&self.quarantines).find(|(count, _)| *count == *number);
@@ -167,13 +167,15 @@ pub struct Script {
 }
 
 impl Script {
-    /// `source` is [`script`] behind a prefix. Its keys are `record`, `counters` and that of the request.
+    /// `source` is [`script`] with the test's own Lua code in front. The script is called with the keys `record` and
+    /// `counters`, and the key of the request.
     #[must_use]
     pub fn new(wire: Wire, source: String) -> Self {
         Self { wire, source, names: Names::default() }
     }
 
-    /// Runs a command, and describes the reply. The prefix must remove `last` from the arguments.
+    /// Runs a command, and describes the reply. `last` is an extra argument for the Lua code in front of the script, which
+    /// must remove it from `ARGV`.
     ///
     /// # Errors
     ///

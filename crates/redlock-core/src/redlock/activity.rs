@@ -73,7 +73,7 @@ impl Redlock {
     #[must_use]
     pub fn held(&self) -> Vec<HeldKey> {
         let mut locks = self.context.renewer.locks();
-        // The numbers of locks grow with each acquisition.
+        // Oldest first, because the ids grow with each acquisition.
         locks.sort_unstable_by_key(|lock| lock.id);
         locks.iter().filter_map(|lock| HeldKey::of(lock)).take(MAX_LISTED).collect()
     }

@@ -97,13 +97,15 @@ impl Redlock {
         }
         let deadline = Instant::now().checked_add(grace);
         let _new_or_closed = context.closing.set(());
-        // Their holders stop before other processes can have the locks. Another call of `close` waits for that.
+        // End all leases, and give their holders a moment to stop before dropping `ended` releases the keys to other
+        // processes. The read guard makes a concurrent `close` wait for these releases.
         let releases = Arc::clone(&context.attempts).try_read_owned();
         let ended = context.renewer.end_all();
         let _let_go_or_late = timeout(SHUTDOWN_GRACE.min(grace / 2), ended.let_go()).await;
         drop(ended);
         drop(releases);
-        // A request that is not polled keeps its attempt.
+        // Wait for the attempts in flight. This needs a timeout, because a request that is no longer polled never ends its
+        // attempt.
         let decided = timeout(context.config.attempt_deadline(), context.attempts.write());
         let _no_more_attempts = before(deadline, decided).await;
         drop(context.renewer.end_all());
@@ -119,7 +121,8 @@ impl Redlock {
         for node in context.groups.iter().flat_map(|group| group.nodes()) {
             let drained = async {
                 while node.outstanding() > 0 {
-                    // A runtime that has ended may have left releases, whose own thread gives up after this time.
+                    // Make sure that a driver is running. If a runtime has ended, its releases are left to a thread that
+                    // gives up after `SHUTDOWN_GRACE`.
                     node.connect();
                     let _drained_or_late = timeout(SHUTDOWN_GRACE, node.drained()).await;
                 }
@@ -127,7 +130,8 @@ impl Redlock {
             if before(deadline, drained).await.is_none() {
                 unreleased += node.outstanding();
             }
-            // Otherwise the connections end with the last clone and guard.
+            // Keys that are kept for running work still need the connections for renewals. The connections then end with the
+            // last clone and guard.
             if !context.renewer.kept_keys.are_renewed() {
                 node.shut_down();
             }
@@ -174,7 +178,8 @@ impl Redlock {
         }
         let _new_or_set = context.finishing_jobs.set(());
         let has_ended = |state| matches!(state, LeaseState::Lost(_) | LeaseState::Released);
-        // A lock with only `min_hold` is not refused meanwhile, because it may be the rate limit of a running job.
+        // Wait a second time for locks that were taken during the first wait. Ordinary locks with `min_hold` are still
+        // granted, because a running job may use one as a rate limit.
         for _wait in 0..2 {
             let mut jobs = context.renewer.locks();
             jobs.retain(|lock| !has_ended(lock.state()) && lock.validity.lock().has_min_hold());

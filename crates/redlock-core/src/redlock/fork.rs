@@ -11,7 +11,7 @@ use super::nodes::nodes_of;
 use crate::config::Config;
 use crate::lock::context::Context;
 
-/// Leads to the context of the calling process.
+/// Dereferences to the `Context` of the calling process, so that a forked child gets its own.
 #[derive(Clone)]
 pub(crate) struct ProcessContext(Arc<Contexts>);
 
@@ -29,13 +29,15 @@ impl ProcessContext {
     #[cold]
     fn in_child(&self) -> &Arc<Context> {
         let Contexts { first, of_child } = &*self.0;
-        // Locks in the memory of a child would not exclude the locks of its parent.
+        // Without servers, or after closing, keep the parent's context, which refuses the child's requests. New in-memory
+        // locks in the child would not exclude those of its parent.
         let has_servers = first.config.all_groups().any(|group| !group.servers().is_empty());
         if !has_servers || first.closing.initialized() {
             return first;
         }
         of_child.get_or_init(|| {
-            // Otherwise all children would draw the same names for probes, quarantines and incarnations.
+            // Reseed, because each child inherits the generator's state, and all would draw the same random ids for probes,
+            // quarantines and incarnations.
             fastrand::seed(fastrand::u64(..) ^ u64::from(process::id()));
             Self::new(Context::new(Config::clone(&first.config), nodes_of))
         })

@@ -38,7 +38,7 @@ impl Redlock {
     /// Dropping the future may leave a key of this library on the servers for a second.
     pub async fn ready(&self) -> Result<(), LockError> {
         match self.probe_once().await {
-            // A connection breaks when a server restarts or a backup attaches, and the next one is made at once.
+            // Retry once: a restart or a backup of a server breaks the connection, but a new one is opened at once.
             Err(error) if error.was_interrupted() => self.probe_once().await,
             ready => ready,
         }
@@ -96,7 +96,7 @@ impl Redlock {
         Ok(health)
     }
 
-    /// Posts the acquisition of a free key to each group.
+    /// Enqueues the acquisition of a free key to each group.
     fn probes(&self) -> Result<Vec<Claim>, LockError> {
         let config = self.config();
         let ttl = PROBE_TTL.min(config.max_ttl());

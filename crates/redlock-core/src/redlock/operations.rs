@@ -56,7 +56,7 @@ impl Redlock {
         if !context.is_guarded() || !context.groups.iter().any(|group| group.may_lose_data()) {
             return Ok(Provisioned::InUse);
         }
-        // All groups are checked before the first one is opened.
+        // Make a dry run first, so that no quarantine is ended unless all groups are new.
         for dry in [true, false] {
             for group in &context.groups {
                 let is_new = tokio::select! {

@@ -24,7 +24,7 @@ thread_local! {
     static QUEUES: OnceCell<Queues> = const { OnceCell::new() };
 }
 
-/// Separate, so that a stalled log does not stop the metrics.
+/// Log events and metrics have separate queues, so that a stalled log does not stop the metrics.
 #[derive(Default)]
 struct Queues {
     events: Queue,
@@ -34,7 +34,8 @@ struct Queues {
 
 #[derive(Default)]
 struct Queue {
-    /// Its thread starts with the first report. The channel allocates only for the reports that wait.
+    /// The channel to the reporting thread, which starts with the first report. `waiting` bounds it, because a bounded
+    /// channel would allocate its full capacity at once.
     sender: RefCell<Option<Sender<Report>>>,
     waiting: Arc<AtomicUsize>,
 }
@@ -73,7 +74,8 @@ pub(crate) fn detach_this_thread() {
 
 #[inline]
 fn make(queue: fn(&Queues) -> &Queue, report: impl FnOnce() + Send + 'static) {
-    // A destructor of another thread-local value may release a lock after the queues are gone.
+    // `try_with`, because the destructor of another thread-local may release a lock, and so report, after `QUEUES` was
+    // destroyed.
     if QUEUES.try_with(|queues| queues.get().is_some()).unwrap_or(false) {
         QUEUES.with(|queues| _ = queues.get().map(|queues| queue(queues).push(Box::new(report))));
     } else {
@@ -93,8 +95,8 @@ pub(crate) fn log(call: impl FnOnce() + Send + 'static) {
     make(|queues| &queues.events, call);
 }
 
-/// Whether events of a level may be logged. It does not ask the subscriber. Without one, `tracing` may pass events to the
-/// crate `log`.
+/// Whether events of `level` may be logged, judged without calling the subscriber. `OFF` counts as yes: it may mean that
+/// there is no subscriber, and `tracing` may then pass events to the crate `log`.
 pub(crate) fn may_log(level: Level) -> bool {
     let most = LevelFilter::current();
     most == LevelFilter::OFF || level <= most
@@ -137,7 +139,8 @@ impl<F: Field> Field for Option<F> {
     }
 }
 
-/// `tracing::event!` with copies of its fields, which it takes one by one.
+/// Like `tracing::event!`, but copies the fields, so that another thread can emit the event. The macro recurses to handle
+/// one field at a time.
 macro_rules! event {
     ($level:ident, target: $target:expr, $($rest:tt)+) => {
         if $crate::tasks::reporter::may_log(tracing::Level::$level) {
@@ -175,7 +178,7 @@ macro_rules! error {
     ($($event:tt)+) => { $crate::tasks::reporter::event!(ERROR, $($event)+) };
 }
 
-// The name `warn` belongs to an attribute.
+// Exported as `warn`. Defining it under that name would conflict with the attribute `warn`.
 macro_rules! warning {
     ($($event:tt)+) => { $crate::tasks::reporter::event!(WARN, $($event)+) };
 }

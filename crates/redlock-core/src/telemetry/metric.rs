@@ -40,10 +40,10 @@ pub(super) struct Metric {
     keys: OnceLock<Box<KnownKey>>,
 }
 
-/// The key for one combination of label values, in a list of all that were used.
+/// The cached metric key for one combination of label values, as a node of a linked list.
 ///
-/// The macros of `metrics` allocate whenever a label is not a literal, so keys are created once. The list
-/// only grows, because it can then be read without a mutex. The number of names in the program bounds it.
+/// The macros of `metrics` allocate whenever a label is not a literal, so keys are created once. The list only grows,
+/// because it can then be read without a mutex. The number of lock names in the program bounds it.
 #[derive(Debug)]
 struct KnownKey {
     value: &'static str,

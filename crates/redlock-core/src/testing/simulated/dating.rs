@@ -1,4 +1,5 @@
-//! The rule that ends a quarantine early, for the simulator of this project.
+//! Backdating, for the simulator of this project: if a server has granted no lock since its start, its quarantine counts
+//! from that start, and so ends early.
 //!
 //! Simulated servers in the tests of users do not apply this rule, so a quarantine there always lasts one `max_ttl`.
 
@@ -7,11 +8,12 @@ use crate::protocol::op::{Op, OpenReason};
 use crate::quarantine::parameters::GuardParameters;
 use crate::quarantine::state::State as ServerState;
 
-/// The knowledge by which clients date the quarantines of a server.
+/// The state for backdating a server's quarantine to the start of the server.
 #[derive(Debug, Default)]
 pub(in crate::testing) struct Dating {
     pub(in crate::testing) is_on: bool,
-    /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript). Only that one found it missing.
+    /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript). Only that connection
+    /// found the script missing, and so knows that the server has granted no lock since its start.
     marked_by: Option<i64>,
     /// The number of quarantines that ended by [`OpenReason::Fresh`].
     pub(in crate::testing) early_openings: usize,
@@ -48,7 +50,8 @@ impl State {
 }
 
 impl Server {
-    /// The command that follows the handshake of a connection, as in `Manager::doubt`.
+    /// Returns the `Op::Backdate` that a real client sends after its handshake, if the server is in quarantine and has
+    /// granted no lock since its start.
     pub(super) fn date(
         &self,
         connection: Accepted,

@@ -26,7 +26,8 @@ pub(crate) struct MutantLink {
     in_flight: usize,
     /// The replies to the last call, if another one was in flight when they arrived.
     last: Option<Vec<Reply>>,
-    /// When it stops waiting for the replies to the oldest call: just before the lane does.
+    /// The timer after which `Mutant::IgnoresMissingAnswer` abandons the oldest call. It fires just before the lane's
+    /// deadline, so that the lane keeps the connection.
     gives_up: Option<Pin<Box<Sleep>>>,
     patience: Duration,
 }
@@ -42,7 +43,7 @@ impl MutantLink {
         Self { link, client, server, in_flight: 0, last: None, gives_up: None, patience }
     }
 
-    /// The replies to a call for a client that makes a mistake about it.
+    /// The wrong replies that the client's [`Mutant`] substitutes for those of the server, if any.
     fn mistaken_replies(&mut self, cx: &mut Context<'_>, call: &Call) -> Option<Vec<Reply>> {
         let mutant = self.client.mutant()?;
         let count = match call {
