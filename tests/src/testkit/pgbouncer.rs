@@ -1,18 +1,15 @@
 //! A real PgBouncer in front of a PostgreSQL server. It ends with the process of the test.
 
-use std::io::Write;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
+use super::optional::{find, not_found};
 use super::postgres::{Postgres, socket_url};
 
-/// Runs the pooler until standard input ends. It refuses to run as root, and Debian installs it outside of the `PATH` of
-/// most users.
+/// Runs the pooler `$1` in the folder `$0` until standard input ends. The pooler refuses to run as root.
 const LEASH: &str = r#"
 trap : HUP INT TERM PIPE
-PATH=$PATH:/usr/sbin
 as=
 if [ "$(id -u)" = 0 ]; then
   user=postgres
@@ -20,7 +17,7 @@ if [ "$(id -u)" = 0 ]; then
   chown -R "$user" "$0"
   as="setpriv --reuid=$user --regid=$(id -g $user) --clear-groups"
 fi
-$as pgbouncer "$0/pgbouncer.ini" </dev/null >"$0/log" 2>&1 &
+$as "$1" "$0/pgbouncer.ini" </dev/null >"$0/log" 2>&1 &
 read -r _
 kill -TERM $!
 wait $!
@@ -34,18 +31,10 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Starts a pooler with this `pool_mode`, which may not accept connections yet. Returns `None` and prints a line if
-    /// PgBouncer is not installed. Panics if the setup fails.
+    /// Starts a pooler with this `pool_mode`, which may not accept connections yet. Panics if the setup fails.
     #[must_use]
-    pub fn start(server: &Postgres, pool_mode: &str) -> Option<Self> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let mut folders = std::env::split_paths(&path).chain([Path::new("/usr/sbin").into()]);
-        if !folders.any(|folder| folder.join("pgbouncer").is_file()) {
-            // The macros for output are silent in a test that passes.
-            let line = "skipped: PgBouncer is not installed (apt-get install -y pgbouncer)\n";
-            std::io::stderr().write_all(line.as_bytes()).unwrap();
-            return None;
-        }
+    pub fn start(server: &Postgres, pool_mode: &str) -> Self {
+        let program = find("pgbouncer").unwrap_or_else(|| panic!("{}", not_found("pgbouncer")));
         let directory = tempfile::Builder::new().prefix("redlock-pgb-").tempdir().unwrap();
         let (own, of_server) = (directory.path().display(), server.directory().display());
         let settings = format!(
@@ -57,8 +46,8 @@ impl PgBouncer {
         std::fs::write(directory.path().join("pgbouncer.ini"), settings).unwrap();
         std::fs::write(directory.path().join("users"), "\"redlock\" \"\"\n").unwrap();
         let mut shell = Command::new("sh");
-        let shell = shell.args(["-c", LEASH]).arg(directory.path()).stdin(Stdio::piped()).spawn();
-        Some(Self { directory, shell: shell.unwrap() })
+        shell.args(["-c", LEASH]).arg(directory.path()).arg(program).stdin(Stdio::piped());
+        Self { directory, shell: shell.spawn().unwrap() }
     }
 
     /// The URL of a database behind the pooler.

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use redlock_core::{Config, ConfigBuilder, Provisioned, Redlock, ServerAnswer};
-use redlock_tests::{Fleet, HANG, Proxy, RedisServer, all_vote, eventually, provision};
+use redlock_tests::{
+    Fleet, HANG, Optional, Proxy, RedisServer, all_vote, eventually, needs, provision,
+};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -132,6 +134,7 @@ async fn a_rolling_restart_of_three_servers_interrupts_no_lock() {
 /// Servers of both programs vote at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_upgrade_from_redis_to_valkey_interrupts_no_lock() {
+    needs(Optional::Valkey);
     let fleet = Fleet::start_with(3, RedisServer::options().binary("redis-server")).await;
     let redlock = provisioned(settings(&fleet.urls())).await;
     let load = Load::start(&redlock);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Provisioned, Redlock};
-use redlock_tests::{HANG, RedisServer, eventually, provision};
+use redlock_tests::{HANG, Optional, RedisServer, eventually, needs, provision};
 use serde_json::Value;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -58,6 +58,7 @@ fn settings(servers: &[RedisServer]) -> Config {
 
 #[tokio::test]
 async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
+    needs(Optional::Valkey);
     let compose: Value = serde_saphyr::from_str(COMPOSE).unwrap();
     let services = compose["services"].as_object().unwrap();
     let provision = &services["provision"];
@@ -146,6 +147,7 @@ impl<'c> Probe<'c> {
 /// before it is ready. With `podManagementPolicy: Parallel`, the controller may ignore `minReadySeconds`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_update_of_the_kubernetes_manifest_interrupts_no_lock() {
+    needs(Optional::Valkey);
     let documents: Vec<Value> = serde_saphyr::from_multiple(KUBERNETES).unwrap();
     let set = &find(&documents, "StatefulSet")["spec"];
     let container = &set["template"]["spec"]["containers"][0];

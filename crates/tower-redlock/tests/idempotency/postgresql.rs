@@ -11,7 +11,9 @@ use axum::routing::any;
 use futures_util::future::join_all;
 use http::StatusCode;
 use redlock_core::Redlock;
-use redlock_tests::{Log, PgBouncer, Postgres, PostgresAddress, eventually, own_process};
+use redlock_tests::{
+    Log, Optional, PgBouncer, Postgres, PostgresAddress, eventually, needs, own_process,
+};
 use sqlx::PgPool;
 use tokio::time::timeout;
 use tower_redlock::idempotency::{
@@ -209,9 +211,10 @@ async fn requests_are_handled_and_replayed_although_deadlocks_end_some_statement
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_are_handled_and_replayed_behind_a_pooler_that_loses_prepared_statements() {
+    needs(Optional::PgBouncer);
     let server = Postgres::start();
     drop(connect(&server.url("postgres")).await);
-    let Some(pooler) = PgBouncer::start(&server, "transaction") else { return };
+    let pooler = PgBouncer::start(&server, "transaction");
     let records = records(&pooler.url("postgres")).await;
     assert!(records.loses_prepared_statements().await.unwrap());
     let app = Work::ungated().app(once(&records));
@@ -225,10 +228,11 @@ async fn requests_are_handled_and_replayed_behind_a_pooler_that_loses_prepared_s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pooler_with_sessions_keeps_prepared_statements() {
+    needs(Optional::PgBouncer);
     let server = Postgres::start();
     let direct = records(&server.url("postgres")).await;
     assert!(!direct.loses_prepared_statements().await.unwrap());
-    let Some(pooler) = PgBouncer::start(&server, "session") else { return };
+    let pooler = PgBouncer::start(&server, "session");
     let pooled = records(&pooler.url("postgres")).await;
     assert!(!pooled.loses_prepared_statements().await.unwrap());
 }
@@ -249,11 +253,12 @@ async fn charge(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_are_saved_in_transactions_behind_a_pooler_that_loses_prepared_statements() {
+    needs(Optional::PgBouncer);
     let server = Postgres::start();
     let direct = connect(&server.url("postgres")).await;
     let create = sqlx::raw_sql("CREATE TABLE charges (id TEXT PRIMARY KEY)");
     create.execute(&direct).await.unwrap();
-    let Some(pooler) = PgBouncer::start(&server, "transaction") else { return };
+    let pooler = PgBouncer::start(&server, "transaction");
     let pool = connect(&pooler.url("postgres")).await;
     let records = SqlRecords::from_pool(pool.clone());
     records.create_table().await.unwrap();

@@ -273,6 +273,8 @@ async fn connections_that_do_not_answer_any_more_are_replaced() {
 
 #[cfg(feature = "postgres")]
 async fn are_replaced(records: &SqlRecords, pool: &AnyPool) {
+    use rustix::process::{Pid, Signal, kill_process};
+
     let id = two_ids().await[0];
     let mut blocks = pool.begin().await.unwrap();
     sqlx::query("LOCK TABLE idempotency_records").execute(&mut *blocks).await.unwrap();
@@ -281,16 +283,17 @@ async fn are_replaced(records: &SqlRecords, pool: &AnyPool) {
         let records = records.clone();
         waiting.spawn(async move { records.find(&id).await.map(drop) });
     }
-    let stopped: Vec<String> = blocked(pool, 10).await.iter().map(i32::to_string).collect();
+    let stopped = blocked(pool, 10).await;
     let signal = |signal| {
-        let sent = std::process::Command::new("kill").arg(signal).args(&stopped).status();
-        assert!(sent.unwrap().success());
+        for pid in &stopped {
+            kill_process(Pid::from_raw(*pid).unwrap(), signal).unwrap();
+        }
     };
-    signal("-STOP");
+    signal(Signal::STOP);
     waiting.shutdown().await;
     blocks.rollback().await.unwrap();
     let found = records.find(&id).await;
-    signal("-CONT");
+    signal(Signal::CONT);
     assert!(found.unwrap().is_none());
 }
 

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Address, Admin, READY, RedisServer, State, admin, clock};
 use crate::Certificates;
+use crate::testkit::optional::not_found;
 use crate::testkit::process::Process;
 
 /// Settings of a `redis.conf` that depend on the machine.
@@ -304,10 +305,7 @@ pub enum StartError {
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotInstalled(binary) => write!(
-                f,
-                "{binary} was not found on PATH; install it: apt-get install -y redis-server"
-            ),
+            Self::NotInstalled(binary) => f.write_str(&not_found(binary)),
             Self::PortTaken => f.write_str("the port of the Redis server is taken"),
             Self::NotReady { problem, log } => {
                 write!(f, "the Redis server did not start: {problem}\nIts log:\n{log}")

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use redlock_core::{ErrorKind, Released};
-use redlock_tests::{FakeServer, Fleet, RedisServer, Reply, eventually};
+use redlock_tests::{FakeServer, Fleet, Optional, RedisServer, Reply, eventually, needs};
 
 use super::{HANG, check_reason, never_votes, no_lock, redlock};
 
@@ -76,6 +76,7 @@ async fn a_server_in_cluster_mode_does_not_vote() {
 
 #[tokio::test]
 async fn a_valkey_server_in_cluster_mode_does_not_vote() {
+    needs(Optional::Valkey);
     let cluster = RedisServer::options().binary("valkey-server").config("cluster-enabled", "yes");
     let servers = Fleet::start_with(2, cluster).await;
     let urls = [0, 1].map(|i| servers[i].url());
