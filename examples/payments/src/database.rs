@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use sqlx::any::{AnyPoolOptions, install_default_drivers};
-use sqlx::migrate::MigrateError;
-use sqlx::{AnyConnection, AnyPool, Connection, Executor, Row, raw_sql};
+use sqlx::migrate::{MigrateError, Migration, MigrationType, Migrator};
+use sqlx::{AnyConnection, AnyPool, Connection, Executor, Row, SqlSafeStr, raw_sql};
 
 use crate::store::in_time;
 
@@ -66,7 +66,9 @@ async fn can_write(connection: &mut AnyConnection) -> Result<bool, sqlx::Error> 
 /// Creates or updates the tables. Tries again, because the database rejects a second process that does so at the same
 /// time.
 async fn migrate(pool: &AnyPool) -> Result<(), sqlx::Error> {
-    let mut migrator = sqlx::migrate!();
+    let tables = include_str!("../migrations/1_payments.sql").into_sql_str();
+    let first = Migration::new(1, "payments".into(), MigrationType::Simple, tables, false);
+    let mut migrator = Migrator::with_migrations(vec![first]);
     // The migration lock of SQLx belongs to a connection, which a pooler may hand to another service.
     migrator.set_locking(false);
     for _ in 0..5 {

@@ -12,8 +12,9 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
+use sqlx::any::AnyRow;
 use sqlx::{
-    Any, AnyConnection, AnyPool, Executor, FromRow, Transaction, query, query_as, query_scalar,
+    Any, AnyConnection, AnyPool, Executor, FromRow, Row, Transaction, query, query_as, query_scalar,
 };
 use tokio::time::timeout;
 use tower_redlock::idempotency::{PendingRecord, RecordId, SaveError, SqlRecords};
@@ -50,13 +51,24 @@ pub(crate) struct NewPayment {
     pub(crate) amount_cents: i64,
 }
 
-#[derive(Debug, FromRow, Serialize)]
+#[derive(Debug, Serialize)]
 pub(crate) struct Payment {
     pub(crate) payment_id: String,
     pub(crate) account: String,
     pub(crate) amount_cents: i64,
     /// `in_progress`, `charged` or `declined`.
     pub(crate) status: String,
+}
+
+impl FromRow<'_, AnyRow> for Payment {
+    fn from_row(row: &AnyRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            payment_id: row.try_get("payment_id")?,
+            account: row.try_get("account")?,
+            amount_cents: row.try_get("amount_cents")?,
+            status: row.try_get("status")?,
+        })
+    }
 }
 
 impl Payment {
@@ -74,7 +86,7 @@ impl Payment {
     }
 }
 
-#[derive(Debug, FromRow, Serialize)]
+#[derive(Debug, Serialize)]
 pub(crate) struct Account {
     account: String,
     balance_cents: i64,
@@ -84,12 +96,33 @@ pub(crate) struct Account {
     withdrawals: i64,
 }
 
+impl FromRow<'_, AnyRow> for Account {
+    fn from_row(row: &AnyRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            account: row.try_get("account")?,
+            balance_cents: row.try_get("balance_cents")?,
+            charges: row.try_get("charges")?,
+            withdrawals: row.try_get("withdrawals")?,
+        })
+    }
+}
+
 /// An entry of the ledger. A withdrawal has no `payment_id`.
-#[derive(Debug, FromRow, Serialize)]
+#[derive(Debug, Serialize)]
 pub(crate) struct Entry {
     entry: String,
     amount_cents: i64,
     payment_id: Option<String>,
+}
+
+impl FromRow<'_, AnyRow> for Entry {
+    fn from_row(row: &AnyRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            entry: row.try_get("entry")?,
+            amount_cents: row.try_get("amount_cents")?,
+            payment_id: row.try_get("payment_id")?,
+        })
+    }
 }
 
 #[derive(Clone, Debug)]
