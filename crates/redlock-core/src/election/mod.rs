@@ -117,6 +117,9 @@ impl Election {
     /// `work` is called again for the next term. Each term has a larger [fencing token](Lease::fencing_token)
     /// than all earlier ones, except in [`Safety::Plain`](crate::Safety::Plain).
     ///
+    /// An error or a panic of `work` ends this call, so the process is no longer a candidate. For work that has to go on,
+    /// copy the [recipe of the guide](crate::guide::leader_election), which resigns instead.
+    ///
     /// Outages and quarantines of the servers do not end the election. Tasks that `work` has spawned run on
     /// after a term, unless they check it. [Blocking work](crate::guide::leader_election#blocking-work) needs a lock of its own.
     ///
