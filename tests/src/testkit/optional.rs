@@ -3,7 +3,7 @@
 use std::env;
 use std::path::PathBuf;
 
-/// A program that a machine may lack. `scripts/optional-programs` has the same list.
+/// A program that a machine may lack. `scripts/test-groups` has the same list.
 #[derive(Clone, Copy, Debug)]
 pub enum Optional {
     /// The browser and its driver.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use redlock_tests::eventually;
+use redlock_tests::{Optional, eventually, needs};
 use serde_json::json;
 use tempfile::TempDir;
 use thirtyfour::ChromeCapabilities;
@@ -147,6 +147,7 @@ async fn update_screenshot(browser: &WebDriver) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_each_lock_with_its_code_and_the_double_charge_without_it() {
+    needs(Optional::Chromium);
     let database = Database::sqlite();
     let mut command = command(&database);
     command.args(["--with-redis", "3"]).env("PAYMENTS_PROVIDER_DELAY", "500ms");
@@ -194,6 +195,7 @@ async fn the_page_shows_each_lock_with_its_code_and_the_double_charge_without_it
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_code() {
+    needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PATH", ""));
     assert_eq!(service.pay("payment", "alice", 100).await.status, 201);
@@ -223,6 +225,7 @@ async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_that_the_retry_finds_the_charge_of_an_interrupted_payment() {
+    needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PAYMENTS_RECOVERY", "1h"));
     let (browser, mut driver, _profile) = open(with_screen(375)).await;
@@ -249,6 +252,7 @@ async fn the_page_shows_that_the_retry_finds_the_charge_of_an_interrupted_paymen
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_that_the_recovery_finds_the_charge_before_the_retry() {
+    needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PAYMENTS_RECOVERY", "100ms"));
     let (browser, mut driver, _profile) = open(with_screen(1280)).await;
@@ -265,6 +269,7 @@ async fn the_page_shows_that_the_recovery_finds_the_charge_before_the_retry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_screen_says_what_the_demo_is_and_links_to_each_experiment() {
+    needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(&mut command(&database));
     for width in [375, 1280] {
