@@ -1,13 +1,13 @@
 //! The validity of a held lock: from its acquisition until it is released or lost.
 //!
-//! A lease must never outlast its key on the servers. But several [`Extension`]s can be in flight, and one with a shorter
-//! TTL may shorten the key. So a shorter validity counts as soon as its extension is sent. A longer one counts only when a
-//! majority has confirmed it, and no later extension has been sent.
+//! A lease must never outlast its key on the servers. But several [`Extension`]s can be in flight, and in the plain mode
+//! one with a shorter TTL shortens the key. So a shorter validity counts as soon as its extension is sent. A longer one
+//! counts only when a majority has confirmed it, and no later extension has been sent.
 //!
 //! Ordinary extensions share a connection, and arrive in order. Renewals of the [standby](crate::lock::standby) have other
-//! connections, and may overtake them. Suppose that an extension to 2 s is delayed, and the standby renews the key for 10
-//! s. The delayed extension could then cut the key back to 2 s. So the standby renews only for the lowest TTL that was ever
-//! sent.
+//! connections, and may overtake them. Suppose that an extension to 2 s is delayed, and the standby renews the key for
+//! 10 s. In the plain mode, the delayed extension would then cut the key back to 2 s. So the standby renews only for the
+//! lowest TTL that was ever sent.
 
 use std::fmt;
 use std::time::Duration;

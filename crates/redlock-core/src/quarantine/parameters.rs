@@ -170,8 +170,8 @@ impl GuardParameters {
         self.requested_lifetime_ms.fetch_max(self.lifetime(ttl), Ordering::Relaxed);
     }
 
-    /// Whether a process with a shorter `max_ttl` ended the quarantine while locks with the TTL of this process may still be
-    /// held.
+    /// Whether a process with a shorter `max_ttl` ended the quarantine while locks with the `max_ttl` of this process may
+    /// still be held.
     pub(crate) fn opened_early(&self, report: &Report) -> bool {
         matches!(&report.state, State::Voting(open) if open.covered_lifetime_ms.is_some_and(|ms| ms < self.quarantine_ms))
     }

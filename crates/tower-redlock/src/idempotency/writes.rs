@@ -6,10 +6,14 @@
 //!
 //! | case | who removes the attempt |
 //! |---|---|
-//! | The handler did no work, or its response is excluded. | the recorder, with [`abort`] |
+//! | The verdict is `Remove`, for example because the handler did no work. | the recorder, with [`abort`] |
+//! | The request's alias could not be stored, so the handler does not run. | the recorder, with `abort` |
 //! | The write of the attempt failed, but may have been applied. | [`begin_in_time`], with `abort` |
 //! | The request timed out or was dropped before it read the result of that write. | the task of `begin_in_time`, with [`abort_late`] |
 //! | The request is the retry of an interrupted one. | nobody, because the first attempt may have done work |
+//!
+//! Without a fencing token, a late removal could hit the attempt of another request. So `abort` then tries only once,
+//! within the request, and `abort_late` removes only a confirmed attempt under `Unfinished::Refuse`.
 
 use std::sync::Arc;
 use std::time::Duration;

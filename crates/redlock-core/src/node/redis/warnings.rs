@@ -7,7 +7,7 @@ use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks, Config, Safety};
 
-/// The time that DNS should at least get after a failover, to update the server record and to let all caches expire.
+/// The time that DNS should at least get after a failover, to update the DNS record and to let all caches expire.
 const TIME_FOR_DNS: Duration = Duration::from_secs(10);
 
 /// The time that DNS gets beyond `max_ttl - ttl`: the extra quarantine of a promoted replica, less the time in which a

@@ -24,6 +24,9 @@
 //! the payment had reached an old instance first, its own entry would be under the legacy id. `has_request` would then
 //! tell a new instance to use that entry.
 //!
+//! Webhooks differ: an old instance treats a leftover alias as an interrupted attempt, so `on_unfinished` decides. By
+//! default it passes the delivery to the handler.
+//!
 //! A stand-in is never replayed to a named caller, because several callers can have the same legacy id, as when they
 //! differ only in their cookies.
 
@@ -90,7 +93,8 @@ impl LegacyIds {
             in_time(store.find(&id)).await.map_err(Rejection::records_unavailable)
         };
         // Another caller with the same legacy id may have a stand-in here. It stays while that caller's entry exists.
-        // That is enough, because any stand-in keeps an instance without `caller` from running this request.
+        // That is enough, because any stand-in keeps an instance without `caller` from taking this request for a new
+        // one.
         let existing = match find(id).await? {
             None => Some(Existing::Keep),
             Some(Entry::Unfinished(alias)) if Alias::is(&alias) => {
@@ -115,7 +119,8 @@ impl LegacyIds {
     /// `caller` to replay. Removes the alias if the request left no entry under `named`, unless the store
     /// `may_be_saving` one.
     ///
-    /// If the store fails, the alias stays. That is safe, because those instances then refuse the retry.
+    /// If the store fails, the alias stays. Those instances then refuse the retry, or treat it as interrupted if it is
+    /// a webhook.
     pub(in crate::idempotency) async fn finish_stand_in(
         self,
         store: &impl RecordStore,
