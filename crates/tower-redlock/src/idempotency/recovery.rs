@@ -109,10 +109,13 @@ const FIRST_LIMIT: usize = 10_000;
 ///
 /// | function | effect on the payment with this reference |
 /// |---|---|
-/// | `open` | inserts it as open; if it exists, changes it only from failed to open |
+/// | `open` | inserts it as open; if it exists and is not paid, sets it to open and replaces its amount |
 /// | `cents` | returns its amount, whatever its state |
-/// | `book` | sets it to paid or declined if it is open or failed, and only then credits an account or ships an order, in the same transaction |
+/// | `book` | sets it to paid or declined unless it is paid already; only the change to paid credits an account or ships an order, in the same transaction |
 /// | `fail` | sets it to failed only if it is still open, because a retry may have paid since the abort |
+///
+/// Only *paid* is final. After an abort or `settle --not-done`, the same key begins a new request with the same reference. That
+/// request may have another amount, and may be paid although the first one was declined.
 ///
 /// Several instances may run the task at the same time, because each request is locked while it is recovered. Follow three
 /// rules:

@@ -214,6 +214,31 @@ async fn a_payment_without_a_charge_fails_only_after_its_abort_and_can_still_be_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_key_that_returns_with_another_amount_after_an_abort_is_booked_with_that_amount() {
+    let shop = Shop::new();
+    assert_eq!(shop.pay("90000", "call").await, 502);
+    assert_eq!(shop.pay(PAID, "").await, 422);
+    shop.an_hour_later().await;
+    assert_eq!((shop.recover("").await, books()), (0, vec![Booking::Failed]));
+    assert_eq!(shop.pay(PAID, "answer").await, 502);
+    shop.an_hour_later().await;
+    assert_eq!(shop.recover("").await, 0);
+    assert_eq!(text(send(&shop.app(), keyed("order-1"), PAID).await).await, "charged 500 cents\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_declined_payment_that_was_settled_as_not_done_is_booked_if_its_retry_is_paid() {
+    let shop = Shop::new();
+    assert_eq!(shop.pay(DECLINED, "confirmation of the booking").await, 503);
+    let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
+    let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
+    assert_eq!(request.abort().await.unwrap(), WriteResult::Stored);
+    assert_eq!(books(), [Booking::Decided(Decision::Declined)]);
+    assert_eq!(shop.pay(PAID, "").await, 201);
+    assert_eq!(books(), [Booking::Decided(Decision::Paid)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_charge_stays_unfinished_until_the_provider_decides() {
     for (decision, status) in [(Decision::Paid, 201), (Decision::Declined, 402)] {
         let shop = Shop::new();

@@ -101,11 +101,12 @@ pub(super) mod payments {
 
     use super::{Booking, Decision, PAYMENTS, step};
 
-    fn set_unless_decided(reference: &str, new: Booking) {
+    fn change_unless_paid(reference: &str, change: impl FnOnce(&mut (u64, Booking))) {
         PAYMENTS.with_borrow_mut(|payments| {
-            if let Some((_, old @ (Booking::Open | Booking::Failed))) = payments.get_mut(reference)
+            if let Some(payment) = payments.get_mut(reference)
+                && payment.1 != Booking::Decided(Decision::Paid)
             {
-                *old = new;
+                change(payment);
             }
         });
     }
@@ -115,7 +116,7 @@ pub(super) mod payments {
         PAYMENTS.with_borrow_mut(|payments| {
             payments.entry(reference.into()).or_insert((cents, Booking::Open));
         });
-        set_unless_decided(reference, Booking::Open);
+        change_unless_paid(reference, |payment| *payment = (cents, Booking::Open));
         Ok(())
     }
 
@@ -126,12 +127,16 @@ pub(super) mod payments {
 
     pub(crate) async fn book(reference: &str, decision: &Decision) -> io::Result<()> {
         step("book")?;
-        set_unless_decided(reference, Booking::Decided(*decision));
+        change_unless_paid(reference, |payment| payment.1 = Booking::Decided(*decision));
         step("confirmation of the booking")
     }
 
     pub(crate) async fn fail(reference: &str) -> io::Result<()> {
-        set_unless_decided(reference, Booking::Failed);
+        change_unless_paid(reference, |payment| {
+            if payment.1 == Booking::Open {
+                payment.1 = Booking::Failed;
+            }
+        });
         Ok(())
     }
 
