@@ -120,8 +120,9 @@
 //! - Redis loses its latest records in a failover, and in a crash unless it has `appendonly yes` and `appendfsync always`.
 //! - [`MemoryRecords`] loses all records when the process ends.
 //!
-//! For a second line of defense, pass the [`RecordId`] as the idempotency key to the service that does the work, such as the
-//! payment provider. While that service remembers the key, it does the work once, even if your handler runs twice. If it may
+//! For a second line of defense, pass the first 32 digits of the [`RecordId`] as the idempotency key to the service that does the
+//! work, such as the payment provider. If you already send all 64, keep that length.
+//! While that service remembers the key, it does the work once, even if your handler runs twice. If it may
 //! have forgotten the key, look the earlier work up first.
 //!
 //! **The clocks of the instances decide when a record expires.** An instance whose clock is a day ahead treats all records

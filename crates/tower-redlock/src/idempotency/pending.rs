@@ -58,8 +58,8 @@ impl PendingRecord {
         }
     }
 
-    /// Returns the id of the record. All attempts of a request have the same id. Pass it on as the
-    /// idempotency key of other services.
+    /// Returns the id of the record. All attempts of a request have the same id. Pass its first 32 digits on as the
+    /// idempotency key of other services, as [`RecordId`] shows. A running service has to keep the length that it already sends.
     #[must_use]
     pub fn id(&self) -> RecordId {
         self.id
