@@ -98,6 +98,8 @@ async fn the_error_of_a_mistyped_url_has_no_password_and_other_urls_are_unaffect
         ("postgres://redlock:s3cret@localhost/missing?", "3D000"),
         ("postgres:///missing?user=redlock&password=s3cret:@", "3D000"),
         ("postgres://missing%40shop:s3cret@localhost/postgres?", "28000"),
+        ("postgres://missing@shop:s3cret@localhost/postgres?", "28000"),
+        ("postgres://missing%40shop@localhost/postgres?", "28000"),
     ] {
         let error = connect(url).await.unwrap_err();
         assert_eq!(error.as_database_error().unwrap().code().unwrap(), code);
@@ -114,6 +116,8 @@ async fn the_error_of_a_mistyped_url_has_no_password_and_other_urls_are_unaffect
         "postgres://localhost/app:s3cret@127.0.0.1/shop?user=redlock",
         "postgres://app%3As3cret@localhost/shop?",
         "postgres://app;s3cret@localhost/shop?",
+        "postgres://app@s3cret@localhost/shop?",
+        "postgres://app@shop@s3cret@localhost/shop?",
         "postgres://redlock@localhost/shop&password=s3cret?",
         "postgres://localhost/shop?user=app:s3cret",
         "postgres://localhost/shop?sslmode=disable?password=s3cret",

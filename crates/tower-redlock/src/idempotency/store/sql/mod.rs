@@ -203,7 +203,7 @@ impl SqlRecords {
             let database: AnyConnectOptions = url.parse()?;
             let pool = Box::pin(options.connect_with(database.clone()));
             let pool = Refusals::new(is_postgres(url)).wait_for(&database, pool).await;
-            pool.map_err(pooler::explained).map_err(|error| without_password(error, &database))
+            pool.map_err(pooler::explained).map_err(|error| without_password(error, url, &database))
         };
         Ok(Self::new(pool.map_err(connecting::explained)?))
     }

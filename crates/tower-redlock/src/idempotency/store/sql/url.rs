@@ -33,12 +33,20 @@ pub(super) fn created_if_missing(url: &str) -> Cow<'_, str> {
 /// PostgreSQL and SQLx quote the user, the database or a parameter that they refuse, and a typo can move the password there.
 /// In `postgres:/app:secret@host/shop`, all after the first slash is the name of the database. The errors of other URLs stay
 /// unchanged, because applications match on their codes.
-pub(super) fn without_password(error: sqlx::Error, options: &AnyConnectOptions) -> sqlx::Error {
+pub(super) fn without_password(
+    error: sqlx::Error,
+    text: &str,
+    options: &AnyConnectOptions,
+) -> sqlx::Error {
     let url = &options.database_url;
     // A correct name seldom has a delimiter of URLs, except for users such as `app@server`.
     let is_odd_user = |name: &str| name.contains([':', ';', '=', ' ']);
     let is_odd_database = |name: &str| name.contains([':', ';', '=', '@']);
-    let has_odd_name = is_odd_user(&percent_decode_str(url.username()).decode_utf8_lossy())
+    // In `app@secret@host`, the password has become a part of the user. Only the text shows whether that `@` was encoded.
+    let has_at_for_colon =
+        url.password().is_none() && url.username().contains("%40") && text.matches('@').count() > 1;
+    let has_odd_name = has_at_for_colon
+        || is_odd_user(&percent_decode_str(url.username()).decode_utf8_lossy())
         || is_odd_database(&percent_decode_str(url.path()).decode_utf8_lossy());
     let has_odd_parameter = url.query_pairs().any(|(name, value)| match &*name {
         "user" => is_odd_user(&value),
