@@ -1,11 +1,13 @@
 //! The recipe "Write the record together with the work" of the guide to interrupted requests.
 
 use std::cell::Cell;
+use std::future::pending;
+use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Router, extract::State, routing::post};
 use http::StatusCode;
-use redlock_core::Redlock;
+use redlock_core::{LockError, Redlock};
 use redlock_tests::assert_printed;
 use sqlx::{AnyConnection, AnyPool, any::AnyPoolOptions};
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
@@ -31,12 +33,26 @@ thread_local! {
     static RUNS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// After its write, the first run fails and the second panics.
+/// Ends virtual time when the work is dropped, because SQLite answers from another thread.
+struct ResumeTime;
+
+impl Drop for ResumeTime {
+    fn drop(&mut self) {
+        tokio::time::resume();
+    }
+}
+
+/// After its write, the first run fails, the second panics and the third hangs.
 async fn work(connection: &mut AnyConnection) -> Result<(), BoxError> {
     sqlx::query("INSERT INTO orders VALUES (1)").execute(connection).await?;
     match RUNS.replace(RUNS.get() + 1) {
         0 => Err("a deadlock".into()),
         1 => panic!("this panic is part of the test"),
+        2 => {
+            tokio::time::pause();
+            let _resume = ResumeTime;
+            pending().await
+        }
         _ => Ok(()),
     }
 }
@@ -48,7 +64,8 @@ fn the_guide_has_the_transaction_that_is_tested() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_fails_or_panics_is_repeated_and_commits_once() {
+async fn a_transaction_that_fails_panics_or_hangs_is_repeated_and_commits_once()
+-> Result<(), LockError> {
     sqlx::any::install_default_drivers();
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/shop.db?mode=rwc", folder.path().display());
@@ -57,10 +74,16 @@ async fn a_transaction_that_fails_or_panics_is_repeated_and_commits_once() {
     let records = SqlRecords::new(database.clone());
     records.create_table().await.unwrap();
     let once = IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers();
-    let once = once.on_unfinished(Unfinished::Rerun).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap();
+    let once = once.lock(|lock| Ok(lock.wait(TIMEOUT)))?;
+    // The recipe begins.
+    let once = once
+        .on_unfinished(Unfinished::Rerun) // a request without a stored response has done no work
+        .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs
+    // The recipe ends.
     let app = Router::new().route("/", post(order).layer(once)).with_state(database.clone());
-    for status in [Some(503), None, Some(201), Some(201)] {
+    for status in [Some(503), None, Some(500), Some(201), Some(201)] {
         assert_eq!(status_of(&app, keyed("a"), "").await, status);
     }
     assert_eq!(sqlx::query("SELECT item FROM orders").fetch_all(&database).await.unwrap().len(), 1);
+    Ok(())
 }
