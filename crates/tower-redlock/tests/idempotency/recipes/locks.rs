@@ -22,6 +22,7 @@ use crate::{Store, keyed, once};
 #[test]
 fn the_guides_have_the_locks_that_are_tested() {
     let guides = [
+        include_str!("../../../../../README.md"),
         include_str!("../../../src/guide/keys.md"),
         include_str!("../../../src/guide/placement.md"),
         include_str!("../../../src/guide/recipes.md"),
@@ -65,6 +66,21 @@ async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> R
         Ok::<_, Rejection>(faulty(headers).await)
     };
     assert_survives(&Router::new().route("/", post(order)).layer(locks), "/").await;
+    Ok(())
+}
+
+#[rustfmt::skip]
+#[tokio::test(start_paused = true)]
+async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
+    let (redlock, withdraw) = (&Redlock::in_memory(), faulty);
+    // The recipe begins.
+    let account = key::path_params(|id: u64| format!("account:{id}"));
+    // A withdrawal finishes even if its client disconnects, but is stopped after a minute.
+    let lock = RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
+    let app = Router::new()
+        .route("/accounts/{id}/withdrawals", post(withdraw).route_layer(lock));
+    // The recipe ends.
+    assert_survives(&app, "/accounts/7/withdrawals").await;
     Ok(())
 }
 
