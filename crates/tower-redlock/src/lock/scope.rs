@@ -218,8 +218,9 @@ impl LockScope {
         ttl: Option<Duration>,
         access: Access,
     ) -> Result<Vec<Lease>, Rejection> {
-        // A middleware may already have locked through this scope and done work. A refusal then does not mean that
-        // nothing was done.
+        // The handler has not begun, so a refused lock normally means that no work was done. But a middleware that has
+        // called `lock` or `lock_all` on this scope may have done work since. Only those calls make `is_first` false;
+        // the locks of the layer and of other arguments do not.
         let is_first = !self.held().handler_has_called();
         self.work().inspect(|work| work.set_locking(true));
         let locked = self.lock_keys(keys, ttl, Requester::Argument(access)).await;

@@ -33,8 +33,11 @@ pub(crate) struct Work {
     pub(crate) needs_503: bool,
 }
 
-/// When a handler requested a lock directly from a `Redlock`, bypassing its `LockScope`. The rejection's response has
-/// this extension, so that [`Work::watch`] can tell whether the handler had awaited anything before the lock.
+/// The time at which a handler asked a `Redlock` directly for a lock that it did not get. If the handler turns that
+/// error into a `Rejection` that lets a retry run again, the response carries this extension.
+///
+/// Anything that the handler awaited before this time may have been work, which the retry would repeat. No `LockScope`
+/// saw the lock request, so [`Work::watch`] needs the time to decide whether the layer should warn.
 #[derive(Clone, Copy)]
 pub(crate) struct OwnLockAskedAt(pub(crate) Instant);
 

@@ -90,8 +90,10 @@ impl Settings {
         stored: Fingerprint,
         record: Option<&Record>,
     ) -> Option<Rejection> {
-        // If `caller` returns `None`, the request gets a legacy id. That id may hold the copy of a signed-in user's
-        // response, which must not be replayed to a stranger.
+        // If the application's `caller` function returns `None`, the request gets the id that it would have without
+        // that function. `previously_without_caller` copies the responses of signed-in users to such ids, for instances
+        // that have no `caller` yet. A stranger who chose the same idempotency key could get such a copy, so it counts
+        // as another user's unless the key looks random.
         let is_of_another = matches!(self.callers, Callers::Named(_))
             && request
                 .owner
