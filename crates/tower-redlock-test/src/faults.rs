@@ -32,7 +32,8 @@ enum Delivery {
 
 /// Makes one call to a fake of another system, and lets it fail in each way.
 ///
-/// `effect` is what that system does when the call arrives. `name` appears in the story of a failure.
+/// `effect` is what that system does when the call arrives. `name` appears in the story of a failure. Outside of a scenario
+/// and in [`block_on`](crate::block_on), the call is simply done, so your setup and your other tests can use the same code.
 ///
 /// ```
 /// use std::sync::{Arc, Mutex};
@@ -49,7 +50,7 @@ enum Delivery {
 ///
 /// # Panics
 ///
-/// Outside of a scenario. A crash of a request is a panic too, which the scenario catches.
+/// A crash of a request is a panic, which the scenario catches.
 ///
 /// # Cancel safety
 ///
@@ -58,6 +59,9 @@ pub async fn call<T>(
     name: &'static str,
     effect: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, NoAnswer> {
+    if !run::is_active() {
+        return Ok(effect());
+    }
     let actor = Actor::current();
     sleep(CALL).await;
     count_call();
@@ -94,7 +98,8 @@ pub async fn call<T>(
 /// Makes one call to a real system, such as your database, and lets it fail in each way.
 ///
 /// The future runs on a second runtime in real time, while virtual time stands still. Its output appears in the story of a
-/// failure. Open its connections with [`block_on`](crate::block_on), so that they belong to that runtime.
+/// failure. Open its connections with [`block_on`](crate::block_on), so that they belong to that runtime. Outside of a scenario
+/// and in `block_on`, the future is simply awaited.
 ///
 /// **One call is one statement or one whole transaction.** Calls run one after the other, so a call would wait for ever for
 /// a transaction that another call has left open. And nothing is interrupted inside of a call, so two statements without
@@ -128,6 +133,9 @@ pub async fn call_async<T: Debug + Send + 'static>(
     effect: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, NoAnswer> {
     let effect = Box::pin(effect);
+    if !run::is_active() {
+        return Ok(effect.await);
+    }
     call(name, move || {
         let output = real_time::complete(name, effect);
         let text = format!("{output:?}");

@@ -48,7 +48,11 @@ struct Charge {
 ///
 /// # Errors
 ///
-/// This is a [`call`], and fails and panics like one.
+/// This is a [`call`], and fails like one.
+///
+/// # Panics
+///
+/// Like [`call`], and outside of a scenario.
 ///
 /// # Cancel safety
 ///
@@ -77,7 +81,11 @@ pub async fn charge(key: &str, reference: &str, card: &str) -> Result<Decision, 
 ///
 /// # Errors
 ///
-/// This is a [`call`], and fails and panics like one.
+/// This is a [`call`], and fails like one.
+///
+/// # Panics
+///
+/// Like [`call`], and outside of a scenario.
 ///
 /// # Cancel safety
 ///

@@ -12,7 +12,7 @@ pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) const TWO_DAYS: Duration = HOUR.saturating_mul(48);
 
 pub(crate) const NOT_REPEATABLE: &str = "The service makes other calls than in an earlier run. \
-    Give each run new fakes, or reset its database.";
+    Give each run new fakes, or reset its database, and let no pause have a random length.";
 
 /// What has gone wrong in a run.
 pub(crate) type Problem = String;
@@ -50,10 +50,14 @@ pub(crate) fn try_with<T>(access: impl FnOnce(&mut Run) -> T) -> Option<T> {
     RUN.with_borrow_mut(|run| run.as_mut().map(access))
 }
 
+pub(crate) fn is_active() -> bool {
+    RUN.with_borrow(Option::is_some)
+}
+
 pub(crate) fn with<T>(access: impl FnOnce(&mut Run) -> T) -> T {
     try_with(access).unwrap_or_else(|| {
         panic!(
-            "No crash test runs on this thread. Call the fakes in a scenario such as `retries`, \
+            "No crash test runs on this thread. Call the fake provider in a scenario such as `retries`, \
              and outside of `call_async` and `block_on`."
         )
     })

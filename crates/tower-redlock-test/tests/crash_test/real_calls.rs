@@ -7,7 +7,7 @@ use axum::{Router, http::Request};
 use redlock_core::Redlock;
 use tokio::time::{Instant, sleep};
 use tower_redlock::idempotency::{MemoryRecords, PendingRecord};
-use tower_redlock_test::{Service, block_on, call_async, find, pending_charges, retries};
+use tower_redlock_test::{Service, block_on, call, call_async, find, pending_charges, retries};
 
 use crate::wrong_handlers::{Route, right, route};
 
@@ -65,4 +65,18 @@ fn a_fake_inside_of_a_real_call_says_what_to_do() {
 #[should_panic(expected = "The result is Err(\"no such column\")")]
 fn the_story_shows_the_result_of_a_real_call() {
     retries(route(async || call_async("select", async { Err::<(), _>("no such column") }).await));
+}
+
+#[tokio::test]
+async fn other_tests_can_use_the_code_that_makes_calls() {
+    assert_eq!(call("select", || 7).await.unwrap(), 7);
+    assert_eq!(call_async("select", async { 7 }).await.unwrap(), 7);
+}
+
+#[test]
+fn a_call_in_the_setup_gets_no_faults() {
+    pending_charges(|| {
+        assert_eq!(block_on(call_async("insert", async { 7 })).unwrap(), 7);
+        route(right)()
+    });
 }
