@@ -92,8 +92,8 @@ pub fn abandoned_payments<S: Service>(service: impl Fn() -> S) {
         let mut answers = vec![shop.send(first).await?];
         pause(first, "The buyer leaves, and nothing happens").await;
 
-        // It takes a fault to leave a payment open, so the job needs faults of its own.
-        run::with(|run| run.faults_left = shop.max_faults);
+        // It takes a fault to leave a payment open, so the job gets one of them back.
+        run::with(|run| run.faults_left += usize::from(run.faults_left < shop.max_faults));
         // The second click begins before the job, or during its first call.
         match choose(&[None, Some(0), Some(2)]) {
             None => shop.run_job().await?,

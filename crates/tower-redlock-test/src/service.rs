@@ -29,6 +29,7 @@ pub trait Service {
     }
 
     /// Makes one pass of the job that finishes open payments, without its loop. You can write it as an `async fn`.
+    /// It must not make its calls in spawned tasks, because a crash would not end them.
     ///
     /// Default: no job.
     ///
@@ -52,6 +53,7 @@ pub trait Service {
     }
 
     /// Returns how many faults a scenario combines. Each further fault takes about twenty times as many runs.
+    /// [`abandoned_payments`](crate::abandoned_payments) adds one for the job.
     ///
     /// Default: `None`, which means the environment variable `FAULTS` if it is set, and otherwise the number that the
     /// scenario names.
