@@ -1,9 +1,13 @@
 //! `real_sql` runs the crash test on the example's SQL, and `crashes` on a fake database, which is faster.
 
 mod crashes;
+mod guide;
 mod job;
 #[cfg(feature = "test-postgres")]
 mod postgresql;
 mod readme;
 mod real_sql;
 mod sqlite;
+#[allow(dead_code, reason = "only `postgresql` uses all of them")]
+#[path = "../../src/statements.rs"]
+mod statements;

@@ -1,11 +1,9 @@
 //! The example's statements on PostgreSQL, with the types that `SqliteOrders` binds and reads.
 
-#[path = "../../src/statements.rs"]
-mod statements;
-
 use redlock_tests::{HANG, Postgres, eventually};
 use sqlx::{PgPool, query, query_as, query_scalar};
-use statements::*;
+
+use crate::statements::*;
 
 #[tokio::test]
 async fn the_statements_pay_an_order_on_postgresql() {

@@ -2,12 +2,16 @@
 
 use std::sync::{Arc, Mutex};
 
-use axum::{BoxError, Router, http::Request};
-use orders::{Decision, Job, OpenOrders, Orders, Payment, Provider, SqliteOrders, User};
+use axum::middleware::{Next, from_fn};
+use axum::{BoxError, Router, body::Body, http::Request};
+use orders::{
+    Decision, Job, OpenOrders, Orders, Payment, Provider, SqliteOrders, User, app_with_job,
+};
 use redlock_core::Redlock;
-use redlock_tests::{Log, own_process};
+use redlock_tests::{HANG, Log, assert_printed, eventually, own_process};
 use sqlx::SqlitePool;
 use tempfile::TempDir;
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{RecordStore, SqlRecords};
@@ -63,12 +67,7 @@ impl Service {
         let insert =
             "INSERT INTO orders (id, buyer, cents) VALUES (7, 'alice', 500), (8, 'alice', 900)";
         sqlx::query(insert).execute(&pool).await.unwrap();
-        let app = orders::app_with_job(
-            Redlock::in_memory(),
-            records.clone(),
-            orders.clone(),
-            bank.clone(),
-        );
+        let app = app_with_job(Redlock::in_memory(), records.clone(), orders.clone(), bank.clone());
         let (app, job) = app.unwrap();
         Self { app, job, records, orders, pool, bank, _folder: folder }
     }
@@ -241,4 +240,34 @@ async fn only_the_open_payment_is_closed() {
     close("b", Decision::Paid).await;
     close("b", Decision::Declined).await;
     assert_eq!(open("c").await, "b, card b, paid: true");
+}
+
+#[tokio::test]
+async fn the_service_of_the_readme_finishes_an_open_payment_at_its_start() {
+    // `serve` takes over the signals of the process.
+    own_process!();
+    assert_printed(include_str!("../../README.md"), include_str!("sqlite.rs"));
+    let service = Service::start().await;
+    assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
+
+    let (redlock, records) = (Redlock::in_memory(), service.records.clone());
+    let (pool, provider) = (service.pool.clone(), service.bank.clone());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let authenticate = |request: Request<Body>, next: Next| next.run(request);
+    let serve = async {
+        // The recipe begins.
+        let orders = SqliteOrders::new(pool).await?;
+        let (app, job) = app_with_job(redlock.clone(), records, orders, provider)?;
+        tokio::spawn(job.run());
+        let app = app.route_layer(from_fn(authenticate)); // inserts the `User`
+        tower_redlock::serve(listener, app, redlock).await?;
+        // The recipe ends.
+        Ok::<_, BoxError>(())
+    };
+    let paid = async || service.paid_orders().await.pop().ok_or("no order is paid");
+    tokio::select! {
+        result = serve => panic!("the service has ended: {result:?}"),
+        order = eventually(HANG, "the job", paid) => assert_eq!(order, 7),
+    }
+    assert_eq!(service.charges(), ["slow 500"]);
 }
