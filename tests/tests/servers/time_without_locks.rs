@@ -175,11 +175,13 @@ async fn backups_cost_nothing() {
             ids
         };
         let before = ids().await;
+        let mut with_backlog = Vec::new();
         for server in &fleet {
             let replica = RedisServer::start().await;
             replica.follow(server.port()).await;
+            // Read while the replica is attached, because the id changes again a second after it has left.
+            with_backlog.push(replication_id(server).await);
         }
-        let with_backlog = ids().await;
         assert!(before.iter().zip(&with_backlog).all(|(before, now)| before != now));
         gets_a_lock(&format!("backup, {count} servers"), &redlock).await;
         eventually(HANG, "the backlogs to be freed", async || {
