@@ -9,8 +9,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// The time after which a test counts as hanging. It is long enough for a busy machine, and says nothing about speed.
 pub const HANG: Duration = Duration::from_secs(60);
 
-/// The pause between two probes. A short one adds little to the duration of a test.
-const INTERVAL: Duration = Duration::from_millis(5);
+/// The pause between two probes is a tenth of the wait so far, within these limits. So a short wait ends promptly, and a
+/// test that waits out a quarantine leaves the CPU to the other tests.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// Repeats `probe` until it succeeds, and returns its value.
 ///
@@ -40,7 +42,8 @@ pub async fn eventually<P: ProbeResult>(
     what: &str,
     mut probe: impl AsyncFnMut() -> P,
 ) -> P::Found {
-    let give_up = Instant::now() + deadline;
+    let began = Instant::now();
+    let give_up = began + deadline;
     let mut last = None;
     loop {
         match timeout_at(give_up, probe()).await.map(P::into_result) {
@@ -52,7 +55,7 @@ pub async fn eventually<P: ProbeResult>(
             let last = last.map(|reason| format!("; last reason: {reason}")).unwrap_or_default();
             panic!("{what}: not within {deadline:?}{last}");
         }
-        sleep(INTERVAL).await;
+        sleep((began.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
 }
 
