@@ -40,7 +40,7 @@ impl Contradictions {
             if self.statuses.contains(&column) && !["not", "never"].contains(&previous) {
                 return Err(format!(
                     "has the status `{column}`, which contradicts {}: all lines get the same outcome, so select the rows \
-                     that have this outcome, and pass only their column of ids",
+                     that have this outcome, and settle the others separately, except for pending charges",
                     self.flag
                 ));
             }

@@ -26,7 +26,7 @@ async fn lead(term: &Term) -> Result<(), BoxError> {
 #[rustfmt::skip]
 // The recipe begins.
 async fn run_mailer(redlock: Redlock) {
-    let election = redlock.election("mailer").ttl(Duration::from_secs(10));
+    let election = redlock.election("mailer"); // `.ttl(…)` sets how soon a dead leader is replaced
     let candidate = election.run(|term| async move {
         match AssertUnwindSafe(lead(&term)).catch_unwind().await {
             Ok(Ok(())) => {}
