@@ -45,7 +45,7 @@ impl Route {
     pub(crate) fn reached(&self, run_id: Option<&Arc<str>>) -> Result<(), Cause> {
         let Some(name) = &self.name else { return Ok(()) };
         if !self.is_last_known {
-            name.note_run(run_id);
+            name.note_run_id(run_id);
         } else if run_id.is_none() || name.run_id().as_ref() != run_id {
             let doubt =
                 "the server at its last known address has restarted, or may be a different server";

@@ -58,7 +58,7 @@ impl Name {
     }
 
     /// Remembers the run id of the server that was reached at a freshly resolved address.
-    pub(super) fn note_run(&self, run_id: Option<&Arc<str>>) {
+    pub(super) fn note_run_id(&self, run_id: Option<&Arc<str>>) {
         self.with(|known| known.run_id = run_id.cloned());
     }
 

@@ -75,11 +75,11 @@ impl Target {
             return true;
         }
         let asked = addresses.iter().take(MAX_ADDRESSES);
-        let others = join_all(asked.map(|address| self.run_at(*address)));
-        let (own, others) = tokio::join!(self.run_at(self.address), others);
+        let others = join_all(asked.map(|address| self.run_id_at(*address)));
+        let (own, others) = tokio::join!(self.run_id_at(self.address), others);
         let Some((_, own)) = own else { return false };
         let others: Vec<_> = others.into_iter().flatten().collect();
-        if others.is_empty() || others.iter().any(|(_, run)| *run != own) {
+        if others.is_empty() || others.iter().any(|(_, run_id)| *run_id != own) {
             return false;
         }
         self.other_addresses.splice(..0, others.into_iter().map(|(address, _)| address));
@@ -88,7 +88,7 @@ impl Target {
     }
 
     /// Asks the server at an address for its run id. `None` if it does not answer.
-    async fn run_at(&self, address: IpAddr) -> Option<(IpAddr, Arc<str>)> {
+    async fn run_id_at(&self, address: IpAddr) -> Option<(IpAddr, Arc<str>)> {
         Some((address, info_at(&self.server, address, "server").await?.run_id()?))
     }
 
