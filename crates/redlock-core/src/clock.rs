@@ -150,7 +150,7 @@ mod linux {
 
     /// The smallest change of the offset between wall clock and boot clock that counts as a step, in nanoseconds. Smaller
     /// changes are noise, because the clocks are read one after the other.
-    const SMALLEST_STEP: u64 = 1_000_000;
+    const MIN_STEP_NANOS: u64 = 1_000_000;
 
     pub(super) fn boottime() -> Duration {
         duration(clock_gettime(ClockId::Boottime))
@@ -183,7 +183,7 @@ mod linux {
         ) -> Moment {
             let (real, boot) = (realtime(), boottime());
             let known = self.offset.load(Ordering::Acquire);
-            if difference(real, boot).abs_diff(known) > SMALLEST_STEP {
+            if difference(real, boot).abs_diff(known) > MIN_STEP_NANOS {
                 self.update(realtime, boottime);
             }
             Moment(boot + Duration::from_nanos(self.sum.load(Ordering::Relaxed)))
