@@ -14,23 +14,23 @@ pub(in crate::testing) struct Dating {
     pub(in crate::testing) is_on: bool,
     /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript). Only that connection
     /// found the script missing, and so knows that the server has granted no lock since its start.
-    marked_by: Option<i64>,
+    canary_loaded_by: Option<i64>,
     /// The number of quarantines that ended by [`OpenReason::Fresh`].
     pub(in crate::testing) early_openings: usize,
 }
 
 impl State {
     pub(super) fn start_process(&mut self, micros: u64) {
-        self.dating.marked_by = None;
+        self.dating.canary_loaded_by = None;
         self.dataset.start_at(micros);
     }
 
     pub(super) fn load_canary(&mut self, connection: Accepted) {
-        self.dating.marked_by.get_or_insert(connection.number);
+        self.dating.canary_loaded_by.get_or_insert(connection.number);
     }
 
     pub(in crate::testing) fn forget_canary(&mut self) {
-        self.dating.marked_by = None;
+        self.dating.canary_loaded_by = None;
         self.dataset.spoil_history();
     }
 
@@ -60,7 +60,7 @@ impl Server {
     ) -> Option<Op> {
         let ServerState::Quarantined(quarantine) = reported else { return None };
         let dating = &self.state.lock().dating;
-        let is_new_to_locks = dating.is_on && dating.marked_by == Some(connection.number);
+        let is_new_to_locks = dating.is_on && dating.canary_loaded_by == Some(connection.number);
         (is_new_to_locks && !parameters.compares_clocks())
             .then_some(Op::Backdate { number: quarantine.number })
     }
