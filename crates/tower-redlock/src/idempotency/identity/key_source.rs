@@ -32,8 +32,8 @@ impl KeySource {
             false => format!("/{}", field.replace('~', "~0").replace('/', "~1")),
         };
         let name: Arc<str> = format!("the field `{field}` of the JSON body").into();
-        let place = Arc::clone(&name);
-        let find = move |parts: &Parts, body: &Bytes| in_json(parts, body, &pointer, &place);
+        let location = Arc::clone(&name);
+        let find = move |parts: &Parts, body: &Bytes| in_json(parts, body, &pointer, &location);
         Self::Request(name, Arc::new(find))
     }
 
@@ -69,7 +69,7 @@ impl KeySource {
     }
 }
 
-/// Returns the idempotency key at this JSON pointer. `place` describes the field in errors.
+/// Returns the idempotency key at this JSON pointer. `location` describes the field in errors.
 ///
 /// Invalid JSON is an error and not a missing key. The body may contain a key, and a layer with `optional` would run
 /// each of its retries.
@@ -77,13 +77,13 @@ fn in_json(
     parts: &Parts,
     body: &[u8],
     pointer: &str,
-    place: &str,
+    location: &str,
 ) -> Result<Option<String>, KeyRejection> {
     if body.is_empty() {
         return Ok(None);
     }
     let unreadable = |cause: &dyn fmt::Display| {
-        KeyRejection::from(format!("{place} can't be read: {cause}; send valid JSON"))
+        KeyRejection::from(format!("{location} can't be read: {cause}; send valid JSON"))
     };
     // Tolerate invalid UTF-8, because a handler accepts it in the JSON fields that it skips.
     let text = String::from_utf8_lossy(body);
@@ -92,10 +92,10 @@ fn in_json(
         (Err(error), None) => return Err(unreadable(&error)),
         (Err(_), Some(encoding)) => {
             let error = format!(
-                "{place} can't be read, because the body is compressed ({encoding:?}); send it uncompressed"
+                "{location} can't be read, because the body is compressed ({encoding:?}); send it uncompressed"
             );
             tracing::warn!(
-                "{place} can't be read, because the body is compressed ({encoding:?}): add a \
+                "{location} can't be read, because the body is compressed ({encoding:?}): add a \
                  `RequestDecompressionLayer` before the `IdempotencyLayer`"
             );
             return Err(error.into());
@@ -105,7 +105,7 @@ fn in_json(
     if matches!(text, Cow::Owned(_)) && value.contains(char::REPLACEMENT_CHARACTER) {
         return Err(unreadable(&"it is not UTF-8"));
     }
-    let wrong_type = || format!("{place} must be a string or an integer below 2^64").into();
+    let wrong_type = || format!("{location} must be a string or an integer below 2^64").into();
     if value.starts_with(['{', '[']) {
         return Err(wrong_type());
     }
