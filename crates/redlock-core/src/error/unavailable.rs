@@ -131,7 +131,8 @@ fn votes_in(servers: &[ServerReport], back_within: Duration) -> Duration {
         })
         .collect();
     waits.sort_unstable();
-    // Take the wait of the server that completes a majority. If a majority votes already but is split, take the next wait.
+    // Take the wait of the server that completes a majority. If a majority votes already but is split, take the shortest
+    // wait above zero.
     let first = majority(servers.len()) - 1;
     let decides = waits.iter().skip(first).find(|wait| !wait.is_zero());
     decides.or_else(|| waits.get(first)).copied().unwrap_or(back_within)

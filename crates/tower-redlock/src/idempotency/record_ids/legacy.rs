@@ -148,7 +148,7 @@ impl LegacyIds {
             Ok::<_, BoxError>(())
         };
         if let Err(error) = in_time(ended).await {
-            tracing::debug!(target: "tower_redlock::idempotency::entries::earlier", id = %named, %error, "the store could not copy the response for instances without `caller`, so they refuse its retries");
+            tracing::debug!(target: "tower_redlock::idempotency::entries::earlier", id = %named, %error, "the store could not copy the response for instances without `caller`, so they can't replay it");
         }
         self.0.end(store, policy, scope).await;
     }
