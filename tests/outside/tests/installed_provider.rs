@@ -7,7 +7,7 @@ use redlock_outside::{Redis, block_on};
 
 #[test]
 fn locks_work_over_tls_with_an_installed_crypto_provider() {
-    // The line in the README, without which the builder of a server panics.
+    // The line from the guide to the servers, without which the builder of a server panics.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let _server = rustls::ServerConfig::builder();
     let redis = Redis::start();

@@ -69,18 +69,35 @@ async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> R
     Ok(())
 }
 
-#[rustfmt::skip]
 #[tokio::test(start_paused = true)]
 async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
-    let (redlock, withdraw) = (&Redlock::in_memory(), faulty);
+    use redlock_core::Config;
+
+    use super::faulty as redeem;
+
     // The recipe begins.
-    let account = key::path_params(|id: u64| format!("account:{id}"));
-    // A withdrawal finishes even if its client disconnects, but is stopped after a minute.
-    let lock = RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
-    let app = Router::new()
-        .route("/accounts/{id}/withdrawals", post(withdraw).route_layer(lock));
+    fn app(config: Config) -> Result<Router, LockError> {
+        let account = key::path_params(|id: u64| format!("account:{id}"));
+        let lock = RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?;
+        Ok(Router::new().route("/accounts/{id}/redeem", post(redeem).route_layer(lock)))
+    }
     // The recipe ends.
-    assert_survives(&app, "/accounts/7/withdrawals").await;
+
+    #[cfg(feature = "serve")]
+    #[allow(dead_code, reason = "only compiled, because its port is fixed")]
+    // The recipe begins.
+    #[tokio::main]
+    async fn main() -> Result<(), Box<dyn std::error::Error>> {
+        tracing_subscriber::fmt().init(); // the log says why locks fail
+        let config = Config::from_env()?.build()?; // without Redis: Config::memory().build()?
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
+        // Serves until SIGTERM or Ctrl-C, and then lets running requests finish.
+        tower_redlock::serve(listener, app(config.clone())?, config).await?;
+        Ok(())
+    }
+    // The recipe ends.
+
+    assert_survives(&app(Config::memory().build().unwrap())?, "/accounts/7/redeem").await;
     Ok(())
 }
 
