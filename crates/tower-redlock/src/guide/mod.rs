@@ -23,6 +23,18 @@
 //!
 //! [`redlock_core::guide`] covers the lock itself, scheduled jobs, leader election, and the servers with their
 //! [failovers](redlock_core::guide::failovers) and [eviction](redlock_core::guide::eviction).
+//!
+//! # In the repository
+//!
+//! The guides also refer to these parts of the repository:
+//!
+//! | path | contents |
+//! |---|---|
+//! | `crates/tower-redlock-test` | the crash test; add it as a dev-dependency, and read its docs with `cargo doc --open -p tower-redlock-test` in a clone |
+//! | `tests/outside/tests/openapi` | tested OpenAPI programs for utoipa and aide |
+//! | `examples/orders` | a service that pays each order once |
+//! | `crates/tower-redlock/examples` | short programs, including one for tonic |
+//! | `README.md`, `SAFETY.md` | the tutorial and the index of the manual; the guarantees and their limits |
 
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a repository
 // browser. The first definition of a link applies.
@@ -118,7 +130,7 @@ pub mod payment_apis {}
 /// [`Disconnect`](crate::Disconnect), [`Hold`](crate::Hold), [`OnUnavailable`](crate::OnUnavailable).
 pub mod placement {}
 
-/// [programs]: crate::guide::recipes#openapi
+/// [programs]: crate::guide#in-the-repository
 #[doc = include_str!("recipes.md")]
 ///
 /// ## In the API
@@ -135,7 +147,7 @@ pub mod recipes {}
 pub mod redis_records {}
 
 /// [core]: redlock_core::guide::testing
-/// [crash test]: crate::guide::testing#a-crash-during-a-payment
+/// [crash test]: crate::guide#in-the-repository
 #[doc = include_str!("testing.md")]
 ///
 /// ## In the API
