@@ -158,7 +158,7 @@ impl AcquireTelemetry {
 }
 
 /// The events and metrics of one held lock, from its acquisition until it is released, handed off or lost.
-/// `lock` is its number in this process.
+/// The `lock` argument of its methods is the lock's number in this process.
 #[derive(Debug)]
 pub(crate) struct HoldTelemetry {
     pub(crate) name: &'static str,

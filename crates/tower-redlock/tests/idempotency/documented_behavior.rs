@@ -320,7 +320,7 @@ async fn a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_41
 }
 
 #[tokio::test(start_paused = true)]
-async fn rows_13_and_14_a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
+async fn a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
@@ -542,7 +542,7 @@ async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rows_16_and_17_a_response_that_is_being_stored_needs_neither_lock_nor_client() {
+async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
     for client_leaves in [false, true] {
         let gate = Gate::default();
         let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
