@@ -18,5 +18,6 @@ mod runtimes;
 mod settings;
 mod standby;
 mod testkit;
+mod unpolled_waiters;
 mod virtual_time;
 mod wait_queue;
