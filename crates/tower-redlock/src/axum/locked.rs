@@ -1,5 +1,6 @@
 //! The extractor that locks a handler argument.
 
+use std::any::type_name;
 use std::fmt;
 use std::iter;
 use std::marker::PhantomData;
@@ -12,12 +13,16 @@ use axum::response::{IntoResponse, Response};
 use http::request::Parts;
 use redlock_core::{FencingToken, Lease};
 
+use super::stale::Watched;
 use super::{Exclusive, LockAccess, LockResource};
 use crate::lock::LockScope;
 use crate::rejection::Rejection;
 
 /// Extracts `R` and locks it until the response is ready. The router needs a
 /// [`RedlockLayer`](crate::RedlockLayer).
+///
+/// `R` is extracted before the lock is taken, so it should be an id and not a row of your database.
+/// See [Lock, then load](#lock-then-load).
 ///
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::post};
@@ -73,6 +78,29 @@ use crate::rejection::Rejection;
 /// still a 423. To handle that case in the handler, take a `Result<Locked<R>, LockedRejection<_>>`.
 ///
 /// The layer owns the lock, so dropping this value does not release it. Two arguments with the same key share a lock.
+/// Moving the value into a task or a response stream does not keep the lock either; see
+/// [what the lock does not cover](crate::guide::keys#what-the-lock-does-not-cover).
+///
+/// # Lock, then load
+///
+/// Data that was loaded before the lock may be stale, because the previous holder can have changed
+/// it since. A handler that writes such data back overwrites that change. axum extracts arguments
+/// from left to right, so with an extractor `Account` that loads a row:
+///
+/// | arguments | the row is loaded |
+/// |---|---|
+/// | `Locked<Account>` | before the lock: updates are lost |
+/// | `Account, Locked<Path<AccountId>>` | before the lock: updates are lost |
+/// | `Locked<Path<AccountId>>, Account` | under the lock |
+///
+/// It is safest to let `Account` extract `Locked<Path<AccountId>>` itself and then load the row, so
+/// that no handler can get the order wrong. The guide has
+/// [that extractor](crate::guide::keys#lock-then-load).
+///
+/// A debug build logs a warning, once for each type `R`, if `R` had to wait for something and a new
+/// lock was taken afterwards. Ignore it if `R` only looks up an id, for example in a session. The
+/// check does not see other arguments, middleware, or an `R` that reads the request body, and it
+/// skips keys with several permits.
 ///
 /// # Sharing a key
 ///
@@ -163,9 +191,11 @@ where
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
         let scope = scope(parts, state).await?;
-        let resource = R::from_request_parts(parts, state).await;
+        let (resource, check) = Watched::new(R::from_request_parts(parts, state), &scope).await;
         let resource = resource.map_err(LockedRejection::Extract)?;
-        Self::lock(&scope, resource).await
+        let locked = Self::lock(&scope, resource).await?;
+        check.finish(&scope, type_name::<R>(), A::ACCESS);
+        Ok(locked)
     }
 }
 
@@ -200,9 +230,11 @@ where
         state: &S,
     ) -> Result<Option<Self>, Self::Rejection> {
         let scope = scope(parts, state).await?;
-        let resource = R::from_request_parts(parts, state).await;
+        let (resource, check) = Watched::new(R::from_request_parts(parts, state), &scope).await;
         let Some(resource) = resource.map_err(LockedRejection::Extract)? else { return Ok(None) };
-        Self::lock(&scope, resource).await.map(Some)
+        let locked = Self::lock(&scope, resource).await?;
+        check.finish(&scope, type_name::<R>(), A::ACCESS);
+        Ok(Some(locked))
     }
 }
 

@@ -3,6 +3,7 @@
 mod access;
 mod locked;
 mod resource;
+mod stale;
 
 use std::convert::Infallible;
 

@@ -8,6 +8,11 @@ use redlock_core::Key;
 
 /// A resource with a lock of its own. Implement it for the type of an id.
 ///
+/// Do not implement it for a row that an extractor or a middleware loads. [`Locked`](crate::Locked)
+/// needs the value to compute its key, so the row would be read before the lock is taken, and
+/// concurrent requests would overwrite each other's updates.
+/// [Lock the id, then load the row](crate::guide::keys#lock-then-load).
+///
 /// ```
 /// use redlock_core::Key;
 /// use serde::Deserialize;

@@ -2,7 +2,8 @@
 //!
 //! **Use**
 //!
-//! - [Choosing a key](crate::guide::keys): which requests exclude each other; several keys, permits and tenants.
+//! - [Choosing a key](crate::guide::keys): which requests exclude each other, and what the lock
+//!   does not cover; several keys, permits and tenants.
 //! - [Where to place the layer](crate::guide::placement): the order of authentication, timeouts, transactions and the lock.
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending charges, and what to do about a 409.
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify once.
@@ -54,6 +55,7 @@ pub mod client {}
 /// [`LockScope`](crate::LockScope), [`Rejection`](crate::Rejection), [the error responses](crate#error-responses).
 pub mod grpc {}
 
+/// [stale]: crate::guide::keys#lock-then-load
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller
 #[doc = include_str!("monitoring.md")]

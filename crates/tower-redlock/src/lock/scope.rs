@@ -136,6 +136,13 @@ impl LockScope {
     /// readers, writers or permit holders. To lock the same key as a key function that returns a `String`, pass
     /// [`Key::hashed(string)`](Key::hashed).
     ///
+    /// # Concurrent parts of one request
+    ///
+    /// The lock excludes other requests only. If parts of one request run concurrently, as the
+    /// resolvers of a GraphQL batch do, this method succeeds for all of them at once. Give each
+    /// part a lock of its own with [`redlock.lock(key).run(…)`](redlock_core::LockRequest::run)
+    /// instead, as [the guide](crate::guide::keys#what-the-lock-does-not-cover) describes.
+    ///
     /// # Lock before you work
     ///
     /// If a handler's first call of this method is rejected, an
@@ -208,6 +215,12 @@ impl LockScope {
             true => self.refuse(rejection, true),
             false => self.refuse(rejection, false).after_work(),
         })
+    }
+
+    /// Returns the number of keys that the request holds, through this layer and the outer ones.
+    #[cfg(feature = "axum")]
+    pub(crate) fn key_count(&self) -> usize {
+        self.and_outer().map(|scope| scope.held().keys().count()).sum()
     }
 
     /// Locks the keys of an argument, before its handler begins.

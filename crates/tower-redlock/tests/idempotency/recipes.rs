@@ -1,6 +1,8 @@
 //! The recipes of the manual, as they are printed, with the faults that they will meet.
 
 mod accepted;
+#[cfg(feature = "sqlite")]
+mod account;
 mod client;
 mod locks;
 mod readme_provider;

@@ -7,7 +7,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::{Router, response::Response, routing::post};
 use futures_util::future::join_all;
 use http::{HeaderMap, Method, StatusCode, header::COOKIE, request::Parts};
-use redlock_core::{Key, LockError, Redlock};
+use redlock_core::{Key, LockError, Redlock, testing::Cluster};
 use redlock_tests::assert_printed;
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
@@ -146,6 +146,20 @@ fn with_middleware(redlock: Redlock) -> Router {
 #[tokio::test(start_paused = true)]
 async fn the_middleware_without_the_layer_frees_its_key_after_each_fault() {
     assert_survives(&with_middleware(Redlock::in_memory()), "/42").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_middleware_without_the_layer_answers_its_limit_and_a_lost_lock_with_500() {
+    let cluster = Cluster::new(1);
+    let app = with_middleware(cluster.redlock());
+    let send = |path, fault| status_of(&app, Request::post(path).header("fault", fault), "");
+    assert_eq!(send("/1", "hang").await, Some(500));
+    let outage = async {
+        sleep(Duration::from_secs(1)).await;
+        cluster.server(0).pause();
+    };
+    assert_eq!(tokio::join!(send("/2", "slow"), outage).0, Some(500));
+    assert_eq!(send("/3", "none").await, Some(503), "the handler has not begun");
 }
 
 #[tokio::test(start_paused = true)]
