@@ -140,4 +140,20 @@ mod tests {
             assert!(locks.lock_all(keys(&["a"]), 1, Duration::ZERO).await.is_none());
         }
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_is_refused_at_once_if_too_many_wait_for_its_key() {
+        let locks = ProcessLocks::default();
+        for holders in [1, 3] {
+            let began = Instant::now();
+            let requests = (0..holders as usize + MAX_WAITERS + 2).map(async |_| {
+                let lock = locks.lock_all(keys(&["a"]), holders, Duration::from_secs(1)).await;
+                (lock, began.elapsed())
+            });
+            let ended = futures_util::future::join_all(requests).await;
+            let refused = ended.iter().filter(|(lock, waited)| lock.is_none() && waited.is_zero());
+            assert_eq!(refused.count(), 2, "{holders} holders");
+        }
+        assert!(locks.0.lock().is_empty(), "{locks:?}");
+    }
 }

@@ -11,6 +11,7 @@ mod crashes;
 mod damaged_records;
 mod default_callers;
 mod documented_behavior;
+mod failed_writes;
 mod fingerprints;
 mod first_requests;
 mod interrupted_requests;

@@ -18,9 +18,10 @@ use tower_redlock::idempotency::{
     RecordStore, Unfinished, WriteResult,
 };
 
+use crate::default_callers::{interrupt, jwt};
 use crate::support::text;
 use crate::test_store::TestStore;
-use crate::{Store, keyed, once, send};
+use crate::{Store, Work, keyed, once, send};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -120,6 +121,26 @@ async fn a_call_that_panics_stops_no_other_recovery_and_is_repeated() {
     }
 }
 
+/// An alias that is aborted would let a retry with a refreshed token charge again.
+#[tokio::test(start_paused = true)]
+async fn the_recovery_neither_visits_nor_locks_the_alias_of_an_interrupted_request() {
+    let store = Store::default();
+    let layer = once(&store);
+    let token = format!("Bearer {}", jwt(r#"{"sub":"ann","exp":1}"#));
+    interrupt(&Work::ungated().app(layer.clone()), keyed("a").header("authorization", token)).await;
+    let entries = store.unfinished(9).await.unwrap();
+    let [(request, _), (alias, _)] = entries[..] else { panic!("{entries:?}") };
+    let mut visited = Vec::new();
+    let task = layer.recovery().run(Duration::ZERO, |_, id| {
+        visited.push(id);
+        async { Ok(()) }
+    });
+    timeout(MINUTE / 2, task).await.unwrap_err();
+    assert_eq!(visited, [request]);
+    assert!(layer.recovery().lock(&alias).await.unwrap().is_none());
+    assert!(layer.recovery().lock(&request).await.unwrap().is_some());
+}
+
 const HOUR: u64 = 3_600;
 const MONTH: u64 = 30 * 24 * HOUR;
 
@@ -159,6 +180,8 @@ async fn a_request_is_not_aborted_while_the_call_of_a_retry_may_be_on_its_way() 
     an_hour_later().await;
     assert_eq!(send(&app, keyed("a"), "").await.status(), 504);
     assert_eq!(abort_all(&layer).await, [WriteResult::Superseded]);
+    let refusing = layer.clone().on_unfinished(Unfinished::Refuse);
+    assert_eq!(abort_all(&refusing).await, [WriteResult::Superseded]);
     assert_eq!(store.unfinished(9).await.unwrap().len(), 1);
 
     an_hour_later().await;

@@ -3,6 +3,7 @@
 mod checks;
 mod clusters;
 mod prefixes;
+mod reads;
 mod released;
 mod replacement;
 mod urls;
