@@ -200,6 +200,20 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_interrupted() {
+    let ((store, gate), work) = (slow_store(), Work::ungated());
+    let app = work.app(layer(&store, Guarded, Refuse));
+    let other = work.app(layer(&store.records, Guarded, Refuse));
+    let overtakes = async {
+        gate.entered().await;
+        assert_eq!(send(&other, with_jwt(2), "").await.status(), 201);
+        gate.open();
+    };
+    assert_eq!(tokio::join!(send(&app, with_jwt(1), ""), overtakes).0.status(), 503);
+    assert_eq!((attempts(&store).await, work.times()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leftover_alias_of_a_403_causes_no_second_charge_while_a_caller_is_added() {
     let store = Arc::new(TestStore { abort_fails: true.into(), ..TestStore::default() });
     let (work, before) = (Work::ungated(), layer(&store, Guarded, Refuse));
@@ -234,6 +248,28 @@ async fn a_response_is_sent_and_replayed_although_the_store_fails_before_it_is_c
             send(&work.app(before), request(), "").await;
             assert_eq!(work.times(), 1);
         }
+    }
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test(start_paused = true)]
+async fn a_key_does_not_stay_locked_for_the_removal_of_an_attempt_that_the_database_has_refused() {
+    use sqlx::{Connection, SqliteConnection};
+
+    for is_late in [false, true] {
+        let mut database = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let refused = sqlx::raw_sql("DELETE FROM missing").execute(&mut database).await;
+        let (store, gate) = slow_store();
+        *store.begin_refusal.lock() = Some(refused.unwrap_err().into());
+        store.abort_fails.store(true, SeqCst);
+        let app = Work::ungated().app(layer(&store, Guarded, Refuse));
+        if !is_late {
+            gate.open();
+        }
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+        gate.open();
+        sleep(SECOND).await;
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 201, "late: {is_late}");
     }
 }
 

@@ -121,6 +121,18 @@ async fn a_call_that_panics_stops_no_other_recovery_and_is_repeated() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_pass_with_failures_logs_one_warning() {
+    own_process!();
+    let log = Log::listen(tracing::Level::WARN);
+    let layer = once(&Store::default());
+    let _app = interrupted(&layer, &["a", "b"]).await;
+    let task = layer.recovery().run(Duration::ZERO, async |_, _| Err("no provider".into()));
+    timeout(MINUTE / 2, task).await.unwrap_err();
+    let warnings = log.lines("no provider");
+    assert!(warnings.len() == 1 && warnings[0].contains("failures=2"), "{warnings:?}");
+}
+
 /// An alias that is aborted would let a retry with a refreshed token charge again.
 #[tokio::test(start_paused = true)]
 async fn the_recovery_neither_visits_nor_locks_the_alias_of_an_interrupted_request() {

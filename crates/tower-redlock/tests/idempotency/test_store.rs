@@ -21,6 +21,8 @@ pub(crate) struct TestStore {
     pub(crate) find_fails: AtomicBool,
     pub(crate) finds_nothing: AtomicBool,
     pub(crate) begin_fails: AtomicBool,
+    /// The next attempt fails with this error, and is not stored.
+    pub(crate) begin_refusal: Mutex<Option<BoxError>>,
     pub(crate) begin_hangs: AtomicBool,
     /// Attempts are stored after this gate.
     pub(crate) begin_gate: Option<Gate>,
@@ -74,6 +76,9 @@ impl RecordStore for TestStore {
         }
         if let Some(gate) = &self.begin_gate {
             gate.pass().await;
+        }
+        if let Some(refusal) = self.begin_refusal.lock().take() {
+            return Err(refusal);
         }
         if self.begin_is_superseded.load(Ordering::SeqCst) {
             return Ok(WriteResult::Superseded);

@@ -315,6 +315,15 @@ async fn an_outer_layer_does_not_store_a_failure_that_has_replaced_a_receipt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_outer_layer_lets_the_retry_of_a_discarded_response_through() {
+    for answer in ["429", "503"] {
+        let (app, ..) = nested(layer(Refuse));
+        assert_eq!(call(&app, "begin discard", answer).await.status().as_str(), answer);
+        assert_eq!(call(&app, "begin finish", "201").await.status(), 201);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_outer_layer_stores_a_failure_without_work() {
     for inner in [layer(Refuse), layer(Refuse).record_if(|_| false)] {
         let outer = layer(Refuse).service("outer");
