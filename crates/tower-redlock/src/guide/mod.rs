@@ -68,6 +68,7 @@ pub mod grpc {}
 pub mod monitoring {}
 
 /// [idempotency]: crate::idempotency
+/// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [kinds]: redlock_core::guide::sharing

@@ -104,7 +104,7 @@ async fn booked(route: MethodRouter<Database>, locks: RedlockLayer) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn a_row_loses_updates_unless_it_is_loaded_after_its_lock() {
-    let read_again = async |row: Locked<Extension<Row>>| row.database.load().await.spend();
+    let read_again = async |row: Extension<Row>, _: LockedId| row.database.load().await.spend();
     for (case, route, expected) in [
         ("inside of Locked", post(async |row: Locked<Row>| row.spend()), 1),
         ("before Locked", post(async |row: Row, _: LockedId| row.spend()), 1),
