@@ -1,19 +1,25 @@
 //! Finishes the payments of buyers who have left.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use axum::BoxError;
+use fastrand::Rng;
 use futures_util::{FutureExt, StreamExt, stream};
 use redlock_core::Redlock;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{OpenOrders, Order, Provider, TIME_LIMIT, finish_payment};
 
-const PERIOD: Duration = Duration::from_secs(5 * 60);
+/// An instance rests for this long after its own pass. The hold ends sooner, so another instance
+/// gets the next turn, and one that can't reach the provider does not take them all.
+const REST: Duration = Duration::from_secs(5 * 60);
 /// The other instances skip their pass during this time.
 const HOLD: Duration = Duration::from_secs(4 * 60);
+/// The pause before an instance asks for a turn. It is random, so that no instance is always first.
+const PAUSE_MILLIS: Range<u64> = 20_000..40_000;
 const WARN_AFTER: Duration = Duration::from_secs(60 * 60);
 const PAYMENTS_AT_ONCE: usize = 8;
 
@@ -25,35 +31,55 @@ pub struct Job<O, P> {
     provider: P,
     /// When this process first saw each reference that is still open.
     first_seen: HashMap<String, Instant>,
+    rng: Rng,
 }
 
 impl<O: OpenOrders, P: Provider> Job<O, P> {
     pub(crate) fn new(redlock: Redlock, orders: O, provider: P) -> Self {
-        Self { redlock, orders, provider, first_seen: HashMap::new() }
+        Self { redlock, orders, provider, first_seen: HashMap::new(), rng: Rng::new() }
     }
 
-    /// Makes a pass at once, and then every five minutes. Spawn it on each instance. It may be dropped at any time.
+    /// Makes a pass at once, and then about every five minutes, in turns with the other instances.
+    /// Spawn it on each instance. It may be dropped at any time.
     pub async fn run(mut self) {
         loop {
-            if let Err(error) = self.run_once().await {
-                tracing::error!(%error, "the job for open payments has failed, and will run again");
+            if let Some(result) = self.take_turn().await {
+                if let Err(error) = result {
+                    tracing::error!(%error, "the job for open payments has failed, and will run again");
+                }
+                sleep(REST).await;
             }
-            sleep(PERIOD).await;
+            sleep(Duration::from_millis(self.rng.u64(PAUSE_MILLIS))).await;
         }
     }
 
-    /// Tries each open payment once, unless another pass is running or began in the last four minutes.
+    /// Tries each open payment once, unless another pass is running or an instance has taken its
+    /// turn in the last four minutes.
     pub async fn run_once(&mut self) -> Result<(), BoxError> {
-        let lock = self.redlock.lock("open-payments").name("open-payments");
-        match lock.min_hold(HOLD).server_wait(TIME_LIMIT).run(|_lease| self.pass()).await {
-            Err(error) if error.is_contended() || error.is_closed() => Ok(()),
-            result => result?,
+        self.take_turn().await.unwrap_or(Ok(()))
+    }
+
+    /// Returns `None` if the pass is left to another instance.
+    async fn take_turn(&mut self) -> Option<Result<(), BoxError>> {
+        let lock = |key: &'static str| self.redlock.lock(key).name(key).server_wait(TIME_LIMIT);
+        let (turn, running) = (lock("open-payments"), lock("open-payments-pass"));
+        let pass = async {
+            // A shutdown waits for work under a lock with `min_hold`, so the pass has its own lock.
+            turn.min_hold(HOLD).await?.release().await;
+            running.run(|_lease| self.pass()).await
+        };
+        match pass.await {
+            Ok(result) => Some(result),
+            Err(error) if error.is_contended() || error.is_closed() => None,
+            Err(error) => Some(Err(error.into())),
         }
     }
 
     async fn pass(&mut self) -> Result<(), BoxError> {
-        let open = contain(self.orders.open_orders()).await?;
+        let mut open = contain(self.orders.open_orders()).await?;
         self.warn_of_old_payments(&open);
+        // In a fixed order, the same pending charges could use up the provider's quota each time.
+        self.rng.shuffle(&mut open);
 
         let (orders, provider) = (&self.orders, &self.provider);
         let finish = |(id, order): (i64, Order)| async move {

@@ -8,7 +8,7 @@ use axum::BoxError;
 use orders::{Decision, Job, OpenOrders, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
 use redlock_tests::{Log, own_process};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 use tower_redlock::idempotency::MemoryRecords;
 use tracing::Level;
 
@@ -20,6 +20,16 @@ struct Shop {
     open: Arc<Mutex<Vec<(i64, Order)>>>,
     passes: Arc<AtomicUsize>,
     first_list_hangs: bool,
+    /// How this instance's searches go wrong.
+    fault: Option<Fault>,
+    searches: Arc<Mutex<Vec<Instant>>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Unreachable,
+    Hangs,
+    QuotaPerSecond(usize),
 }
 
 impl Shop {
@@ -29,6 +39,17 @@ impl Shop {
             (id, Order { cents: 500, payment, is_paid: false })
         });
         Self { open: Arc::new(Mutex::new(open.collect())), ..Self::default() }
+    }
+
+    fn with_fault(&self, fault: Fault) -> Self {
+        Self { fault: Some(fault), ..self.clone() }
+    }
+
+    /// Notes a search, and returns the number of searches in the last second.
+    fn count_search(&self) -> usize {
+        let mut searches = self.searches.lock().unwrap();
+        searches.push(Instant::now());
+        searches.iter().filter(|time| time.elapsed() < Duration::from_secs(1)).count()
     }
 
     fn job(&self, redlock: Redlock) -> Job<Self, Self> {
@@ -71,7 +92,12 @@ impl Provider for Shop {
     }
 
     async fn find(&self, _: &str) -> Result<Option<Decision>, BoxError> {
-        Ok(None)
+        match (self.fault, self.count_search()) {
+            (Some(Fault::Unreachable), _) => Err("connection refused".into()),
+            (Some(Fault::Hangs), _) => std::future::pending().await,
+            (Some(Fault::QuotaPerSecond(quota)), count) if count > quota => Err("429".into()),
+            _ => Ok(None),
+        }
     }
 }
 
@@ -87,14 +113,96 @@ async fn payments_that_fail_hang_or_panic_are_logged_and_the_others_get_their_tu
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_instances_make_one_pass_in_five_minutes() {
-    let (shop, redlock) = (Shop::default(), Redlock::in_memory());
+async fn any_number_of_instances_makes_a_pass_every_four_to_six_minutes() {
+    for instances in [1, 3, 20] {
+        let (shop, redlock) = (Shop::default(), Redlock::in_memory());
+        for _ in 0..instances {
+            tokio::spawn(shop.job(redlock.clone()).run());
+            sleep(MINUTE).await;
+        }
+        sleep((119 - instances) * MINUTE).await;
+        let passes = shop.passes.load(Relaxed);
+        assert!((20..=30).contains(&passes), "{instances} instances: {passes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pending_charges_that_use_up_the_quota_do_not_starve_the_other_orders() {
+    let pending = ["fails"; 30];
+    for position in [0, 20, 30] {
+        let cards = [&pending[..position], &["good"; 10], &pending[position..]].concat();
+        let shop = Shop::with(&cards).with_fault(Fault::QuotaPerSecond(20));
+        // A new job for each pass, as under an external scheduler.
+        for seed in 0..12 {
+            let redlock = Redlock::in_memory();
+            fastrand::seed(seed);
+            shop.job(redlock).run_once().await.unwrap();
+            sleep(5 * MINUTE).await;
+        }
+        assert_eq!(shop.open_cards(), pending);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_that_cannot_reach_the_provider_leaves_the_next_pass_to_another() {
+    for (fault, orders, minutes) in
+        [(Fault::Unreachable, 1, 5), (Fault::Hangs, 1, 5), (Fault::Hangs, 200, 30)]
+    {
+        let (shop, redlock) = (Shop::with(&vec!["good"; orders]), Redlock::in_memory());
+        for instance in [&shop.with_fault(fault), &shop, &shop] {
+            tokio::spawn(instance.job(redlock.clone()).run());
+            sleep(MINUTE / 2).await;
+        }
+        assert_eq!(shop.open_cards().len(), orders);
+        sleep(minutes * MINUTE).await;
+        assert!(shop.open_cards().is_empty(), "{fault:?}, {orders} orders");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
+    // `serve` takes over the signals of the process.
+    own_process!();
+    let (shop, redlock) = (Shop::with(&["hangs"; 200]), Redlock::in_memory());
+    tokio::spawn(shop.job(redlock.clone()).run());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let serve = tower_redlock::serve(listener, axum::Router::new(), redlock);
+    timeout(MINUTE, serve.with_graceful_shutdown(sleep(MINUTE / 2))).await.unwrap().unwrap();
+    sleep(10 * MINUTE).await;
+    assert_eq!(shop.searches.lock().unwrap().len(), 8, "only the first payments were tried");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_that_outlasts_the_hold_runs_alone_and_tries_each_payment() {
+    let (shop, redlock) = (Shop::with(&["hangs"; 200]), Redlock::in_memory());
     for _ in 0..3 {
         tokio::spawn(shop.job(redlock.clone()).run());
-        sleep(MINUTE).await;
     }
-    sleep(11 * MINUTE).await;
-    assert_eq!(shop.passes.load(Relaxed), 3);
+    sleep(24 * MINUTE + MINUTE / 2).await;
+    assert_eq!((shop.passes.load(Relaxed), shop.searches.lock().unwrap().len()), (1, 200));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_job_takes_turns_with_that_of_version_0_2_6() {
+    let (shop, redlock) = (Shop::default(), Redlock::in_memory());
+    let old_turn = || redlock.lock("open-payments").min_hold(4 * MINUTE).server_wait(MINUTE);
+    let old_pass = old_turn().run(|_lease| async {
+        sleep(10 * MINUTE).await;
+        shop.job(redlock.clone()).run_once().await.unwrap();
+    });
+    old_pass.await.unwrap();
+    assert_eq!(shop.passes.load(Relaxed), 0);
+
+    tokio::spawn(shop.job(redlock.clone()).run());
+    sleep(MINUTE / 2).await;
+    assert!(old_turn().await.unwrap_err().is_contended());
+    // The old job asks exactly every five minutes.
+    let mut old_turns = 0;
+    for _ in 0..3 {
+        sleep(5 * MINUTE).await;
+        old_turns += usize::from(old_turn().await.is_ok());
+    }
+    assert!(old_turns > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,7 +220,8 @@ async fn the_job_warns_of_a_payment_that_is_open_for_an_hour() {
     tokio::spawn(Shop::with(&["good", "fails"]).job(Redlock::in_memory()).run());
     sleep(59 * MINUTE).await;
     assert!(log.lines("stays open").is_empty());
-    sleep(3 * MINUTE).await;
+    sleep(7 * MINUTE).await;
     let warnings = log.lines("stays open");
-    assert!(warnings.len() == 1 && warnings[0].contains("order=1"), "{warnings:?}");
+    assert!(matches!(warnings.len(), 1 | 2), "one for each pass: {warnings:?}");
+    assert!(warnings.iter().all(|warning| warning.contains("order=1")), "{warnings:?}");
 }
