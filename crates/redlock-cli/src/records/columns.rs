@@ -13,6 +13,8 @@ const CSV_SEPARATORS: [char; 2] = [',', ';'];
 
 const QUOTES: [char; 7] = ['"', '\'', '“', '”', '„', '‘', '’'];
 
+const PENDING: &str = "pending";
+
 /// The statuses of a charge that contradict a flag of `settle`.
 #[derive(Clone, Copy)]
 pub(super) struct Contradictions {
@@ -21,10 +23,15 @@ pub(super) struct Contradictions {
 }
 
 impl Contradictions {
-    pub(super) const OF_NOT_DONE: Self =
-        Self { flag: "--not-done", statuses: &["paid", "succeeded", "pending"] };
+    pub(super) const OF_NOT_DONE: Self = Self {
+        flag: "--not-done",
+        statuses: &["paid", "succeeded", "refunded", PENDING, "authorized", "authorised"],
+    };
 
     pub(super) fn of_done(status: StatusCode) -> Self {
+        if status == StatusCode::PAYMENT_REQUIRED {
+            return Self { flag: "--done --status 402", statuses: &["paid", "succeeded"] };
+        }
         Self {
             flag: "--done with a 2xx status",
             statuses: if status.is_success() { &["declined", "failed"] } else { &[] },
@@ -33,21 +40,33 @@ impl Contradictions {
 
     /// Fails if a column consists of one of the statuses. `rest` is the part of a line after its id.
     pub(super) fn check(self, rest: &str) -> Result<(), String> {
-        let rest = rest.to_ascii_lowercase();
-        let mut previous = "";
-        for column in split(&rest).into_iter().map(unquoted).filter(|one| !one.is_empty()) {
-            // `column -t` turns "not paid" into two columns.
-            if self.statuses.contains(&column) && !["not", "never"].contains(&previous) {
-                return Err(format!(
-                    "has the status `{column}`, which contradicts {}: all lines get the same outcome, so select the rows \
-                     that have this outcome, and settle the others separately, except for pending charges",
-                    self.flag
-                ));
-            }
-            previous = column;
-        }
-        Ok(())
+        let Some(status) = find(rest, self.statuses) else { return Ok(()) };
+        Err(format!(
+            "has the status `{status}`, which contradicts {}: all lines get the same outcome, so \
+             select the rows that have this outcome, and settle the others separately, except for \
+             pending or authorized charges. If that column is not the provider's status of the \
+             charge, pass only the ids",
+            self.flag
+        ))
     }
+}
+
+pub(super) fn has_pending(rest: &str) -> bool {
+    find(rest, &[PENDING]).is_some()
+}
+
+/// Returns the first column that consists of one of the statuses.
+fn find(rest: &str, statuses: &[&str]) -> Option<String> {
+    let rest = rest.to_ascii_lowercase();
+    let mut previous = "";
+    for column in split(&rest).into_iter().map(unquoted).filter(|one| !one.is_empty()) {
+        // `column -t` turns "not paid" into two columns.
+        if statuses.contains(&column) && !["not", "never"].contains(&previous) {
+            return Some(column.to_owned());
+        }
+        previous = column;
+    }
+    None
 }
 
 /// Returns the columns that may be a status.

@@ -6,9 +6,10 @@ use std::io::{IsTerminal, Read, stdin};
 
 use tokio::task::spawn_blocking;
 
-use super::columns::Contradictions;
+use super::columns::{Contradictions, has_pending};
 use super::reference::Name;
 use crate::failure::{Failure, OS_ERROR, USAGE};
+use crate::report::print_message;
 
 /// Enough for 100,000 lines of `redlock records list`.
 const MAX_BYTES: u64 = 20 << 20;
@@ -50,7 +51,7 @@ async fn input() -> Result<Vec<u8>, Failure> {
 fn of_file(bytes: &[u8], contradictions: Contradictions) -> Result<Vec<Name>, String> {
     let text = String::from_utf8_lossy(bytes);
     let text = text.trim_start_matches('\u{feff}');
-    let mut names = Vec::new();
+    let (mut names, mut pending) = (Vec::new(), Vec::new());
     for (at, line) in (1..).zip(text.lines()) {
         let mut words = line.split_whitespace().map(Name::parse);
         let Some(first) = words.next() else { continue };
@@ -69,7 +70,18 @@ fn of_file(bytes: &[u8], contradictions: Contradictions) -> Result<Vec<Name>, St
         }
         let rest = line.trim_start().trim_start_matches(|one: char| !one.is_whitespace());
         contradictions.check(rest).map_err(|fault| format!("line {at} {fault}"))?;
+        pending.extend(has_pending(rest).then_some(at));
         names.push(first);
+    }
+    // `--done` accepts this status, because it may be the stale state in the shop's own table.
+    if let Some(at) = pending.first() {
+        print_message(&format!(
+            "warning: line {at} has the status `pending` ({} of {} lines), which does not stop \
+             --done. If that is the provider's status, the charge can still be paid or fail, so \
+             check its outcome later, and correct your books",
+            pending.len(),
+            names.len()
+        ));
     }
     Ok(names)
 }

@@ -52,11 +52,19 @@ pub(super) struct Settle {
     /// The ids of the records, or their first 32 digits [default: the first word of each line of standard input]
     ///
     /// All lines get the same outcome, and their other columns are ignored. As a safeguard, the command settles nothing if a
-    /// column plainly contradicts that outcome: `paid`, `succeeded` or `pending` with --not-done, and `declined` or `failed`
-    /// with --done and a 2xx status. It knows no other statuses, so select the rows yourself.
+    /// column plainly contradicts that outcome. --not-done refuses `paid`, `succeeded`, `refunded`,
+    /// `pending`, `authorized` and `authorised`. --done refuses `declined` and `failed` with a 2xx
+    /// status, refuses `paid` and `succeeded` with --status 402, and warns of `pending`. The
+    /// command knows no other statuses, so select the rows yourself. If such a column is not the
+    /// provider's status of the charge, pass only the ids.
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// The work was done: retries are not handled, and get a 410 that names --status, or that status if they are webhooks. This can't be undone
+    ///
+    /// Settle a declined charge with --done --status 402, but only if the request's latest attempt
+    /// began so long before your search that the search shows all of its charges. `records list`
+    /// prints the time of that attempt. Retries get a 410 after a decline too, so clients must not
+    /// take a 410 for "paid".
     #[arg(long)]
     done: bool,
     /// The status that the response should have had
@@ -64,8 +72,11 @@ pub(super) struct Settle {
     status: StatusCode,
     /// The work was not done: the next retry is handled, so a wrong answer charges twice
     ///
-    /// Use this only if there is no charge, or one that never was paid and never can be, such as a declined one. A refunded
-    /// charge was paid, and a pending charge can still be paid.
+    /// For a payment, use this only if there is no charge. A refunded charge was paid, and a
+    /// pending charge can still be paid. For a declined charge, use --done --status 402: otherwise
+    /// a retry makes a new charge with the same reference, and a handler that searches for it may
+    /// find only the old decline. For a webhook that was not handled, use --not-done even if its
+    /// event reports a decline.
     ///
     /// A retry may have called the provider since your search, and a killed process may have sent a call that has not
     /// arrived yet. Add --older-than to rule both out. Without it, the command asks you to confirm that you have ruled them

@@ -7,6 +7,7 @@ use crate::SECRET;
 
 const NOT_DONE: &[&str] = &["settle", "--not-done", "--yes"];
 const DONE: &[&str] = &["settle", "--done"];
+const DECLINED: &[&str] = &["settle", "--done", "--status", "402"];
 
 #[tokio::test]
 async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
@@ -28,6 +29,11 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
         (NOT_DONE, "ID \"Ann Lee\" \"paid\"", "paid"),
         (NOT_DONE, "ID ch_3Nk 12,00 paid 2026-12-24", "paid"),
         (NOT_DONE, "ID\t27\" screen\tpaid", "paid"),
+        (NOT_DONE, "ID\tRefunded", "refunded"),
+        (NOT_DONE, "ID 1200 AUTHORIZED", "authorized"),
+        (NOT_DONE, "ID | \"Authorised\"", "authorised"),
+        (DECLINED, "ID paid", "paid"),
+        (DECLINED, "ID\tpending\tSucceeded", "succeeded"),
         (DONE, "ID declined", "declined"),
         (DONE, &format!("ID\t{SECRET}\tFailed"), "failed"),
         (&["settle", "--done", "--status", "204", "-"], "ID | failed", "failed"),
@@ -37,6 +43,7 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
             let told = records(&shop.fleet, "", command, file).await;
             let cause = format!("line 2 has the status `{status}`");
             assert!(told.code == Some(64) && told.stderr.contains(&cause), "{line}: {told:?}");
+            assert!(told.stderr.contains("pass only the ids"), "{told:?}");
         }
     }
     assert_eq!(shop.stored().await, before);
@@ -49,7 +56,10 @@ async fn columns_that_do_not_plainly_contradict_the_flag_are_ignored() {
         (NOT_DONE, &["\t1200", " not paid", "  NOT  PAID", "\t\"never paid\"", " unpaid"][..]),
         (NOT_DONE, &["\tdeclined", " paid=false", " paid: no", " | paid plan", "\t0 paid"]),
         (DONE, &["\tpaid", "\tdeclined, then paid", " failed 2 times, then paid", " not failed"]),
-        (&["settle", "--done", "--status", "402"], &[" declined", "\tfailed"]),
+        (NOT_DONE, &["  not  authorized", "\tunauthorised", "\tauthorized by Ann"]),
+        (DONE, &["\trefunded", " not pending"]),
+        (DECLINED, &[" declined", "\tfailed", " not paid", "\tunpaid"]),
+        (&["settle", "--done", "--status", "303"], &[" paid", " declined"]),
     ] {
         let mut file = String::new();
         for rest in rests {
@@ -60,5 +70,22 @@ async fn columns_that_do_not_plainly_contradict_the_flag_are_ignored() {
         let told = records(&shop.fleet, "", command, file).await;
         let settled = told.stdout.matches(" is settled").count();
         assert_eq!((told.code, settled), (Some(0), rests.len()), "{told:?}");
+        assert!(!told.stderr.contains("has the status"), "{told:?}");
+    }
+}
+
+#[tokio::test]
+async fn done_settles_lines_with_the_status_pending_and_warns_once() {
+    let (shop, mut number) = (Shop::start(Safety::Guarded).await, 0);
+    for command in [DONE, DECLINED] {
+        let mut file = String::new();
+        for rest in ["", "\tPending", " 1200 pending"] {
+            number += 1;
+            file += &format!("{}{rest}\n", plant(&shop.store, number, attempt(HOUR)).await);
+        }
+        let told = records(&shop.fleet, "", &[command, &["--json"]].concat(), file).await;
+        assert_eq!((told.code, &told.json()["settled"]), (Some(0), &3.into()), "{told:?}");
+        assert_eq!(told.stderr.matches("`pending`").count(), 1, "{told:?}");
+        assert!(told.stderr.contains("warning: line 2 has the status `pending` (2 of 3 lines)"));
     }
 }
