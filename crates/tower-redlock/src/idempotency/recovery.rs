@@ -115,7 +115,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// | `fail` | sets it to failed only if it is still open, because a retry may have paid since the abort |
 ///
 /// Only *paid* is final. After an abort or `settle --not-done`, the same key begins a new request with the same reference. That
-/// request may have another amount, and may be paid although the first one was declined.
+/// request may have another amount, and may be paid although the first one has failed. Never abort
+/// a declined request, because the search for the new charge could find the old decline instead.
 ///
 /// Several instances may run the task at the same time, because each request is locked while it is recovered. Follow three
 /// rules:
@@ -173,6 +174,11 @@ impl<T: RecordStore> Recovery<T> {
     /// can skip those of other services. If a call fails, panics or takes more than a minute, the next pass repeats it, and
     /// the other requests are still recovered. A pass with failures logs one warning. So does a pass that finds damaged records in
     /// `SqlRecords` or `RedisRecords`: it leaves them to an operator, and recovers the others.
+    ///
+    /// `recover` has to stay within your provider's rate limit, for example by sleeping before each
+    /// search. Every pass has the same order, so old pending charges could otherwise use up the
+    /// quota each time, and newer requests would wait until those are decided. Your buyers and the
+    /// tasks of other instances share that quota.
     ///
     /// In these calls, [`abort`](LockedAttempt::abort) changes nothing until the latest attempt is `min_age` old too, because
     /// the call of a retry may still be on its way to the provider.

@@ -30,7 +30,11 @@ async fn pay(record: PendingRecord, cents: String) -> Result<impl IntoResponse, 
 
     let work = record.begin_work();
     // Before the charge, because its webhook may arrive at once.
-    payments::open(reference, cents).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    let opened = match record.unfinished_since() {
+        Some(_) => payments::open_unless_declined(reference, cents).await,
+        None => payments::open(reference, cents).await,
+    };
+    opened.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let earlier = match record.unfinished_since() {
         Some(since) => provider::find_charge(reference, since).await?,
         None => None,
@@ -116,5 +120,43 @@ async fn a_decision_that_arrives_before_the_202_is_booked() {
         }
         assert_eq!(send(&app, keyed("a"), cents).await.status(), 202);
         assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_does_not_reopen_a_decline_that_the_webhook_has_booked() {
+    // The search lags: it shows the charge as pending, or not at all.
+    for is_found in [true, false] {
+        let app = app(&Store::default());
+        FAILING.set("answer");
+        assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 502);
+        assert_eq!(deliver(&app, "decided", Some("Declined")).await, 200);
+        CHARGES.with_borrow_mut(|charges| charges.retain(|_| is_found));
+        FAILING.take();
+        assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 202);
+        assert_eq!(books(), [Booking::Decided(Decision::Declined)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_request_reopens_the_payment_of_an_aborted_one_with_its_own_amount() {
+    assert_eq!(send(&app(&Store::default()), keyed("a"), PENDING).await.status(), 202);
+    let reference = &CHARGES.take()[0].0;
+    for is_declined in [true, false] {
+        // An abort leaves a payment without a record.
+        let app = app(&Store::default());
+        payments::open(reference, 90_000).await.unwrap();
+        if is_declined {
+            payments::book(reference, &Decision::Declined).await.unwrap();
+        } else {
+            payments::fail(reference).await.unwrap();
+            // This leaves it to the retry to reopen the payment.
+            FAILING.set("open");
+            assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 503);
+        }
+        FAILING.take();
+        assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 202);
+        assert_eq!(books(), [Booking::Open]);
+        assert_eq!(payments::cents(reference).await.unwrap(), PENDING.parse().ok());
     }
 }

@@ -148,7 +148,7 @@ impl Shop {
 
     /// Records have the time of the system, which virtual time does not move.
     async fn an_hour_later(&self) {
-        for (id, attempt) in self.store.unfinished(9).await.unwrap() {
+        for (id, attempt) in self.store.unfinished(99).await.unwrap() {
             let locked = self.once.recovery().lock(&id).await.unwrap().unwrap();
             let old =
                 Attempt::new(attempt.fingerprint, attempt.started_at - 3600, attempt.expires_at);
@@ -292,4 +292,52 @@ async fn a_running_shop_that_adds_a_service_name_charges_a_retry_again() {
     assert_eq!(shop.pay(PAID, "").await, 201);
     shop.once = shop.once.service("shop");
     assert_eq!((shop.pay(PAID, "").await.as_u16(), charges()), (201, 2));
+}
+
+/// The guide gives this as its reason for `--done --status 402`.
+#[tokio::test(start_paused = true)]
+async fn a_decline_hides_a_new_charge_unless_it_is_settled_as_done() {
+    for (is_done, statuses, all_charges) in [(true, [410, 410], 1), (false, [502, 402], 2)] {
+        let shop = Shop::new();
+        assert_eq!(shop.pay(PENDING, "").await, 502);
+        CHARGES.with_borrow_mut(|charges| charges[0].1 = Some(Decision::Declined));
+        let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
+        let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
+        let written = match is_done {
+            true => request.complete_without_body(StatusCode::PAYMENT_REQUIRED).await,
+            false => request.abort().await,
+        };
+        assert_eq!(written.unwrap(), WriteResult::Stored);
+        assert_eq!([shop.pay(PENDING, "").await, shop.pay(PENDING, "").await], statuses);
+        assert_eq!(charges(), all_charges);
+    }
+}
+
+/// The API docs of `Recovery::run` warn of this.
+#[tokio::test(start_paused = true)]
+async fn pending_charges_starve_newer_requests_unless_the_recovery_keeps_to_the_quota() {
+    for (pause, booked) in [(Duration::ZERO, 0), (Duration::from_millis(100), 10)] {
+        let shop = Shop::new();
+        FAILING.set("answer");
+        for (keys, cents) in [(0..30, PENDING), (30..40, PAID)] {
+            for key in keys {
+                assert_eq!(send(&shop.app(), keyed(&key.to_string()), cents).await.status(), 502);
+            }
+            sleep(MINUTE).await;
+            shop.an_hour_later().await;
+        }
+        let mut searches = Vec::new();
+        let task = shop.once.recovery().run(15 * MINUTE, |recovery, id| {
+            // The provider allows 20 searches a second.
+            searches.push(tokio::time::Instant::now());
+            searches.retain(|time| time.elapsed() < Duration::from_secs(1));
+            FAILING.set(if searches.len() > 20 { "search" } else { "" });
+            async move {
+                sleep(pause).await;
+                recover(recovery, id).await
+            }
+        });
+        timeout(12 * MINUTE, Box::pin(task)).await.unwrap_err();
+        assert_eq!(books().iter().filter(|booking| **booking != Booking::Open).count(), booked);
+    }
 }

@@ -120,6 +120,13 @@ pub(super) mod payments {
         Ok(())
     }
 
+    pub(crate) async fn open_unless_declined(reference: &str, cents: u64) -> io::Result<()> {
+        match PAYMENTS.with_borrow(|payments| payments.get(reference).copied()) {
+            Some((_, Booking::Decided(Decision::Declined))) => step("open"),
+            _ => open(reference, cents).await,
+        }
+    }
+
     pub(crate) async fn cents(reference: &str) -> io::Result<Option<u64>> {
         step("cents")?;
         Ok(PAYMENTS.with_borrow(|payments| payments.get(reference).map(|payment| payment.0)))
