@@ -79,7 +79,7 @@ async fn finish_payment(
 }
 
 /// Each retry has the same reference. An interrupted key may return with another card, which must not inherit the decline of
-/// the first card. Many providers refuse more than 32 digits.
+/// the first card. It has 32 digits, because some providers refuse more than 36 characters.
 fn reference(id: RecordId, card: &str) -> String {
     base16ct::lower::encode_string(&Sha256::digest(format!("{id}{card}"))[..16])
 }
