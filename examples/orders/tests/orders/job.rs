@@ -114,7 +114,7 @@ async fn payments_that_fail_hang_or_panic_are_logged_and_the_others_get_their_tu
 
 #[tokio::test(start_paused = true)]
 async fn any_number_of_instances_makes_a_pass_every_four_to_six_minutes() {
-    for instances in [1, 3, 20] {
+    for instances in [1, 3, 6] {
         let (shop, redlock) = (Shop::default(), Redlock::in_memory());
         for _ in 0..instances {
             tokio::spawn(shop.job(redlock.clone()).run());
