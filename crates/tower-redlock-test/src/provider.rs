@@ -150,6 +150,10 @@ pub(crate) fn paid_charges() -> usize {
     charges().iter().filter(|charge| charge.decision == Decision::Paid).count()
 }
 
+pub(crate) fn has_declined() -> bool {
+    charges().iter().any(|charge| charge.decision == Decision::Declined)
+}
+
 pub(crate) fn pays(card: &str) -> bool {
     card.starts_with("good")
 }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task;
 
+use crate::keys::KeyFormat;
+
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) const TWO_DAYS: Duration = HOUR.saturating_mul(48);
 
@@ -23,6 +25,9 @@ pub(crate) struct Run {
     pub(crate) plan: Vec<usize>,
     /// The number of options at each choice so far.
     pub(crate) choices: Vec<usize>,
+    pub(crate) key_format: KeyFormat,
+    /// The service has refused a request, possibly for the format of its key.
+    pub(crate) may_need_other_keys: bool,
     pub(crate) calls: usize,
     pub(crate) call_timeout: Option<Duration>,
     pub(crate) faults_left: usize,
@@ -95,6 +100,21 @@ impl Click {
     }
 }
 
+/// An extension of a request, which assigns the task that drops it to its click.
+///
+/// axum drops a request in the handler's task, once it has extracted the arguments. That identifies
+/// the task even if it makes its first call after the other click has arrived.
+#[derive(Clone)]
+pub(crate) struct SentBy(pub(crate) Click);
+
+impl Drop for SentBy {
+    fn drop(&mut self) {
+        if let Some(task) = task::try_id() {
+            try_with(|run| run.tasks.insert(task, Actor::Click(self.0)));
+        }
+    }
+}
+
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(crate) enum Actor {
     #[default]
@@ -105,7 +125,7 @@ pub(crate) enum Actor {
 
 impl Actor {
     /// The layer runs each request in a new task, so a task that is seen for the first time works for the latest actor.
-    /// Only the job runs outside of a task.
+    /// [`SentBy`] corrects that guess. Only the job runs outside of a task.
     pub(crate) fn current() -> Self {
         with(|run| match task::try_id() {
             Some(task) => *run.tasks.entry(task).or_insert(run.latest_actor),

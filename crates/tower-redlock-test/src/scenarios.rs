@@ -20,7 +20,8 @@ use crate::shop::{Shop, pause};
 /// # Panics
 ///
 /// With the story of the first run in which the buyer is charged twice, gets a wrong answer or none, or the books differ from
-/// the charges. Also inside of a runtime, because a scenario starts its own: call it from a plain `#[test]`.
+/// the charges. Also if no run has charged a card, and inside of a runtime, because a scenario
+/// starts its own: call it from a plain `#[test]`.
 #[track_caller]
 pub fn retries<S: Service>(service: impl Fn() -> S) {
     each_run(async || {
@@ -154,6 +155,9 @@ pub fn pending_charges<S: Service>(service: impl Fn() -> S) {
             shop.age_record(click).await;
             if is_decided {
                 provider::decide_pending_charges();
+            } else if stays && shop.has_unfinished_requests().await {
+                // A recovery aborts nothing right after a retry, so it also gets a pass before one.
+                shop.run_job().await?;
             }
             if stays {
                 answers.push(shop.send(click).await?);

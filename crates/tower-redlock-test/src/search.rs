@@ -1,14 +1,24 @@
 //! The search through all runs of a scenario, and the report of the first one that fails.
 
 use std::collections::VecDeque;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io::{self, Write};
+use std::panic::{AssertUnwindSafe, Location, catch_unwind};
+use std::thread;
+use std::time::Instant;
 
 use tokio::runtime::{Builder, Handle};
 
+use crate::keys::KeyFormat;
+use crate::progress::Progress;
+use crate::provider;
 use crate::run::{Actor, NOT_REPEATABLE, Problem, RUN, Run};
 
 /// A long story keeps this many lines at each end.
 const KEPT_LINES: usize = 75;
+
+/// A run can't detect this mistake, which may look like a hang, a 5xx, a panic or wrong books.
+const REAL_IO_HINT: &str = "\nIf the service uses SQL or other real I/O, check that all of it is in \
+    `call_async`. Elsewhere, virtual time does not wait for it, so even a correct service fails.";
 
 /// Runs `scenario` once for each combination of its choices, the simplest first. Panics at the first problem.
 #[track_caller]
@@ -18,8 +28,11 @@ pub(crate) fn each_run(scenario: impl AsyncFn() -> Result<(), Problem>) {
         "A scenario starts its own runtime. Call it from a plain `#[test]`, and set up with `block_on`."
     );
     let (mut plans, mut runs) = (VecDeque::from([Vec::new()]), 0_u64);
+    let mut key_format = KeyFormat::default();
+    let mut progress = Progress { silent_since: Instant::now() };
+    let (mut has_charged, mut has_declined, mut first_story) = (false, false, String::new());
     while let Some(plan) = plans.pop_front() {
-        RUN.set(Some(Run { plan, ..Run::default() }));
+        RUN.set(Some(Run { plan, key_format, ..Run::default() }));
         let result = catch_unwind(AssertUnwindSafe(|| {
             let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
             runtime.map_err(|error| format!("No runtime: {error}."))?.block_on(scenario())
@@ -40,7 +53,26 @@ pub(crate) fn each_run(scenario: impl AsyncFn() -> Result<(), Problem>) {
             _ => (run.choices.len() < run.plan.len()).then_some(NOT_REPEATABLE),
         };
         if let Some(problem) = problem {
-            panic!("{problem}\n\nWhat happened in run {runs}:\n{}", story(&run));
+            if runs == 1
+                && run.may_need_other_keys
+                && let Some(next) = key_format.next()
+            {
+                (key_format, runs) = (next, 0);
+                plans.push_back(run.plan);
+                continue;
+            }
+            // No timeout excuses a second charge.
+            let hint = if provider::paid_charges() > 1 { "" } else { REAL_IO_HINT };
+            panic!("{problem}\n\nWhat happened in run {runs}:\n{}{hint}", story(&run));
+        }
+
+        has_charged |= provider::paid_charges() > 0;
+        has_declined |= provider::has_declined();
+        if runs == 1 {
+            first_story = story(&run);
+        }
+        if let Some(line) = progress.line(runs, Instant::now()) {
+            show(&line);
         }
 
         // Beyond its plan, this run took each first option. Plan a run for each of the other options.
@@ -53,7 +85,26 @@ pub(crate) fn each_run(scenario: impl AsyncFn() -> Result<(), Problem>) {
             }
         }
     }
+    assert!(
+        has_charged,
+        "No run has charged a card, so the scenario has tested nothing. The service has to call \
+         `charge` with the buyer's card.\n\nWhat happened in run 1:\n{first_story}{REAL_IO_HINT}"
+    );
+    if !has_declined {
+        show(
+            "warning: no run had a declined card, so declines are untested. \
+             Pass the card of the request, or `card()`, to `charge`.",
+        );
+    }
     println!("{runs} runs have passed");
+}
+
+/// Prints a line with the name of the test. Unlike `eprintln!`, `cargo test` does not capture it.
+#[track_caller]
+fn show(line: &str) {
+    let (test, place) = (thread::current(), Location::caller());
+    let line = format!("{} ({place}): {line}\n", test.name().unwrap_or("crash test"));
+    _ = io::stderr().write_all(line.as_bytes());
 }
 
 fn story(run: &Run) -> String {

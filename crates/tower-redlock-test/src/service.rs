@@ -9,7 +9,8 @@ use tower_redlock::idempotency::MemoryRecords;
 use crate::{real_time, run};
 
 /// Your service. It has to answer with a 2xx if the buyer has paid, and with a 402 if the card was declined. The buyer
-/// retries after a crash, a 423 or a 5xx.
+/// retries after a crash, a 423 or a 5xx. A service with [books](Self::booked_payments) may also
+/// answer with a 202, which leaves the outcome open.
 ///
 /// A scenario takes a function that returns the service, and calls it before each run. That function has to create new
 /// fakes or reset the database, so that all runs begin alike. The [front page](crate) has an example.
@@ -30,6 +31,9 @@ pub trait Service {
 
     /// Makes one pass of the job that finishes open payments, without its loop. You can write it as an `async fn`.
     /// It must not make its calls in spawned tasks, because a crash would not end them.
+    ///
+    /// During the pass, the unfinished requests in `records` show their age in virtual time, so you
+    /// can [test a recovery task](tower_redlock::guide::testing#your-recovery-task).
     ///
     /// Default: no job.
     ///

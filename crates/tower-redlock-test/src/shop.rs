@@ -3,28 +3,35 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::env;
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use axum::body::to_bytes;
-use axum::http::StatusCode;
+use axum::http::{HeaderValue, StatusCode};
 use futures_util::FutureExt;
 use redlock_core::Redlock;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
-use tower_redlock::idempotency::{EXPIRES_IN, MemoryRecords};
+use tower_redlock::idempotency::{EXPIRES_IN, MemoryRecords, RecordStore};
+use tower_redlock::layer::RejectionKind;
 use tower_service::Service as _;
 
+use crate::ages::Ages;
 use crate::faults::{Crash, LATE};
 use crate::provider;
-use crate::run::{self, Actor, Click, HOUR, Problem, TWO_DAYS, choose, fail};
+use crate::run::{self, Actor, Click, HOUR, Problem, SentBy, TWO_DAYS, choose, fail};
 use crate::service::Service;
 use crate::verdict::{Answer, judge};
+
+/// The buyer sends a request at most this many times in quick succession.
+const QUICK_TRIES: usize = 5;
 
 pub(crate) struct Shop<S> {
     service: S,
     redlock: Redlock,
     records: MemoryRecords,
+    ages: Ages,
     /// How long the service keeps its latest response.
     kept_for: Cell<Option<Duration>>,
     pub(crate) max_faults: usize,
@@ -37,24 +44,46 @@ impl<S: Service> Shop<S> {
         run::with(|run| (run.faults_left, run.call_timeout) = (max_faults, call_timeout));
         provider::reset();
         let (redlock, records) = (Redlock::in_memory(), MemoryRecords::new());
-        Self { service, redlock, records, kept_for: Cell::new(None), max_faults }
+        Self {
+            service,
+            redlock,
+            records,
+            ages: Ages::default(),
+            kept_for: Cell::new(None),
+            max_faults,
+        }
     }
 
     /// Sends a request once. A crash, a 423 and a 5xx are no final answer.
     pub(crate) async fn send(&self, click: Click) -> Result<Answer, Problem> {
         let mut router = self.service.router(self.redlock.clone(), self.records.clone());
         let mut request = self.service.request(click.card);
-        request.headers_mut().insert("idempotency-key", click.key.into());
+        let (key, key_in_words) = run::with(|run| run.key_format).spell(click.key);
+        let key = HeaderValue::try_from(key).map_err(|error| format!("No key: {error}."))?;
+        request.headers_mut().insert("idempotency-key", key);
+        request.extensions_mut().insert(SentBy(click));
 
         run::with(|run| (run.latest_actor, run.latest_card) = (Actor::Click(click), click.card));
-        click.note(format!("The buyer sends {} with Idempotency-Key {}.", click.card, click.key));
+        click.note(format!("The buyer sends {} with Idempotency-Key {key_in_words}.", click.card));
         let handler = tokio::spawn(async move {
             // A router is always ready.
-            let Ok(response) = router.call(request).await;
+            let mut response = router.call(request);
+            let Ok(response) = poll_fn(|context| {
+                let poll = response.poll_unpin(context);
+                if poll.is_pending() {
+                    // If a middleware has waited, the layer may have spawned its task only now.
+                    run::with(|run| run.latest_actor = Actor::Click(click));
+                }
+                poll
+            })
+            .await;
             let (head, body) = response.into_parts();
             (head, to_bytes(body, usize::MAX).await.unwrap_or_default())
         });
-        let (head, body) = match timeout(2 * HOUR, handler).await {
+        run::with(|run| run.tasks.insert(handler.id(), Actor::Click(click)));
+        let ended = timeout(2 * HOUR, handler).await;
+        self.ages.note_attempt(&self.records, click).await;
+        let (head, body) = match ended {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => return notice_crash(&*error.into_panic()).map(|()| (click, None)),
             Err(_) => return Err("The service has not answered for 2 hours.".into()),
@@ -66,19 +95,31 @@ impl<S: Service> Shop<S> {
         let what = if is_stored { "the stored response " } else { "" };
         let (status, body) = (head.status, String::from_utf8_lossy(&body));
         click.note(format!("The buyer gets {what}{status}. {body}"));
+        if status == StatusCode::BAD_REQUEST
+            || head.extensions.get() == Some(&RejectionKind::BadIdempotencyKey)
+        {
+            run::with(|run| run.may_need_other_keys = true);
+        }
         let is_final = status != StatusCode::LOCKED && !status.is_server_error();
         Ok((click, is_final.then_some(status)))
     }
 
     /// Sends a request until it has a final answer.
     pub(crate) async fn retry(&self, click: Click) -> Result<Answer, Problem> {
-        for _ in 0..6 {
+        // A slow handler of the other click may hold a lock during all quick tries. After those,
+        // each fault can cost two tries: the one that it hits, and one that meets the lock again.
+        let max_tries = self.max_faults.saturating_mul(2).saturating_add(QUICK_TRIES + 1);
+        for tries in 1..=max_tries {
             match self.send(click).await? {
-                (_, None) => pause(click, "The buyer waits").await,
+                (_, None) if tries < QUICK_TRIES => pause(click, "The buyer waits").await,
+                (_, None) => {
+                    click.note("The buyer waits for 2 days.");
+                    sleep(TWO_DAYS).await;
+                }
                 answer => return Ok(answer),
             }
         }
-        Err("The buyer has no final answer after 6 tries.".into())
+        Err(format!("The buyer has no final answer after {max_tries} tries."))
     }
 
     /// Waits for two days. Records expire by the real clock, so the test has to forget them.
@@ -95,6 +136,10 @@ impl<S: Service> Shop<S> {
         if run::with(|run| run.has_no_job) {
             return Ok(());
         }
+        self.ages.show_to(&self.records, self.make_pass()).await
+    }
+
+    async fn make_pass(&self) -> Result<(), Problem> {
         let (crash, crashed) = oneshot::channel();
         run::with(|run| (run.latest_actor, run.crash_job) = (Actor::Job, Some(crash)));
         Actor::Job.note("It is time for the job.");
@@ -116,6 +161,10 @@ impl<S: Service> Shop<S> {
             Err(panic) => notice_crash(&*panic)?,
         }
         Ok(())
+    }
+
+    pub(crate) async fn has_unfinished_requests(&self) -> bool {
+        self.records.unfinished(1).await.is_ok_and(|requests| !requests.is_empty())
     }
 
     pub(crate) fn has_books(&self) -> bool {

@@ -13,11 +13,19 @@ pub(crate) fn judge(answers: &[Answer], booked: Option<usize>) -> Result<(), Pro
     if charged > 1 {
         return Err(format!("The buyer was charged {charged} times."));
     }
-    let told: Vec<_> =
+    let mut told: Vec<_> =
         answers.iter().filter_map(|&(click, status)| Some((click.card, status?))).collect();
+    // With books, a 202 promises nothing, because the buyer can look the outcome up.
+    told.retain(|&(_, status)| booked.is_none() || status != StatusCode::ACCEPTED);
     let is_told_paid = told.iter().any(|(_, status)| status.is_success());
     if is_told_paid && charged == 0 {
-        return Err("The buyer was told that the payment is done, but was not charged.".into());
+        let mut problem =
+            "The buyer was told that the payment is done, but was not charged.".to_owned();
+        if told.iter().any(|&(_, status)| status == StatusCode::ACCEPTED) {
+            problem +=
+                " If your 202 leaves the outcome open, implement `Service::booked_payments`.";
+        }
+        return Err(problem);
     }
     if !is_told_paid && told.len() == answers.len() && charged == 1 {
         return Err("The buyer was charged, but was told that the payment has failed.".into());

@@ -2,6 +2,10 @@
 #![allow(clippy::unwrap_used, reason = "the helpers of tests fail by a panic too")]
 
 mod max_faults;
+#[path = "../../src/progress.rs"]
+mod progress;
 mod real_calls;
+mod reports;
+mod unusual_services;
 mod wrong_handlers;
 mod wrong_shops;

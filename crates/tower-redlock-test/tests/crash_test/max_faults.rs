@@ -51,11 +51,14 @@ impl Service for Counter {
 
 mod long_runs {
     use super::*;
+    use crate::reports::failure;
 
     #[test]
     fn the_job_adds_one_fault_and_does_not_double_them() {
         let counter = Counter::default();
-        abandoned_payments(|| Counter { in_this_run: Arc::default(), ..counter.clone() });
+        let service = || Counter { in_this_run: Arc::default(), ..counter.clone() };
+        // This failure comes after the last run.
+        assert!(failure(|| abandoned_payments(service)).starts_with("No run has charged"));
         assert_eq!(counter.most.load(Relaxed), 3);
     }
 }

@@ -7,6 +7,7 @@ mod job;
 mod postgresql;
 mod readme;
 mod real_sql;
+mod recipes;
 mod sqlite;
 #[allow(dead_code, reason = "only `postgresql` uses all of them")]
 #[path = "../../src/statements.rs"]

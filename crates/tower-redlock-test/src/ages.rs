@@ -1,0 +1,80 @@
+//! Shows the job how old the interrupted requests are in virtual time.
+//!
+//! Records follow the real clock, so they are backdated while the job runs. Handlers keep seeing
+//! the real dates: a correct one may leave an old request to an operator, and no scenario has one.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use redlock_core::FencingToken;
+use tokio::time::Instant;
+use tower_redlock::idempotency::{Attempt, Existing, MemoryRecords, RecordId, RecordStore};
+
+use crate::run::Click;
+
+#[derive(Default)]
+pub(crate) struct Ages(RefCell<HashMap<RecordId, Interrupted>>);
+
+/// When the first and the latest attempt of a click ended.
+#[derive(Clone, Copy)]
+struct Interrupted {
+    click: Click,
+    first: Instant,
+    latest: Instant,
+}
+
+impl Ages {
+    /// Call this when a request of `click` has ended.
+    pub(crate) async fn note_attempt(&self, records: &MemoryRecords, click: Click) {
+        let ids = self.unfinished(records).await.into_keys();
+        let (mut requests, now) = (self.0.borrow_mut(), Instant::now());
+        for id in ids {
+            let new = Interrupted { click, first: now, latest: now };
+            let request = requests.entry(id).or_insert(new);
+            if request.click == click {
+                request.latest = now;
+            }
+        }
+    }
+
+    /// Runs `job` with backdated records.
+    pub(crate) async fn show_to<F: Future>(&self, records: &MemoryRecords, job: F) -> F::Output {
+        let backdate = |time: u64, since: Instant| time.saturating_sub(since.elapsed().as_secs());
+        let mut originals = HashMap::new();
+        for (id, mut attempt) in self.unfinished(records).await {
+            // A request that is not noted yet is still running.
+            let Some(request) = self.0.borrow().get(&id).copied() else { continue };
+            originals.insert(id, attempt);
+            attempt.started_at = backdate(attempt.started_at, request.first);
+            attempt.latest_at = attempt.latest_at.map(|time| backdate(time, request.latest));
+            replace(records, &id, attempt).await;
+        }
+        let output = job.await;
+        for id in self.unfinished(records).await.into_keys() {
+            if let Some(&attempt) = originals.get(&id) {
+                replace(records, &id, attempt).await;
+            }
+        }
+        output
+    }
+
+    /// Lists the unfinished requests, and forgets the others, whose keys may begin new requests.
+    async fn unfinished(&self, records: &MemoryRecords) -> HashMap<RecordId, Attempt> {
+        let listed = records.unfinished(usize::MAX).await.unwrap_or_default();
+        // The `started_at` of an alias is a marker, not a date.
+        let listed: HashMap<_, _> =
+            listed.into_iter().filter(|(_, attempt)| attempt.alias_of().is_none()).collect();
+        self.0.borrow_mut().retain(|id, _| listed.contains_key(id));
+        listed
+    }
+}
+
+/// The stored fencing token can't be read. So this takes the attempt over with the largest token,
+/// removes it, and stores it without one, which lets the next holder of its lock replace it.
+async fn replace(records: &MemoryRecords, id: &RecordId, attempt: Attempt) {
+    let largest = Some(FencingToken::new(u64::MAX));
+    // `MemoryRecords` never fails.
+    _ = records.begin(id, attempt, Existing::Replace, largest).await;
+    _ = records.abort(id, largest).await;
+    _ = records.begin(id, attempt, Existing::Keep, None).await;
+}

@@ -1,0 +1,38 @@
+//! The formats of the buyer's `Idempotency-Key`.
+
+/// No format suits every service: one parses its keys as numbers, and another sets `min_key_len`.
+/// A scenario uses the first one that the service accepts.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum KeyFormat {
+    #[default]
+    Number,
+    Uuid,
+    /// Satisfies any `min_key_len`.
+    Longest,
+}
+
+impl KeyFormat {
+    pub(crate) fn next(self) -> Option<Self> {
+        match self {
+            Self::Number => Some(Self::Uuid),
+            Self::Uuid => Some(Self::Longest),
+            Self::Longest => None,
+        }
+    }
+
+    /// Returns the value of the header, and its words in the story.
+    pub(crate) fn spell(self, key: u16) -> (String, String) {
+        match self {
+            Self::Number => (key.to_string(), key.to_string()),
+            Self::Uuid => {
+                (format!("00000000-0000-4000-8000-{key:012}"), format!("{key}, as a UUID"))
+            }
+            Self::Longest => (
+                format!("{key:0255}"),
+                format!(
+                    "{key}, padded to 255 digits after requests with shorter keys were refused"
+                ),
+            ),
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The handler that answers each payment with a 202.
+
+use std::time::SystemTime;
+
+use axum::http::{Request, StatusCode, header::LOCATION};
+use axum::{BoxError, Router, response::IntoResponse, routing::post};
+use redlock_core::Redlock;
+use tower_redlock::idempotency::{MemoryRecords, PendingRecord};
+use tower_redlock_test::{Service, pending_charges, retries};
+
+use super::payments::{self, State};
+use super::{Decision, layer, provider};
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn pay(record: PendingRecord, cents: String) -> Result<impl IntoResponse, StatusCode> {
+    let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
+    let reference = &record.id().to_string()[..32];
+
+    let work = record.begin_work();
+    // Before the charge, because its webhook may arrive at once.
+    let opened = match record.unfinished_since() {
+        Some(_) => payments::open_unless_declined(reference, cents).await,
+        None => payments::open(reference, cents).await,
+    };
+    opened.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+    let earlier = match record.unfinished_since() {
+        Some(since) => provider::find_charge(reference, since).await?,
+        None => None,
+    };
+    let charge = match earlier {
+        Some(charge) => charge,
+        None => provider::start_charge(reference, cents).await?,
+    };
+    book(reference, charge.decision).await?;
+    Ok(work.finish((StatusCode::ACCEPTED, [(LOCATION, format!("/payments/{reference}"))])))
+}
+// The recipe ends.
+
+#[rustfmt::skip]
+// The recipe begins.
+async fn book(reference: &str, decision: Option<Decision>) -> Result<(), StatusCode> {
+    let Some(decision) = decision else { return Ok(()) }; // still pending
+    payments::book(reference, &decision).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+}
+// The recipe ends.
+
+struct Shop {
+    books: fn() -> Option<usize>,
+    faults: usize,
+}
+
+fn shop(books: fn() -> Option<usize>, faults: usize) -> impl Fn() -> Shop {
+    move || {
+        payments::reset();
+        Shop { books, faults }
+    }
+}
+
+fn paid() -> Option<usize> {
+    Some(payments::references(State::Paid).len())
+}
+
+impl Service for Shop {
+    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
+        Router::new().route("/", post(pay).route_layer(layer(redlock, records)))
+    }
+
+    fn request(&self, _card: &str) -> Request<String> {
+        super::request()
+    }
+
+    fn booked_payments(&self) -> Option<usize> {
+        (self.books)()
+    }
+
+    /// Stands in for the webhook.
+    async fn job(&self, _: Redlock, _: MemoryRecords) -> Result<(), BoxError> {
+        for reference in payments::references(State::Open) {
+            if let Ok(Some(decision)) = provider::find(&reference, SystemTime::UNIX_EPOCH).await {
+                payments::book(&reference, &decision).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn max_faults(&self) -> Option<usize> {
+        Some(self.faults)
+    }
+}
+
+#[test]
+fn a_202_passes_if_the_books_show_the_outcome() {
+    retries(shop(paid, 0));
+    pending_charges(shop(paid, 0));
+}
+
+#[test]
+#[should_panic(expected = "implement `Service::booked_payments`")]
+fn a_202_for_a_decline_does_not_pass_without_books() {
+    retries(shop(|| None, 0));
+}
+
+#[test]
+#[should_panic(expected = "The number of charges is 0, but the service has booked 1")]
+fn a_202_does_not_pass_if_a_decline_is_booked_as_paid() {
+    retries(shop(|| Some(1), 0));
+}
+
+mod long_runs {
+    use super::*;
+
+    #[test]
+    fn the_recipe_with_a_202_survives_faults() {
+        retries(shop(paid, 2));
+        pending_charges(shop(paid, 1));
+    }
+}

@@ -1,0 +1,81 @@
+//! The manual's recipes under the crash test, and the fakes that they share.
+
+mod accepted;
+mod other_statuses;
+mod payments;
+mod recovery;
+
+use std::time::Duration;
+
+use axum::http::{Request, StatusCode, request::Parts};
+use redlock_core::Redlock;
+use redlock_tests::assert_printed;
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
+
+#[test]
+fn the_manual_prints_these_recipes() {
+    let manual = concat!(
+        include_str!("../../../../../crates/tower-redlock/src/guide/testing.md"),
+        include_str!("../../../../../crates/tower-redlock/src/guide/interrupted_requests.md"),
+        include_str!("../../../../../crates/tower-redlock/src/idempotency/recovery.rs"),
+    );
+    assert_printed(manual, include_str!("other_statuses.rs"));
+    assert_printed(manual, include_str!("recovery.rs"));
+    assert_printed(manual, include_str!("accepted.rs"));
+}
+
+fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer<MemoryRecords> {
+    IdempotencyLayer::new(redlock, records)
+        .caller(|_: &Parts| "alice")
+        .on_unfinished(Unfinished::PassToHandler)
+        .keep_for(Duration::MAX)
+}
+
+fn request() -> Request<String> {
+    Request::post("/").body("500".into()).unwrap()
+}
+
+enum Decision {
+    Paid,
+    Declined,
+}
+
+mod provider {
+    use std::time::SystemTime;
+
+    use tower_redlock_test as fake;
+
+    use super::{Decision, StatusCode};
+
+    pub struct Charge {
+        pub decision: Option<Decision>,
+    }
+
+    impl Charge {
+        fn new(decision: fake::Decision) -> Self {
+            let decision = match decision {
+                fake::Decision::Paid => Some(Decision::Paid),
+                fake::Decision::Declined => Some(Decision::Declined),
+                _ => None,
+            };
+            Self { decision }
+        }
+
+        pub fn decided(self) -> Result<Decision, StatusCode> {
+            self.decision.ok_or(StatusCode::BAD_GATEWAY)
+        }
+    }
+
+    pub async fn start_charge(reference: &str, _cents: u64) -> Result<Charge, StatusCode> {
+        let answer = fake::charge(reference, reference, fake::card()).await;
+        answer.map(Charge::new).map_err(|_| StatusCode::BAD_GATEWAY)
+    }
+
+    pub async fn find_charge(reference: &str, _: SystemTime) -> Result<Option<Charge>, StatusCode> {
+        Ok(fake::find(reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?.map(Charge::new))
+    }
+
+    pub async fn find(reference: &str, since: SystemTime) -> Result<Option<Decision>, StatusCode> {
+        find_charge(reference, since).await?.map(Charge::decided).transpose()
+    }
+}
