@@ -10,7 +10,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::{MethodRouter, post};
 use redlock_core::Redlock;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, Unfinished};
 use tower_redlock::{RedlockLayer, key};
 use tower_redlock_test::{
@@ -173,7 +173,13 @@ mod long_runs {
     use super::*;
 
     #[test]
-    fn the_second_click_outwaits_a_slow_holder_and_then_survives_a_fault() {
-        click_twice(1, slow_under_a_lock);
+    fn the_buyer_outwaits_a_lock_and_then_survives_a_fault() {
+        retries(|| {
+            let free_at = Instant::now() + Duration::from_secs(8);
+            App(1, move |redlock, records| match Instant::now() < free_at {
+                true => post(async || StatusCode::LOCKED),
+                false => post(right).route_layer(layer(redlock, records)),
+            })
+        });
     }
 }

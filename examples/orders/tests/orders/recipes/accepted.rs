@@ -112,7 +112,7 @@ mod long_runs {
 
     #[test]
     fn the_recipe_with_a_202_survives_faults() {
-        retries(shop(paid, 2));
+        retries(shop(paid, 1));
         pending_charges(shop(paid, 1));
     }
 }
