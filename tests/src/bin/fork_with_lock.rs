@@ -10,6 +10,7 @@ use std::process::exit;
 use std::time::Duration;
 
 use fork::{Fork, fork, waitpid};
+use futures_util::FutureExt;
 use redlock_core::{Config, Redlock, Safety};
 use redlock_tests::{all_answer, eventually};
 use tokio::runtime::{Builder, Runtime};
@@ -47,6 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         all_answer(&redlock).await;
         redlock.lock("parent").wait(WAIT).await
     })?;
+    let second = runtime.block_on(redlock.lock("second").into_future())?;
     let request = redlock.lock("child");
     match fork()? {
         Fork::Parent(child) => {
@@ -56,9 +58,11 @@ fn main() -> Result<(), Box<dyn Error>> {
                 runtime.block_on(redlock.is_held_by("parent", guard.token()))?
             );
             runtime.block_on(guard.release());
+            println!("the release of the parent: {:?}", runtime.block_on(second.release()));
         }
         Fork::Child => {
             let own = child_runtime()?;
+            println!("the release of the child: {:?}", second.release().now_or_never());
             println!(
                 "a request of the parent: {:?}",
                 own.block_on(request.into_future()).map(drop)

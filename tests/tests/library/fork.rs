@@ -24,6 +24,8 @@ async fn a_child_process_locks_with_its_parents_redlock_and_the_parent_keeps_its
             "was created before a fork",
             "the Redlock of the parent locks: true",
             "the key of the parent: Err(Contended)",
+            "the release of the child: Some(Indeterminate)",
+            "the release of the parent: Released",
             "unreleased: 0",
             "a Redlock of the child locks: true",
             "the parent holds its lock: true",

@@ -3,7 +3,9 @@
 
 mod background_tasks;
 mod election;
+mod faulty_replies;
 mod fork;
+mod key_reader;
 mod last_known_address;
 mod maintenance;
 mod min_hold;

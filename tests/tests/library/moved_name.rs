@@ -1,6 +1,7 @@
 //! A primary with a replica behind one host name, which moves to the replica at a failover.
 
 mod lookups;
+mod probes;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};

@@ -64,3 +64,22 @@ impl HeldLock {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redlock::Redlock;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_hold_is_not_stored_once_the_key_is_gone_or_the_lease_has_ended() {
+        for is_key_gone in [true, false] {
+            let guard = Redlock::in_memory().lock("job").await.unwrap();
+            let lock = &guard.lease().0;
+            match is_key_gone {
+                true => lock.claim.release().complete().await,
+                false => lock.lose(LostReason::Expired),
+            }
+            assert!(lock.store_long_hold(Duration::from_secs(300)).await.is_err(), "{is_key_gone}");
+        }
+    }
+}

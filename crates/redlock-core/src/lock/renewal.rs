@@ -191,3 +191,41 @@ impl HeldLock {
         (!validity.is_released() && left >= MIN_REPAIR).then(|| self.claim.repair(servers, left))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The renewer can find a renewal due just before another thread releases the lock.
+    #[tokio::test(start_paused = true)]
+    async fn a_released_lock_is_neither_extended_nor_repaired() {
+        let lock = HeldLock::example();
+        let sends = || [lock.extend(lock.config.ttl).is_ok(), lock.post_repairs(&[]).is_some()];
+        assert_eq!(sends(), [true, true]);
+        lock.release();
+        assert_eq!(sends(), [false, false]);
+    }
+
+    #[cfg(feature = "test-util")]
+    #[tokio::test(start_paused = true)]
+    async fn a_reclaim_of_the_standby_that_arrives_after_the_release_leaves_no_key() {
+        const SECOND: Duration = Duration::from_secs(1);
+        let cluster = crate::testing::Cluster::new(1);
+        let (redlock, server) = (cluster.redlock(), cluster.server(0));
+        let guard = redlock.lock("order").renew(true).await.unwrap();
+        let lock = Arc::clone(&guard.lease().0);
+        server.restart_empty();
+        sleep(SECOND).await;
+        // The standby has to connect first, so the release overtakes its reclaim.
+        server.delay(SECOND / 200);
+        // The first poll moves the clock, and no other task runs before the renewal is overdue.
+        futures_util::FutureExt::now_or_never(tokio::time::advance(6 * SECOND));
+        let renewal = lock.renew_on_standby().unwrap();
+        guard.release().await;
+        sleep(SECOND).await;
+        assert_eq!(server.holder("order").as_ref(), Some(lock.token()));
+        renewal.await;
+        sleep(SECOND).await;
+        assert_eq!(server.holder("order"), None);
+    }
+}

@@ -168,4 +168,19 @@ mod tests {
         promotion.saw_primary(primary(SECOND, true));
         assert_eq!(times(&promotion), (33_000, 0));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_connection_to_the_same_primary_is_no_failover_and_does_not_forget_its_replica() {
+        for same in [
+            Primary { run_id: Some("restarted".into()), ..primary(FIRST, false) },
+            Primary { address: SECOND, ..primary(FIRST, false) },
+        ] {
+            let promotion = Promotion::default();
+            promotion.saw_primary(Primary { has_replica: true, ..primary(FIRST, false) });
+            promotion.saw_primary(same);
+            assert_eq!(times(&promotion), (30_000, 0));
+            promotion.saw_primary(primary(THIRD, false));
+            assert_eq!(times(&promotion), (33_000, 23_000));
+        }
+    }
 }

@@ -1,11 +1,14 @@
 //! The public API without real servers, in virtual time.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod end_of_lease;
 mod extremes;
+mod fencing_tokens;
 mod hourly_job;
 mod in_memory;
 mod jobs;
 mod leaders;
 mod long_holds;
 mod provision;
+mod slots;
 mod testing;

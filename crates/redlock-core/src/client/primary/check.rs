@@ -204,4 +204,33 @@ mod tests {
             assert_eq!(kind_without_majority(causes.iter(), 3, NoSentinelMajority), kind);
         }
     }
+
+    #[tokio::test]
+    async fn connecting_fails_once_the_primary_has_moved() {
+        let source = Source::HostName([127, 0, 0, 1].into());
+        let moved = async { Cause::new(CauseKind::NotPrimary, "it has moved") };
+        let mut check = Some(PrimaryCheck::new(source, Confirmed::new(Some(system_now())), moved));
+        for _ in 0..2 {
+            let step = while_checking(&mut check, async { Ok(()) }).await;
+            assert_eq!(step.map_err(|cause| cause.kind), Err(CauseKind::NotPrimary));
+        }
+    }
+
+    /// Otherwise a connection would trust a previous primary for longer than a quarantine allows.
+    #[cfg(feature = "__verify")]
+    #[tokio::test]
+    async fn a_reused_lookup_confirms_the_primary_as_of_the_time_when_it_began() {
+        use crate::client::{lookup, primary::host_name};
+
+        let address = IpAddr::from([127, 0, 0, 1]);
+        crate::internals::resolve_by("reused.test", move || Ok(vec![address]));
+        let server = crate::config::Server::from("redis://reused.test").check().unwrap();
+        let began = system_now();
+        let route = lookup::route(&server).await.unwrap();
+        let answered = system_now();
+        let mut check = host_name::check(&server, route, address).unwrap();
+        poll_fn(|cx| check.poll(cx)).await.unwrap();
+        let may_have_asked_again = system_now().since(began) >= INTERVAL;
+        assert!(check.confirmed.0.lock().unwrap() <= answered || may_have_asked_again);
+    }
 }
