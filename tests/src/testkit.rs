@@ -23,7 +23,7 @@ mod wait;
 
 pub use cluster::{ClusterOptions, Migration, RedisCluster};
 pub use config::{guarded_config, plain_config};
-pub use eviction::keep_entries;
+pub use eviction::{crowd_out_locks, keep_entries};
 pub use fake::{Command, FakeServer, Reply};
 pub use fleet::Fleet;
 pub use lock_server::lock_server;
@@ -39,4 +39,4 @@ pub use sentinels::Sentinels;
 pub use server::{RedisServer, ServerOptions, StartError, free_port};
 pub use tls::Certificates;
 pub use virtual_time::{frozen, in_step_with};
-pub use wait::{HANG, ProbeResult, all_answer, all_vote, eventually, provision};
+pub use wait::{HANG, LONG_TTL, ProbeResult, all_answer, all_vote, eventually, provision};

@@ -12,10 +12,8 @@ use std::time::Duration;
 use fork::{Fork, fork, waitpid};
 use futures_util::FutureExt;
 use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::{all_answer, eventually};
+use redlock_tests::{HANG, LONG_TTL, all_answer, eventually};
 use tokio::runtime::{Builder, Runtime};
-
-const WAIT: Duration = Duration::from_secs(20);
 
 fn main() -> Result<(), Box<dyn Error>> {
     let flavor = env::args().nth(1);
@@ -27,13 +25,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let config = if urls.is_empty() { Config::memory() } else { Config::servers(urls) };
     let config = config
         .safety(Safety::Plain)
-        .ttl(Duration::from_secs(120))
-        .max_ttl(Duration::from_secs(120))
-        .server_deadline(WAIT)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
+        .server_deadline(Duration::from_secs(20))
         .own_thread(flavor.as_deref() == Some("own_thread"))
         .build()?;
     let redlock = Redlock::new(config.clone());
-    runtime.block_on(eventually(WAIT, "the servers to be ready", async || redlock.ready().await));
+    runtime.block_on(eventually(HANG, "the servers to be ready", async || redlock.ready().await));
     if flavor.as_deref() == Some("ended") {
         drop(runtime);
         // A daemon forks twice. Each generation uses the handle.
@@ -41,12 +39,12 @@ fn main() -> Result<(), Box<dyn Error>> {
             wait_in_parent()?;
             println!("the child locks: {}", locks(&redlock, &child_runtime()?));
         }
-        child_runtime()?.block_on(redlock.close(WAIT));
+        child_runtime()?.block_on(redlock.close(HANG));
         return Ok(());
     }
     let guard = runtime.block_on(async {
         all_answer(&redlock).await;
-        redlock.lock("parent").wait(WAIT).await
+        redlock.lock("parent").wait(HANG).await
     })?;
     let second = runtime.block_on(redlock.lock("second").into_future())?;
     let request = redlock.lock("child");
@@ -70,12 +68,12 @@ fn main() -> Result<(), Box<dyn Error>> {
             println!("the Redlock of the parent locks: {}", locks(&redlock, &own));
             let taken = own.block_on(redlock.try_lock("parent").into_future()).map(drop);
             println!("the key of the parent: {:?}", taken.map_err(|error| error.kind()));
-            println!("{:?}", own.block_on(redlock.close(WAIT)));
+            println!("{:?}", own.block_on(redlock.close(HANG)));
             drop(guard);
             let redlock = Redlock::new(config);
             println!("a Redlock of the child locks: {}", locks(&redlock, &own));
             // The end of a runtime waits only briefly for releases, and a key that is left blocks the next run.
-            own.block_on(redlock.close(WAIT));
+            own.block_on(redlock.close(HANG));
             drop(own);
             // Without the destructors of the parent's runtime, which would wait for its threads.
             exit(0);
@@ -100,7 +98,7 @@ fn child_runtime() -> std::io::Result<Runtime> {
 
 fn locks(redlock: &Redlock, runtime: &Runtime) -> bool {
     runtime.block_on(async {
-        let Ok(guard) = redlock.lock("child").wait(WAIT).await else { return false };
+        let Ok(guard) = redlock.lock("child").wait(HANG).await else { return false };
         all_answer(redlock).await;
         guard.release().await;
         true

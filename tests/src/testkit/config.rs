@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use redlock_core::{Config, ConfigBuilder, Safety, Server};
 
-use crate::HANG;
+use HANG;
+
+use crate::LONG_TTL;
 
 /// Settings of the guarded mode with times that a busy machine can meet. Servers have five seconds to answer. Locks and
-/// quarantines last far longer than [`HANG`], so a key that disappears was released and did not expire.
+/// quarantines last for [`LONG_TTL`].
 pub fn guarded_config(servers: impl IntoIterator<Item = impl Into<Server>>) -> ConfigBuilder {
-    let ttl = 10 * HANG;
-    Config::servers(servers).ttl(ttl).max_ttl(ttl).server_deadline(Duration::from_secs(5))
+    Config::servers(servers).ttl(LONG_TTL).max_ttl(LONG_TTL).server_deadline(Duration::from_secs(5))
 }
 
 /// [`guarded_config`] in the plain mode, whose servers need not be provisioned.

@@ -4,14 +4,11 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use tempfile::TempDir;
 
 use super::wait::eventually;
-
-/// The longest wait for a server.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::HANG;
 
 /// Creates a cluster, runs it until standard input ends, and removes it, even if the test panics or is
 /// killed. PostgreSQL refuses to run as root. `$2` is a port for TLS, `$3` a certificate and `$4` its key;
@@ -133,7 +130,7 @@ impl Postgres {
         let value = if is_read_only { "on" } else { "off" };
         let _ = self.run(&format!("ALTER SYSTEM SET default_transaction_read_only = {value}"));
         let _ = self.run("SELECT pg_reload_conf()");
-        eventually(TIMEOUT, "PostgreSQL has reloaded its settings", async || {
+        eventually(HANG, "PostgreSQL has reloaded its settings", async || {
             self.run("SHOW transaction_read_only") == value
         })
         .await;
@@ -184,7 +181,7 @@ impl PostgresAddress {
         let new = old.start_standby();
         let written = old.run("SELECT pg_current_wal_lsn()");
         let has_all = format!("SELECT pg_last_wal_replay_lsn() >= '{written}'");
-        eventually(TIMEOUT, "the standby has all changes", async || match new.try_run(&has_all) {
+        eventually(HANG, "the standby has all changes", async || match new.try_run(&has_all) {
             Ok(answer) if answer == "t" => Ok(()),
             other => Err(format!("{other:?}")),
         })

@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use self::pump::{Counts, Flow, Treatment};
 use super::server::free_port;
-use crate::{RedisServer, eventually};
+use crate::{HANG, RedisServer, eventually};
 
 /// A TCP proxy on a port of its own. By default it forwards everything. It stops when it is dropped.
 ///
@@ -166,10 +166,9 @@ impl Proxy {
     /// Listens again after [`refuse`](Self::refuse).
     pub async fn accept(&self) {
         self.refuse().await;
-        let listener = eventually(Duration::from_secs(5), "the proxy's port", async || {
-            TcpListener::bind(self.address).await
-        })
-        .await;
+        let listener =
+            eventually(HANG, "the proxy's port", async || TcpListener::bind(self.address).await)
+                .await;
         *self.acceptor.lock() = Some(self.spawn_acceptor(listener));
     }
 
@@ -242,7 +241,7 @@ impl Drop for Open {
 }
 
 pub(super) async fn listen_on_a_free_port() -> (TcpListener, u16) {
-    eventually(Duration::from_secs(5), "a free port", async || {
+    eventually(HANG, "a free port", async || {
         let port = free_port()?;
         Ok::<_, io::Error>((TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?, port))
     })

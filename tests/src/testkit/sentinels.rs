@@ -1,7 +1,6 @@
 //! A primary with a replica, and the Sentinels that monitor them.
 
 use std::path::Path;
-use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::{Client, FromRedisValue, RedisResult, cmd};
@@ -9,16 +8,13 @@ use tempfile::TempDir;
 
 use super::process::Process;
 use super::server::{default_binary, free_port};
-use crate::{RedisServer, eventually};
+use crate::{HANG, RedisServer, eventually};
 
 /// The name of the primary.
 const PRIMARY: &str = "mymaster";
 
 /// The password of the Sentinels. The servers have none.
 const PASSWORD: &str = "sentinel";
-
-/// Long enough for a busy machine. Sentinels find each other within two seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A primary and its replica, which three Sentinels monitor as `mymaster`. Two of them begin a failover two seconds
 /// after the primary stopped answering.
@@ -76,7 +72,7 @@ impl Sentinels {
 
     /// The server that most Sentinels name as the primary.
     pub async fn primary(&self) -> &RedisServer {
-        let port = eventually(PATIENCE, "the Sentinels to agree", async || {
+        let port = eventually(HANG, "the Sentinels to agree", async || {
             let mut ports = Vec::new();
             for sentinel in &self.sentinels {
                 let answer = sentinel.ask::<(String, u16)>("GET-MASTER-ADDR-BY-NAME").await;
@@ -99,11 +95,11 @@ impl Sentinels {
     /// Makes the other server the primary, even if it has not become a replica since it was the primary itself.
     pub async fn fail_over_now(&self) {
         let before = self.primary().await.port();
-        eventually(PATIENCE, "a failover to begin", async || {
+        eventually(HANG, "a failover to begin", async || {
             self.sentinels[0].ask::<()>("FAILOVER").await
         })
         .await;
-        eventually(PATIENCE, "a failover", async || self.primary().await.port() != before).await;
+        eventually(HANG, "a failover", async || self.primary().await.port() != before).await;
     }
 
     /// Kills a Sentinel.
@@ -115,7 +111,7 @@ impl Sentinels {
     /// longer ones.
     async fn hasten(&self) {
         for sentinel in &self.sentinels {
-            let hastened = eventually(PATIENCE, "a Sentinel to answer", async || {
+            let hastened = eventually(HANG, "a Sentinel to answer", async || {
                 match sentinel
                     .run::<()>(&["DEBUG", "info-period", "1000", "publish-period", "1500"])
                     .await
@@ -130,7 +126,7 @@ impl Sentinels {
 
     /// Waits until each Sentinel knows the others and the replica, which follows the primary.
     async fn can_fail_over(&self) {
-        eventually(PATIENCE, "the Sentinels to know all servers", async || {
+        eventually(HANG, "the Sentinels to know all servers", async || {
             for sentinel in &self.sentinels {
                 let known: Vec<Vec<String>> =
                     sentinel.ask("REPLICAS").await.map_err(|error| error.to_string())?;

@@ -14,14 +14,11 @@ use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::process::Process;
-use crate::Certificates;
+use crate::{Certificates, HANG};
 
 pub(crate) use admin::HARNESS;
 pub(crate) use options::default_binary;
 pub use options::{ServerOptions, StartError, free_port};
-
-/// The time limit for the first answer after a start.
-const READY: Duration = Duration::from_secs(30);
 
 /// A `redis-server` process on a free port of 127.0.0.1, in a temporary folder.
 ///
@@ -178,7 +175,7 @@ impl RedisServer {
     }
 
     async fn relaunch(&self, options: &ServerOptions) {
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + HANG;
         let (process, admin) = loop {
             match options.launch(&self.address, self.dir.path()).await {
                 Ok(started) => break started,
@@ -209,7 +206,7 @@ impl RedisServer {
         self.relaunch(&self.options.clone().config("appendonly", "yes")).await;
         let mut stop = redis::cmd("CONFIG");
         stop.arg("SET").arg("appendonly").arg("no");
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + HANG;
         while let Err(error) = self.try_ask::<()>(&stop).await {
             assert!(Instant::now() < deadline, "the server has not loaded its file: {error}");
             sleep(Duration::from_millis(5)).await;

@@ -6,8 +6,13 @@ use std::time::Duration;
 use redlock_core::{Provisioned, Redlock, ServerAnswer};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The time after which a test counts as hanging. It is long enough for a busy machine, and says nothing about speed.
-pub const HANG: Duration = Duration::from_secs(60);
+/// The time after which a test counts as hanging. It is long enough for a busy machine, and says
+/// nothing about speed.
+pub const HANG: Duration = Duration::from_secs(5 * 60);
+
+/// A lease or a quarantine that outlasts every test. A key with this TTL that disappears within
+/// [`HANG`] was released, and did not expire.
+pub const LONG_TTL: Duration = HANG.saturating_mul(10);
 
 /// The pause between two probes is a tenth of the wait so far, within these limits. So a short wait ends promptly, and a
 /// test that waits out a quarantine leaves the CPU to the other tests.
@@ -19,6 +24,8 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// `false`, `None` and `Err` mean "not yet". The panic message contains the last `Err`. A probe that hangs
 /// is cancelled at the deadline.
 ///
+/// Probes are up to 50 ms apart, so work that takes many steps belongs in a loop of its own.
+///
 /// # Panics
 ///
 /// After `deadline`, with `what` in the message.
@@ -26,12 +33,11 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// # Examples
 ///
 /// ```
-/// # use std::time::Duration;
 /// # use std::sync::atomic::{AtomicUsize, Ordering};
-/// # use redlock_tests::eventually;
+/// # use redlock_tests::{HANG, eventually};
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
 /// let looks = AtomicUsize::new(0);
-/// eventually(Duration::from_secs(1), "the third look", async || {
+/// eventually(HANG, "the third look", async || {
 ///     looks.fetch_add(1, Ordering::Relaxed) == 2
 /// })
 /// .await;

@@ -8,10 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use redlock_core::internals::resolve_by;
 use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::{HANG, Proxy, RedisServer, all_answer, eventually, provision};
+use redlock_tests::{HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually, provision};
 use tokio::net::TcpListener;
-
-const LONG: Duration = Duration::from_secs(300);
 
 /// The behavior of a resolver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +48,8 @@ impl Service {
         let proxy = Proxy::in_front_of(&server).await;
         let config = Config::servers([format!("redis://{host}:{}", proxy.port())])
             .safety(safety)
-            .ttl(LONG)
-            .max_ttl(LONG)
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL)
             .server_deadline(Duration::from_secs(4));
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
@@ -97,7 +95,7 @@ async fn a_lock_outlives_broken_connections_while_the_resolver_gives_no_answer()
         service.outlives_the_last_answer().await;
         for _ in 0..2 {
             service.proxy.cut().await;
-            eventually(HANG, host, async || guard.extend(LONG).await).await;
+            eventually(HANG, host, async || guard.extend(LONG_TTL).await).await;
         }
         service.resolve(HERE);
     };

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use redlock_core::{Config, Guard, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, Log, all_answer, eventually, own_process, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Log, all_answer, eventually, own_process, provision};
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -21,14 +21,11 @@ const SHORT: Duration = Duration::from_secs(6);
 /// A `min_hold` that outlasts the TTL `SHORT`.
 const BEYOND_SHORT: Duration = Duration::from_secs(8);
 
-/// Longer than any test. A key that is free sooner was released.
-const LONG: Duration = Duration::from_secs(300);
-
 async fn redlock(fleet: &Fleet, safety: Safety, ttl: Duration) -> Redlock {
     let config = Config::servers(fleet.urls())
         .safety(safety)
         .ttl(ttl)
-        .max_ttl(LONG)
+        .max_ttl(LONG_TTL)
         // Below half of the TTL, and otherwise so long that a busy machine does not matter.
         .server_deadline((ttl * 5 / 12).min(Duration::from_secs(10)));
     let redlock = Redlock::new(config.build().unwrap());
@@ -63,7 +60,7 @@ async fn min_hold_outlasts(ttl: Duration, min_hold: Duration, end: impl AsyncFn(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_early_release_keeps_the_key_locked_for_min_hold() {
-    min_hold_outlasts(LONG, MIN_HOLD, async |guard| {
+    min_hold_outlasts(LONG_TTL, MIN_HOLD, async |guard| {
         assert_eq!(guard.release().await, Released::Deferred)
     })
     .await;
@@ -71,7 +68,7 @@ async fn an_early_release_keeps_the_key_locked_for_min_hold() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_early_drop_keeps_the_key_locked_for_min_hold() {
-    min_hold_outlasts(LONG, MIN_HOLD, async |guard| drop(guard)).await;
+    min_hold_outlasts(LONG_TTL, MIN_HOLD, async |guard| drop(guard)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -95,17 +92,17 @@ async fn a_closed_service_keeps_the_key_locked_for_min_hold() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_service_keeps_the_key_for_the_rest_of_min_hold_and_no_longer() {
-    let min_hold = LONG / 3;
+    let min_hold = LONG_TTL / 3;
     for (servers, safety) in [(1, Safety::Guarded), (3, Safety::Guarded), (3, Safety::Plain)] {
         let fleet = Fleet::start(servers).await;
-        let redlock = redlock(&fleet, safety, LONG).await;
+        let redlock = redlock(&fleet, safety, LONG_TTL).await;
         let requested = Instant::now();
         let lock = |key| redlock.lock(key).min_hold(min_hold);
         assert_eq!(lock("released").await.unwrap().release().await, Released::Deferred);
         drop(lock("permit").permits(1).await.unwrap());
         drop(redlock.lock_all(["a", "b"]).min_hold(min_hold).await.unwrap());
         let held = lock("held").await.unwrap();
-        held.extend(LONG).await.unwrap();
+        held.extend(LONG_TTL).await.unwrap();
         assert_eq!(redlock.close(HANG).await.unreleased, 0);
         for server in &fleet {
             for key in ["released", "permit#0", "a", "b", "held"] {
@@ -147,21 +144,21 @@ async fn a_process_that_ends_keeps_the_key_locked_for_min_hold() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_extension_does_not_end_a_key_before_min_hold() {
     let fleet = Fleet::start(3).await;
-    let redlock = redlock(&fleet, Safety::Plain, LONG).await;
-    let guard = redlock.lock("job").min_hold(LONG).await.unwrap();
+    let redlock = redlock(&fleet, Safety::Plain, LONG_TTL).await;
+    let guard = redlock.lock("job").min_hold(LONG_TTL).await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == 3).await;
-    let validity = guard.extend(LONG / 4).await.unwrap();
-    assert!(validity > LONG / 2, "{validity:?}");
+    let validity = guard.extend(LONG_TTL / 4).await.unwrap();
+    assert!(validity > LONG_TTL / 2, "{validity:?}");
     for server in &fleet {
-        assert!(server.pttl("job").await.unwrap() > LONG / 2);
+        assert!(server.pttl("job").await.unwrap() > LONG_TTL / 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_releases_a_key_before_min_hold() {
     let fleet = Fleet::start(3).await;
-    let redlock = redlock(&fleet, Safety::Guarded, LONG).await;
-    let token = redlock.lock("job").min_hold(LONG).await.unwrap().into_token();
+    let redlock = redlock(&fleet, Safety::Guarded, LONG_TTL).await;
+    let token = redlock.lock("job").min_hold(LONG_TTL).await.unwrap().into_token();
     assert_eq!(redlock.unlock("job", &token).await.unwrap(), Released::Released);
     fleet.eventually_empty(HANG).await;
 }
@@ -169,9 +166,9 @@ async fn a_token_releases_a_key_before_min_hold() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_lock_all_releases_its_keys_before_min_hold() {
     let fleet = Fleet::start(3).await;
-    let redlock = redlock(&fleet, Safety::Plain, LONG).await;
+    let redlock = redlock(&fleet, Safety::Plain, LONG_TTL).await;
     let held = redlock.lock("b").await.unwrap();
-    let all = redlock.lock_all(["a", "b"]).min_hold(LONG).wait(Duration::ZERO);
+    let all = redlock.lock_all(["a", "b"]).min_hold(LONG_TTL).wait(Duration::ZERO);
     assert!(all.await.unwrap_err().is_contended());
     assert_eq!(held.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
@@ -183,7 +180,7 @@ async fn min_hold_of_several_keys_begins_with_the_last_one() {
     for safety in [Safety::Plain, Safety::Guarded] {
         let [ours, theirs] =
             [redlock(&fleet, safety, SHORT).await, redlock(&fleet, safety, SHORT).await];
-        let held = theirs.lock("last").ttl(LONG).await.unwrap();
+        let held = theirs.lock("last").ttl(LONG_TTL).await.unwrap();
         let all = ours.lock_all(["job", "last"]).min_hold(BEYOND_SHORT).wait(HANG);
         let release = async {
             eventually(HANG, "the first key", async || {
@@ -207,17 +204,17 @@ async fn min_hold_of_several_keys_begins_with_the_last_one() {
 async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension_shortens_it() {
     for servers in [1, 3] {
         let fleet = Fleet::start(servers).await;
-        let redlock = redlock(&fleet, Safety::Guarded, LONG).await;
+        let redlock = redlock(&fleet, Safety::Guarded, LONG_TTL).await;
         let is_stored = async || {
             let mut copies = 0;
             for server in &fleet {
-                copies += usize::from(server.pttl("job").await > Some(10 * LONG));
+                copies += usize::from(server.pttl("job").await > Some(10 * LONG_TTL));
             }
             copies > servers / 2
         };
-        let guard = redlock.lock("job").min_hold(12 * LONG).await.unwrap();
+        let guard = redlock.lock("job").min_hold(12 * LONG_TTL).await.unwrap();
         assert!(is_stored().await);
-        assert!(guard.extend(LONG).await.unwrap() <= LONG);
+        assert!(guard.extend(LONG_TTL).await.unwrap() <= LONG_TTL);
         assert_eq!(guard.release().await, Released::Deferred);
         assert_eq!(redlock.close(HANG).await.unreleased, 0);
         assert!(is_stored().await);
@@ -228,7 +225,7 @@ async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension
 async fn a_job_that_a_stopping_process_refuses_is_logged_by_its_name_and_a_taken_one_is_not() {
     own_process!();
     let (log, redlock) = (Log::listen(Level::INFO), Redlock::in_memory());
-    let job = |key| redlock.lock(key).name("report").min_hold(MIN_HOLD).server_wait(LONG);
+    let job = |key| redlock.lock(key).name("report").min_hold(MIN_HOLD).server_wait(LONG_TTL);
     job("monday").run(async |_| ()).await.unwrap();
     assert!(job("monday").await.unwrap_err().is_contended());
     assert_eq!(log.lines("job"), [""; 0]);

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use redlock_core::internals::resolve_by;
 use redlock_core::{ConfigBuilder, KeyReader, Redlock, Safety};
 use redlock_tests::{
-    HANG, Log, RedisServer, all_answer, all_vote, eventually, free_port, guarded_config,
+    HANG, LONG_TTL, Log, RedisServer, all_answer, all_vote, eventually, free_port, guarded_config,
     own_process, plain_config, provision,
 };
 use tokio::io::copy_bidirectional;
@@ -198,7 +198,7 @@ async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name(
             pair.open.load(Ordering::SeqCst) == 0
         })
         .await;
-        pair.replica.set_foreign("seat", "another process", 10 * HANG).await;
+        pair.replica.set_foreign("seat", "another process", LONG_TTL).await;
         assert!(late.try_lock("seat").await.is_err(), "two holders at {host}");
     };
     tokio::join!(
@@ -332,8 +332,8 @@ async fn all_connections_follow_the_name_of_a_server_that_gets_its_replica_later
         let redlock = connected(config(pair.url(host))).await;
         // A renewed lock opens the standby, and a request that waits for another process opens the watcher.
         let _held = redlock.lock("held").renew(true).wait(HANG).await.unwrap();
-        pair.primary.set_foreign("foreign", "another process", 10 * HANG).await;
-        let waiting = tokio::spawn(redlock.lock("foreign").wait(10 * HANG).into_future());
+        pair.primary.set_foreign("foreign", "another process", LONG_TTL).await;
+        let waiting = tokio::spawn(redlock.lock("foreign").wait(LONG_TTL).into_future());
         let open = || pair.open.load(Ordering::SeqCst);
         eventually(HANG, "lane, standby and watcher", async || open() == 3).await;
 
@@ -365,7 +365,7 @@ async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_wa
         pair.replica.promote().await;
         resolver.answer(Reply::OneOf(&[REPLICA]));
         for key in ["held", "seat"] {
-            pair.replica.set_foreign(key, "another process", 10 * HANG).await;
+            pair.replica.set_foreign(key, "another process", LONG_TTL).await;
         }
         if forgets_replica {
             pair.primary.config_set("repl-backlog-ttl", "1").await;
@@ -379,7 +379,7 @@ async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_wa
         })
         .await;
         let is_granted = match extends {
-            true => held.extend(10 * HANG).await.is_ok(),
+            true => held.extend(LONG_TTL).await.is_ok(),
             false => idle.try_lock("seat").await.is_ok(),
         };
         assert!(!is_granted, "two holders at {host}");

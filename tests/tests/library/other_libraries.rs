@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock, Safety, WakeUp};
-use redlock_tests::Fleet;
+use redlock_tests::{Fleet, HANG};
 use rslock::LockManager;
 use tokio::time::sleep;
 
@@ -79,7 +79,7 @@ async fn contest(wake_up: WakeUp, locks: usize) -> (f64, Vec<(usize, usize)>) {
         tokio::spawn(async move {
             let mut locked = 0;
             while !contest.is_over() {
-                let lock = redlock.lock("order").wait(Duration::from_secs(60)).await.unwrap();
+                let lock = redlock.lock("order").wait(HANG).await.unwrap();
                 locked += 1;
                 contest.count();
                 sleep(HOLD).await;

@@ -1,10 +1,8 @@
 //! Requests that wait for one of many permits take no memory for each of them.
 
-use std::time::Duration;
-
 use futures_util::FutureExt;
 use redlock_core::{Config, Redlock};
-use redlock_tests::own_process;
+use redlock_tests::{LONG_TTL, own_process};
 
 const PERMITS: u32 = 1_000;
 const REQUESTS: usize = 2_000;
@@ -19,9 +17,9 @@ fn resident() -> u64 {
 #[tokio::test]
 async fn two_thousand_requests_for_a_thousand_permits_take_less_than_32_mebibytes() {
     own_process!();
-    let config = Config::memory().ttl(Duration::from_secs(600)).max_waiters(REQUESTS);
+    let config = Config::memory().ttl(LONG_TTL).max_waiters(REQUESTS);
     let redlock = Redlock::new(config.build().unwrap());
-    let permit = || redlock.lock("provider").permits(PERMITS).wait(Duration::from_secs(60));
+    let permit = || redlock.lock("provider").permits(PERMITS).wait(LONG_TTL);
     let mut held = Vec::new();
     for _ in 0..PERMITS {
         held.push(permit().await.unwrap());

@@ -4,12 +4,10 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tokio::task::spawn_blocking;
 
 const ROUNDS: usize = 10;
-
-const SOON: Duration = Duration::from_secs(20);
 
 /// The shortest time in milliseconds for which a process waits for a server. All servers share a quarter of a second.
 const SHARE: u64 = 50;
@@ -148,7 +146,7 @@ async fn a_silent_server_does_not_prevent_the_release_on_other_servers_at_exit()
 async fn left_on_other_servers(flavor: &str, silent: usize) -> usize {
     let fleet = Fleet::start(3).await;
     let main = Waiting::start(flavor, &fleet);
-    eventually(SOON, "all three keys", async || fleet.total_keys().await == 3).await;
+    eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     fleet.pause(silent);
     main.returns();
     let mut left = 0;

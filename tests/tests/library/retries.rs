@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Released, Safety, ServerAnswer};
-use redlock_tests::{FakeServer, Fleet, Proxy, RedisServer, Reply, all_answer, provision};
+use redlock_tests::{
+    FakeServer, Fleet, HANG, Proxy, RedisServer, Reply, all_answer, eventually, in_step_with,
+    provision,
+};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
-
-const PATIENCE: Duration = Duration::from_secs(20);
 
 const MODES: [Safety; 2] = [Safety::Plain, Safety::Guarded];
 
@@ -23,7 +24,7 @@ async fn usable(proxies: &[Proxy], safety: Safety) -> ConfigBuilder {
     let config = config.server_deadline(Duration::from_secs(2));
     let first = Redlock::new(config.clone().build().unwrap());
     provision(&first).await;
-    first.close(PATIENCE).await;
+    first.close(HANG).await;
     config
 }
 
@@ -42,7 +43,7 @@ async fn no_lock_fails_if_all_servers_stall_longer_than_the_deadline() {
             if failures.is_empty() {
                 break;
             }
-            fleet.eventually_empty(PATIENCE).await;
+            fleet.eventually_empty(HANG).await;
             // A server that hangs twice within a second is treated as down.
             sleep(Duration::from_secs(1)).await;
         }
@@ -115,7 +116,8 @@ async fn a_lock_retries_until_unavailable_servers_are_back() {
         let fleet = Fleet::start(3).await;
         let proxies = proxies(&fleet).await;
         let pause = Duration::from_millis(100);
-        let config = usable(&proxies, safety).await.max_retry(50).retry_interval(pause, pause);
+        let config =
+            usable(&proxies, safety).await.max_retry(u32::MAX).retry_interval(pause, pause);
         let redlock = Redlock::new(config.build().unwrap());
         for proxy in &proxies {
             proxy.refuse().await;
@@ -126,7 +128,7 @@ async fn a_lock_retries_until_unavailable_servers_are_back() {
         for proxy in &proxies {
             proxy.accept().await;
         }
-        let locked = timeout(PATIENCE, lock).await.expect("it ends");
+        let locked = timeout(HANG, lock).await.expect("it ends");
         assert_eq!(locked.unwrap().release().await, Released::Released, "{safety:?}");
     }
 }
@@ -208,17 +210,11 @@ async fn the_first_lock_waits_for_the_connections_to_distant_servers() {
             }
             // Enough for the round trip of a vote, but less than the two round trips of a connection.
             let config = config.server_deadline(one_way * 39 / 10).build().unwrap();
-            // On a busy machine an answer may be late, so one of several clients is enough.
-            let mut errors = Vec::new();
-            for attempt in 0..5 {
-                // Another key, because a late release may follow.
-                let key = format!("order:{safety:?}:{one_way:?}:{attempt}");
-                match Redlock::new(config.clone()).try_lock(key).await {
-                    Ok(_guard) => break,
-                    Err(error) => errors.push(error.to_string()),
-                }
-            }
-            assert!(errors.len() < 5, "{safety:?}, {one_way:?}: {errors:?}");
+            // Another key, because a late release may follow.
+            let key = format!("order:{safety:?}:{one_way:?}");
+            let first =
+                in_step_with(&fleet, async { Redlock::new(config).try_lock(key).await }).await;
+            assert!(first.is_ok(), "{safety:?}, {one_way:?}: {first:?}");
         }
     }
 }
@@ -234,20 +230,13 @@ async fn a_distant_server_in_quarantine_has_time_to_answer() {
     proxies[0].delay_requests(Duration::from_millis(100));
     proxies[0].delay_replies(Duration::from_millis(100));
     let redlock = Redlock::new(Config::servers([proxies[0].url()]).build().unwrap());
-    let is_late = async || {
-        let refused = redlock.try_lock("other").await.unwrap_err();
-        let answer = redlock.is_held_by("order", &token).await;
-        !refused.is_quarantined() || answer.is_err()
-    };
-    // On a busy machine an answer may be late, so one of several rounds is enough.
-    for _ in 0..3 {
-        let mut late = 0;
+    let is_quarantined = async || redlock.try_lock("other").await.unwrap_err().is_quarantined();
+    in_step_with(&fleet, async {
+        eventually(HANG, "the quarantine", &is_quarantined).await;
         for _ in 0..10 {
-            late += usize::from(is_late().await);
+            assert!(is_quarantined().await);
+            redlock.is_held_by("order", &token).await.expect("an answer in time");
         }
-        if late == 0 {
-            return;
-        }
-    }
-    panic!("some answers were late in each round");
+    })
+    .await;
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
 
@@ -144,8 +144,8 @@ fn a_lease_is_renewed_while_its_runtime_is_idle() {
 fn a_release_that_min_hold_delays_is_sent_after_the_end_of_the_runtime_of_the_timers() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(10 * HANG);
-    let config = config.max_ttl(10 * HANG).server_deadline(SERVER_DEADLINE);
+    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL);
+    let config = config.max_ttl(LONG_TTL).server_deadline(SERVER_DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
     let (first, second) = (runtime(1), runtime(1));
     drop(first.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap());
@@ -184,8 +184,8 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
 fn close_sends_the_releases_that_another_runtime_has_left() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(10 * HANG);
-    let config = config.max_ttl(10 * HANG).server_deadline(SERVER_DEADLINE);
+    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL);
+    let config = config.max_ttl(LONG_TTL).server_deadline(SERVER_DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
     let first = runtime(1);
     let guard = first.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();

@@ -118,7 +118,7 @@ async fn requests_that_waited_during_an_outage_get_their_locks_within_two_pauses
     let wait = |key| redlock.lock(format!("order:{key}")).wait(HANG).into_future();
     let waiting = join_all((0..20).map(wait));
     let restores = async {
-        tokio::time::sleep(HANG / 2).await;
+        tokio::time::sleep(Duration::from_secs(30)).await;
         cluster.heal();
         Instant::now()
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::{Fleet, HANG, Log, all_answer, own_process, provision};
+use redlock_tests::{Fleet, Log, all_answer, own_process, provision};
 use tracing::Level;
 
 #[tokio::test]
@@ -26,7 +26,7 @@ async fn each_key_of_another_program_causes_one_warning_that_names_key_prefix() 
                 server.run(&["SET", key, "s3cr3t value"]).await;
             }
             server.run(&["RPUSH", "shop:secret:list", "s3cr3t value"]).await;
-            server.set_foreign("shop:expires", "s3cr3t value", HANG * 20).await;
+            server.set_foreign("shop:expires", "s3cr3t value", Duration::from_secs(1200)).await;
         }
         let held = redlock.lock("held").await.unwrap();
         for key in ["secret:1", "secret:2", "secret:list", "expires", "held"] {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, ErrorKind, LockError, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, RedisServer, all_answer, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, guarded_config, provision};
 use tokio::time::timeout;
 
 const MODES: [Safety; 2] = [Safety::Plain, Safety::Guarded];
@@ -51,9 +51,12 @@ async fn errors(redlock: &Redlock) -> Vec<LockError> {
 async fn a_large_foreign_value_does_not_affect_other_keys() {
     for safety in MODES {
         let fleet = Fleet::start(1).await;
-        let redlock = redlock(&fleet, safety).await;
+        let config = guarded_config(fleet.urls()).safety(safety).server_deadline(HANG);
+        let redlock = Redlock::new(config.max_retry(1).build().unwrap());
+        provision(&redlock).await;
+        all_answer(&redlock).await;
         // More than a connection accepts.
-        fleet[0].set_foreign(KEY, &"x".repeat(20 << 20), 2 * HANG).await;
+        fleet[0].set_foreign(KEY, &"x".repeat(20 << 20), LONG_TTL).await;
         let waits = redlock.lock(KEY).wait(Duration::from_secs(1)).await.unwrap_err();
         assert_eq!(waits.kind(), ErrorKind::Contended, "{waits}");
         for _ in 0..10 {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, ErrorKind, GroupHealth, Redlock, Safety};
-use redlock_tests::{Fleet, HANG, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 
 fn config(fleet: &Fleet) -> redlock_core::ConfigBuilder {
     Config::servers(fleet.urls()).server_deadline(Duration::from_secs(2))
@@ -69,13 +69,7 @@ async fn health_reports_each_group_separately() {
 #[tokio::test]
 async fn health_reports_servers_in_quarantine_as_not_voting() {
     let fleet = Fleet::start(3).await;
-    let redlock = Redlock::new(
-        config(&fleet)
-            .ttl(Duration::from_secs(60))
-            .max_ttl(Duration::from_secs(60))
-            .build()
-            .unwrap(),
-    );
+    let redlock = Redlock::new(config(&fleet).ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
     eventually(HANG, "the servers to be quarantined", async || {
         let group = redlock.health().await.unwrap().remove(0);
         let quarantined = |report: &redlock_core::ServerReport| {

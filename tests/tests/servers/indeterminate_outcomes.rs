@@ -4,9 +4,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, ErrorKind, Guard, LeaseState, LockError, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, all_answer, eventually, provision};
-
-const TTL: Duration = Duration::from_secs(600);
+use redlock_tests::{Fleet, HANG, LONG_TTL, all_answer, eventually, provision};
 
 /// A lock on three servers. The first has lost it, and the second is silent.
 struct Scene {
@@ -18,8 +16,11 @@ struct Scene {
 impl Scene {
     async fn new(safety: Safety) -> Self {
         let fleet = Fleet::start(3).await;
-        let config =
-            Config::servers(fleet.urls()).safety(safety).ttl(TTL).max_ttl(TTL).label("undecided");
+        let config = Config::servers(fleet.urls())
+            .safety(safety)
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL)
+            .label("undecided");
         let config = config.server_deadline(Duration::from_secs(2));
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
@@ -75,10 +76,10 @@ async fn an_unlock_by_token_is_indeterminate_if_a_vote_is_lost_and_a_server_is_s
 async fn an_extension_is_unavailable_and_not_lost_if_a_vote_is_lost_and_a_server_is_silent() {
     for safety in [Safety::Plain, Safety::Guarded] {
         let scene = Scene::new(safety).await;
-        assert_undecided(&scene.guard.extend(TTL).await.unwrap_err());
+        assert_undecided(&scene.guard.extend(LONG_TTL).await.unwrap_err());
         assert_eq!(scene.guard.state(), LeaseState::Jeopardy);
         let token = scene.guard.token().clone();
-        assert_undecided(&scene.redlock.extend("k", &token, TTL).await.unwrap_err());
+        assert_undecided(&scene.redlock.extend("k", &token, LONG_TTL).await.unwrap_err());
         assert!(scene.guard.remaining() > Duration::ZERO);
         drop(scene.guard);
         release_reaches_the_silent_server(&scene.fleet, &scene.redlock).await;
@@ -101,7 +102,8 @@ async fn an_inspection_fails_if_a_silent_server_may_decide_whether_the_key_is_he
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(TTL).max_ttl(TTL);
+    let config =
+        Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
     let config = config.server_deadline(Duration::from_secs(2));
     let redlock = Redlock::new(config.build().unwrap());
     all_answer(&redlock).await;
@@ -120,7 +122,8 @@ async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
 async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
     for silent in [false, true] {
         let fleet = Fleet::start(3).await;
-        let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(TTL).max_ttl(TTL);
+        let config =
+            Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
         let config = config.server_deadline(Duration::from_secs(2));
         let redlock = Redlock::new(config.build().unwrap());
         all_answer(&redlock).await;

@@ -10,18 +10,15 @@ use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, Cmd, RedisResult, Value, cmd};
 use redlock_core::{Config, ErrorKind, Redlock, Safety};
-use redlock_tests::{Proxy, RedisServer, ServerOptions, all_answer, eventually, provision};
+use redlock_tests::{
+    HANG, LONG_TTL, Proxy, RedisServer, ServerOptions, all_answer, eventually, provision,
+};
 use tokio::time::timeout;
 
 /// Rounds consist mostly of waiting, so several scenes run concurrently.
 const SCENES: usize = 5;
 const ROUNDS: usize = 10;
 const ALL: usize = SCENES * ROUNDS;
-
-const SOON: Duration = Duration::from_secs(120);
-
-/// Longer than any test, so that a missing key was deleted and did not expire.
-const TTL: Duration = Duration::from_secs(600);
 
 /// A connection without an answer is abandoned after this time.
 const DEADLINE: Duration = Duration::from_millis(250);
@@ -73,13 +70,13 @@ impl Scene {
     async fn redlock(&self) -> Redlock {
         let config = Config::servers([self.proxy.url().as_str()])
             .safety(self.safety)
-            .ttl(TTL)
-            .max_ttl(TTL)
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL)
             .server_deadline(DEADLINE)
             .reconnection_interval(Duration::from_millis(1), Duration::from_millis(5));
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
-        redlock.lock("it grants").wait(SOON).await.unwrap().release().await;
+        redlock.lock("it grants").wait(HANG).await.unwrap().release().await;
         all_answer(&redlock).await;
         redlock
     }
@@ -88,8 +85,8 @@ impl Scene {
     async fn connection(&self) -> MultiplexedConnection {
         let client = Client::open(self.proxy.url()).unwrap();
         let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(SOON))
-            .set_response_timeout(Some(SOON));
+            .set_connection_timeout(Some(HANG))
+            .set_response_timeout(Some(HANG));
         client.get_multiplexed_async_connection_with_config(&config).await.unwrap()
     }
 
@@ -97,7 +94,7 @@ impl Scene {
     async fn abandon(&self, command: &Cmd) {
         let mut connection = self.connection().await;
         self.proxy.hold_open_connections();
-        let is_held = eventually(SOON, "a held request", async || self.proxy.held_requests() > 0);
+        let is_held = eventually(HANG, "a held request", async || self.proxy.held_requests() > 0);
         tokio::select! {
             answer = command.query_async::<Value>(&mut connection) => panic!("it passed: {answer:?}"),
             () = is_held => {}
@@ -112,7 +109,7 @@ impl Scene {
     /// Delivers the held requests, and waits until the server has run them or refused to.
     async fn deliver_held(&self) {
         self.proxy.release();
-        eventually(SOON, "the last byte", async || self.proxy.held_requests() == 0).await;
+        eventually(HANG, "the last byte", async || self.proxy.held_requests() == 0).await;
         // After the first answer the server has handled its other connections.
         self.server.keys().await;
         self.server.keys().await;
@@ -184,7 +181,7 @@ async fn orphans_on_a_full_server(scene: &Scene) -> usize {
         scene.deliver_held().await;
         let is_free = async || scene.server.get(&key).await.is_none();
         orphans +=
-            usize::from(timeout(SOON / 4, eventually(SOON, "no key", is_free)).await.is_err());
+            usize::from(timeout(HANG / 2, eventually(HANG, "no key", is_free)).await.is_err());
         all_answer(&redlock).await;
     }
     orphans
@@ -228,12 +225,12 @@ async fn deleted_locks(scene: &Scene) -> usize {
     let redlock = scene.redlock().await;
     let (mut deleted, mut held) = (0, 0);
     for key in names() {
-        let first = redlock.lock(&key).wait(SOON).await.unwrap();
+        let first = redlock.lock(&key).wait(HANG).await.unwrap();
         scene.proxy.hold_open_connections();
         first.release().await;
         // On a busy machine the connection may have been lost before.
         held += usize::from(scene.proxy.held_requests() > 0);
-        let second = redlock.lock(&key).wait(SOON).await.unwrap();
+        let second = redlock.lock(&key).wait(HANG).await.unwrap();
         scene.deliver_held().await;
         let kept = scene.server.get(&key).await;
         deleted += usize::from(kept.as_deref() != Some(second.token().as_str()));
@@ -277,9 +274,9 @@ async fn restored_keys(scene: &Scene) -> usize {
     let redlock = scene.redlock().await;
     let (mut restored, mut held) = (0, 0);
     for key in names() {
-        let guard = redlock.lock(&key).wait(SOON).await.unwrap();
+        let guard = redlock.lock(&key).wait(HANG).await.unwrap();
         scene.proxy.hold_open_connections();
-        let error = guard.extend(TTL).await.unwrap_err();
+        let error = guard.extend(LONG_TTL).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         // On a busy machine the connection may have been lost before.
         held += usize::from(scene.proxy.held_requests() > 0);

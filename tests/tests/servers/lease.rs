@@ -10,19 +10,18 @@ use redlock_core::{
     Clock, Config, ErrorKind, LeaseState, LostReason, Moment, Redlock, Released, Safety,
     SystemClock,
 };
-use redlock_tests::{Fleet, Proxy, RedisServer, all_answer, eventually, own_process};
+use redlock_tests::{
+    Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually, own_process,
+};
 use tokio::time::timeout;
-
-const SOON: Duration = Duration::from_secs(20);
-const TTL: Duration = Duration::from_secs(60);
 
 /// Longer than two server deadlines, and short enough to wait for its end.
 const SHORT: Duration = Duration::from_secs(6);
 
 fn redlock<S: AsRef<str>>(urls: &[S], label: &str) -> Redlock {
     let config = Config::servers(urls.iter().map(AsRef::as_ref))
-        .ttl(TTL)
-        .max_ttl(TTL)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))
         .label(label)
         .safety(Safety::Plain);
@@ -36,12 +35,12 @@ async fn on(fleet: &Fleet) -> Redlock {
 }
 
 async fn everywhere(fleet: &Fleet) {
-    eventually(SOON, "every key", async || fleet.total_keys().await == fleet.len()).await;
+    eventually(HANG, "every key", async || fleet.total_keys().await == fleet.len()).await;
 }
 
 /// Waits until the servers have run all commands, including background releases.
 async fn everything_arrived(redlock: &Redlock) {
-    assert_eq!(redlock.close(SOON).await.unreleased, 0);
+    assert_eq!(redlock.close(HANG).await.unreleased, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,17 +49,17 @@ async fn an_extension_sets_the_time_to_live_on_every_server() {
     let redlock = on(&fleet).await;
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
-    for ttl in [Duration::from_secs(600), Duration::from_secs(30)] {
+    for ttl in [2 * LONG_TTL, LONG_TTL / 2] {
         let began = Instant::now();
         let validity = guard.extend(ttl).await.unwrap();
         assert!(
             validity <= ttl - ttl / 100 && validity + began.elapsed() > ttl - ttl / 50,
             "{validity:?} of {ttl:?}"
         );
-        eventually(SOON, "the new time to live on every server", async || {
+        eventually(HANG, "the new time to live on every server", async || {
             for server in fleet.iter() {
                 let left = server.pttl("k").await.expect("the key is there");
-                if left > ttl || left < ttl - SOON {
+                if left > ttl || left + began.elapsed() + Duration::from_millis(2) < ttl {
                     return false;
                 }
             }
@@ -79,16 +78,16 @@ async fn a_key_of_another_program_is_neither_extended_nor_deleted() {
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
     for server in fleet.iter() {
-        server.set_foreign("k", "another program", TTL).await;
+        server.set_foreign("k", "another program", LONG_TTL).await;
     }
-    let error = guard.extend(2 * TTL).await.unwrap_err();
+    let error = guard.extend(2 * LONG_TTL).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost);
-    assert_eq!(timeout(SOON, guard.lost()).await.unwrap(), LostReason::TakenOver);
+    assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::TakenOver);
     assert_eq!(guard.release().await, Released::AlreadyExpired);
     everything_arrived(&redlock).await;
     for server in fleet.iter() {
         assert_eq!(server.get("k").await.as_deref(), Some("another program"));
-        assert!(server.pttl("k").await.unwrap() <= TTL);
+        assert!(server.pttl("k").await.unwrap() <= LONG_TTL);
     }
 }
 
@@ -100,9 +99,9 @@ async fn an_extension_does_not_restore_a_deleted_key() {
     everywhere(&fleet).await;
     // One server without the key is a minority.
     fleet[2].delete("k").await;
-    guard.extend(TTL).await.unwrap();
+    guard.extend(LONG_TTL).await.unwrap();
     fleet[1].delete("k").await;
-    let error = guard.extend(TTL).await.unwrap_err();
+    let error = guard.extend(LONG_TTL).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert_eq!(guard.state(), LeaseState::Lost(LostReason::TakenOver));
     assert!(guard.remaining().is_zero());
@@ -119,15 +118,15 @@ async fn an_extension_without_a_majority_keeps_the_old_validity() {
     everywhere(&fleet).await;
     fleet.pause(0);
     fleet.pause(1);
-    let error = guard.extend(10 * TTL).await.unwrap_err();
+    let error = guard.extend(10 * LONG_TTL).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(!guard.is_lost());
-    assert!(guard.remaining() < TTL);
+    assert!(guard.remaining() < LONG_TTL);
     fleet.resume(0);
     fleet.resume(1);
-    eventually(SOON, "an extension", async || guard.extend(TTL).await).await;
+    eventually(HANG, "an extension", async || guard.extend(LONG_TTL).await).await;
     drop(guard);
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,10 +137,10 @@ async fn a_shorter_extension_applies_immediately_even_if_its_future_is_dropped()
     everywhere(&fleet).await;
     fleet.iter().for_each(RedisServer::pause);
     assert!(guard.extend(SHORT).now_or_never().is_none());
-    assert_eq!(timeout(SOON, guard.lost()).await.unwrap(), LostReason::Expired);
+    assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::Expired);
     fleet.iter().for_each(RedisServer::resume);
     drop(guard);
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -152,15 +151,16 @@ async fn a_renewed_lease_lasts_until_max_hold() {
     let start = Instant::now();
     let guard = redlock.lock("k").ttl(SHORT).renew(true).max_hold(max_hold).await.unwrap();
     let other = self::redlock(&fleet.urls(), "other");
-    let waiting = other.lock("k").wait(SOON).into_future();
+    let waiting = other.lock("k").wait(HANG).into_future();
     let waiting = tokio::spawn(async { (waiting.await.unwrap(), Instant::now()) });
-    assert_eq!(timeout(SOON, guard.lost()).await.unwrap(), LostReason::MaxHold);
+    // This deadline is the claim: the renewals end at `max_hold`.
+    assert_eq!(timeout(max_hold + SHORT * 4 / 3, guard.lost()).await.unwrap(), LostReason::MaxHold);
     assert!(start.elapsed() >= max_hold, "lost after {:?}", start.elapsed());
     assert_eq!(guard.release().await, Released::AlreadyExpired);
     let (next, acquired) = waiting.await.unwrap();
     assert!(acquired >= start + max_hold, "acquired by another after {:?}", acquired - start);
     next.release().await;
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -171,12 +171,12 @@ async fn a_lease_ends_at_max_hold_even_if_its_ttl_is_longer() {
     let guard = redlock.lock("k").max_hold(max_hold).await.unwrap();
     assert!(guard.remaining() <= max_hold);
     // On a slow machine the lock may already be lost.
-    if let Ok(validity) = guard.extend(TTL).await {
+    if let Ok(validity) = guard.extend(LONG_TTL).await {
         assert!(validity <= max_hold);
     }
-    assert_eq!(timeout(SOON, guard.lost()).await.unwrap(), LostReason::MaxHold);
+    assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::MaxHold);
     assert_eq!(guard.release().await, Released::AlreadyExpired);
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -185,7 +185,7 @@ async fn a_renewed_lease_is_lost_when_its_key_is_deleted() {
     let redlock = on(&fleet).await;
     let guard = redlock.lock("k").ttl(SHORT).renew(true).await.unwrap();
     everywhere(&fleet).await;
-    eventually(SOON, "the loss", async || {
+    eventually(HANG, "the loss", async || {
         // A renewal between the two sets the first key again.
         tokio::join!(fleet[0].delete("k"), fleet[1].delete("k"));
         guard.is_lost()
@@ -207,10 +207,10 @@ async fn a_lease_expires_on_time_even_if_no_server_answers() {
         ("hung", &(|| (0..3).for_each(|server| fleet.pause(server))) as &dyn Fn()),
         ("swallowed", &|| proxies.iter().for_each(Proxy::blackhole)),
     ] {
-        let guard = redlock.lock(key).ttl(SHORT).renew(true).wait(SOON).await.unwrap();
+        let guard = redlock.lock(key).ttl(SHORT).renew(true).wait(HANG).await.unwrap();
         silence();
         // `library/virtual_time.rs` asserts the moment of the report.
-        assert_eq!(timeout(SOON, guard.lost()).await.unwrap(), LostReason::Expired, "{key}");
+        assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::Expired, "{key}");
         assert!(guard.remaining().is_zero(), "{key}");
         drop(guard);
         (0..3).for_each(|server| fleet.resume(server));
@@ -222,14 +222,14 @@ async fn an_expired_guard_does_not_release_the_next_lock() {
     let fleet = Fleet::start(3).await;
     let (redlock, other) = (on(&fleet).await, redlock(&fleet.urls(), "other"));
     let stale = redlock.lock("k").ttl(SHORT).await.unwrap();
-    let successor = other.lock("k").wait(SOON).await.unwrap();
+    let successor = other.lock("k").wait(HANG).await.unwrap();
     // On one server the old key may have expired later. Two of three servers are enough.
     assert!(stale.is_lost());
-    let error = stale.extend(TTL).await.unwrap_err();
+    let error = stale.extend(LONG_TTL).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert_eq!(stale.release().await, Released::AlreadyExpired);
     everything_arrived(&redlock).await;
-    assert_eq!(successor.extend(TTL).await.map(|_| ()).map_err(|error| error.kind()), Ok(()));
+    assert_eq!(successor.extend(LONG_TTL).await.map(|_| ()).map_err(|error| error.kind()), Ok(()));
     assert!(fleet.total_keys().await >= 2);
     assert_eq!(successor.release().await, Released::Released);
 }
@@ -242,16 +242,16 @@ async fn another_process_can_extend_and_release_a_lock_with_its_token() {
     everywhere(&fleet).await;
     let token = token.as_str().parse().expect("a token can be sent as text");
 
-    let validity = other.extend("k", &token, 10 * TTL).await.unwrap();
-    assert!(validity > 9 * TTL, "{validity:?}");
+    let validity = other.extend("k", &token, 10 * LONG_TTL).await.unwrap();
+    assert!(validity > 9 * LONG_TTL, "{validity:?}");
     let inspection = other.inspect("k").await.unwrap();
     assert_eq!((inspection.held, inspection.holder.as_deref()), (true, Some("lease")));
-    assert!(inspection.free_in.unwrap() > 9 * TTL);
+    assert!(inspection.free_in.unwrap() > 9 * LONG_TTL);
     assert_eq!(other.unlock("k", &token).await.unwrap(), Released::Released);
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 
     assert_eq!(other.unlock("k", &token).await.unwrap(), Released::AlreadyExpired);
-    assert_eq!(other.extend("k", &token, TTL).await.unwrap_err().kind(), ErrorKind::Lost);
+    assert_eq!(other.extend("k", &token, LONG_TTL).await.unwrap_err().kind(), ErrorKind::Lost);
     assert!(!other.inspect("k").await.unwrap().held);
 }
 
@@ -279,7 +279,7 @@ async fn with_lock_drops_the_work_when_the_lock_is_lost() {
         }
         std::future::pending::<()>().await;
     });
-    let error = timeout(SOON, work).await.unwrap().unwrap_err();
+    let error = timeout(HANG, work).await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost);
     assert!(dropped.await.is_err(), "the work was dropped");
 }
@@ -294,12 +294,13 @@ async fn lock_all_avoids_deadlocks_and_locks_all_keys_or_none() {
     // Opposite orders without a timeout would deadlock if the keys were not sorted.
     let lock_often = async |keys: [&'static str; 3]| {
         let pauses = (Duration::from_millis(1), Duration::from_millis(5));
-        let config = Config::servers(fleet.urls()).ttl(TTL).max_ttl(TTL).max_retry(u32::MAX);
+        let config =
+            Config::servers(fleet.urls()).ttl(LONG_TTL).max_ttl(LONG_TTL).max_retry(u32::MAX);
         let config = config.safety(Safety::Plain).server_deadline(Duration::from_secs(2));
         let patient = Redlock::new(config.retry_interval(pauses.0, pauses.1).build().unwrap());
         for _ in 0..50 {
             // A deadlock would last until the keys expire.
-            let guards = timeout(TTL * 3 / 4, patient.lock_all(keys)).await;
+            let guards = timeout(HANG, patient.lock_all(keys)).await;
             let guards = guards.expect("no deadlock").unwrap();
             assert_eq!(guards.len(), 3);
             for guard in guards {
@@ -308,17 +309,17 @@ async fn lock_all_avoids_deadlocks_and_locks_all_keys_or_none() {
         }
     };
     tokio::join!(lock_often(keys), lock_often(backwards));
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 
     let held = one.lock("b").await.unwrap();
     everywhere(&fleet).await;
     assert_eq!(two.lock_all(keys).await.unwrap_err().kind(), ErrorKind::Contended);
-    eventually(SOON, "only the held key to be left", async || {
+    eventually(HANG, "only the held key to be left", async || {
         fleet.keys().await.values().all(|keys| keys == &["b"])
     })
     .await;
     held.release().await;
-    fleet.eventually_empty(SOON).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 /// A clock that can be set forward.
@@ -358,11 +359,12 @@ async fn a_loss_that_this_process_caused_is_reported_with_its_cure() {
 
     let fleet = Fleet::start(1).await;
     let clock = Arc::new(SetClock::default());
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(TTL).max_ttl(TTL);
+    let config =
+        Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
     let redlock = Redlock::new(config.clock(Arc::clone(&clock)).build().unwrap());
-    let guard = redlock.lock("k").wait(SOON).await.unwrap();
-    clock.secs_ahead.store(3_600, Ordering::Relaxed);
-    let error = guard.extend(TTL).await.unwrap_err().to_string();
+    let guard = redlock.lock("k").wait(HANG).await.unwrap();
+    clock.secs_ahead.store(2 * LONG_TTL.as_secs(), Ordering::Relaxed);
+    let error = guard.extend(LONG_TTL).await.unwrap_err().to_string();
     assert!(error.contains("the clock of this machine was set forward"), "{error}");
     drop(guard);
     assert!(logged("the clock of this machine was set forward"));

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use redlock_tests::{Fleet, History, Ledger, Verdict, check};
+use redlock_tests::{Fleet, HANG, History, Ledger, Verdict, check};
 use tempfile::TempDir;
 
 const PROCESSES: usize = 3;
@@ -70,14 +70,14 @@ async fn no_faults(_: &Fleet) {}
 async fn locks_of_192_tasks_on_three_servers_exclude_each_other() {
     let fleet = Fleet::start(3).await;
     run(&fleet, "sound", no_faults).await.assert_exclusive();
-    fleet.eventually_empty(Duration::from_secs(20)).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_of_192_tasks_on_five_servers_exclude_each_other() {
     let fleet = Fleet::start(5).await;
     run(&fleet, "sound", no_faults).await.assert_exclusive();
-    fleet.eventually_empty(Duration::from_secs(20)).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -92,7 +92,7 @@ async fn locks_exclude_each_other_while_servers_hang_in_turn() {
         }
     };
     run(&fleet, "sound", hang_in_turn).await.assert_exclusive();
-    fleet.eventually_empty(Duration::from_secs(20)).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

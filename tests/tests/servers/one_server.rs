@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Provisioned, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, Proxy, RedisServer, eventually, lock_server, provision};
+use redlock_tests::{
+    Fleet, HANG, LONG_TTL, Proxy, RedisServer, eventually, lock_server, provision,
+};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -178,7 +180,7 @@ async fn a_smaller_max_ttl_is_safe_only_after_every_ttl_is_as_small() {
             let config = Config::servers([url]).ttl(ttl).max_ttl(max_ttl).server_deadline(SECOND);
             Redlock::new(config.build().unwrap())
         };
-        let earlier = process(link.url(), earlier_ttl, 10 * HANG);
+        let earlier = process(link.url(), earlier_ttl, LONG_TTL);
         provision(&earlier).await;
         let first = earlier.lock("seat").wait(HANG).await.unwrap();
         link.refuse().await;
@@ -186,5 +188,5 @@ async fn a_smaller_max_ttl_is_safe_only_after_every_ttl_is_as_small() {
         let _second = process(server.url(), SMALL, SMALL).lock("seat").wait(HANG).await.unwrap();
         !first.lease().is_lost()
     };
-    assert_eq!(tokio::join!(has_two_holders(SMALL), has_two_holders(10 * HANG)), (false, true));
+    assert_eq!(tokio::join!(has_two_holders(SMALL), has_two_holders(LONG_TTL)), (false, true));
 }

@@ -9,11 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_core::testing::Cluster;
 use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, Proxy, all_answer, eventually, plain_config};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, all_answer, eventually, plain_config};
 use tokio::time::timeout;
-
-/// Longer than any test, so that a missing key was deleted and did not expire.
-const TTL: Duration = Duration::from_secs(600);
 
 fn settings<S: AsRef<str>>(urls: &[S]) -> ConfigBuilder {
     plain_config(urls.iter().map(AsRef::as_ref))
@@ -62,7 +59,7 @@ async fn a_server_that_copied_and_extended_a_lock_keeps_no_key() {
     eventually(HANG, "a copy of the key", async || fleet[2].get("copied").await.is_some()).await;
     fleet[2].promote().await;
     all_answer(&redlock).await;
-    guard.extend(TTL).await.unwrap();
+    guard.extend(LONG_TTL).await.unwrap();
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
 }
@@ -146,7 +143,9 @@ async fn many_contended_acquisitions_dropped_in_the_middle_leave_no_key() {
     let cluster = Cluster::new(3);
     cluster.servers().for_each(|server| server.delay(Duration::from_millis(1)));
     let process = || {
-        cluster.redlock_with(|config| config.safety(Safety::Plain).ttl(TTL).max_ttl(TTL)).unwrap()
+        cluster
+            .redlock_with(|config| config.safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL))
+            .unwrap()
     };
     let dropped = drop_at_random_times(process(), process()).await;
     assert!((100..1_600).contains(&dropped), "{dropped} of 1600 were dropped in the middle");
@@ -158,7 +157,7 @@ async fn an_acquisition_on_a_minority_leaves_no_key() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
     for server in [0, 1] {
-        fleet[server].set_foreign("k", "another program", TTL).await;
+        fleet[server].set_foreign("k", "another program", LONG_TTL).await;
     }
     let error = redlock.lock("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Contended);
@@ -287,8 +286,8 @@ async fn close_does_not_wait_for_a_server_that_never_had_the_lock() {
     fleet.kill(1);
     let redlock = redlock(&fleet.urls());
     let guard = redlock.lock("k").wait(HANG).await.unwrap();
-    guard.extend(TTL).await.unwrap();
-    guard.extend(TTL).await.unwrap();
+    guard.extend(LONG_TTL).await.unwrap();
+    guard.extend(LONG_TTL).await.unwrap();
     guard.release().await;
     let closed = timeout(HANG, redlock.close(Duration::MAX)).await.expect("it ends");
     assert_eq!(closed.unreleased, 0);

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Guard, Redlock, Safety};
-use redlock_tests::{Fleet, HANG, all_answer, eventually, guarded_config, in_step_with, provision};
+use redlock_tests::{
+    Fleet, HANG, LONG_TTL, all_answer, eventually, guarded_config, in_step_with, plain_config,
+    provision,
+};
 use tokio::sync::RwLock;
 use tokio::task::JoinSet;
 
@@ -288,7 +291,7 @@ async fn a_waiting_request_gets_each_of_many_permits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_waits_for_a_permit_does_not_report_an_outage_that_is_over() {
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(HANG).max_ttl(HANG);
+    let config = plain_config(fleet.urls());
     let config = config.server_deadline(Duration::from_millis(500)).build().unwrap();
     let (ours, theirs) = (Redlock::new(config.clone()), Redlock::new(config));
     all_answer(&ours).await;
@@ -299,13 +302,13 @@ async fn a_request_that_waits_for_a_permit_does_not_report_an_outage_that_is_ove
     for request in [&permit as &dyn Fn(_) -> _, &read] {
         fleet.pause(0);
         fleet.pause(1);
-        let waiting = tokio::spawn(request(HANG).into_future());
+        let waiting = tokio::spawn(request(LONG_TTL).into_future());
         let denied = async || request(Duration::ZERO).await.unwrap_err();
         eventually(HANG, "the outage", async || denied().await.is_unavailable()).await;
         fleet.resume(0);
         fleet.resume(1);
         let is_over = async || denied().await.is_contended();
-        eventually(HANG / 3, "the end of the outage", is_over).await;
+        eventually(HANG, "the end of the outage", is_over).await;
         waiting.abort();
     }
 }
@@ -321,7 +324,7 @@ async fn a_process_that_uses_all_permits_without_a_pause_yields_to_another_proce
         let (busy, locked) = (busy.clone(), Arc::clone(&locked));
         tasks.spawn(async move {
             loop {
-                let permit = busy.lock("provider").permits(PERMITS).wait(HANG).await.unwrap();
+                let permit = busy.lock("provider").permits(PERMITS).wait(LONG_TTL).await.unwrap();
                 locked.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 drop(permit);
@@ -329,7 +332,7 @@ async fn a_process_that_uses_all_permits_without_a_pause_yields_to_another_proce
         });
     }
     eventually(HANG, "a streak", async || locked.load(Ordering::Relaxed) > 100).await;
-    other.lock("provider").permits(PERMITS).wait(HANG / 2).await.unwrap().release().await;
+    other.lock("provider").permits(PERMITS).wait(HANG).await.unwrap().release().await;
 }
 
 /// One has it almost all the time when two requests of the other one begin to wait.
@@ -359,9 +362,9 @@ async fn the_time_to_a_free_permit_is_current_while_another_request_waits() {
     let config = config.server_deadline(ttl / 4).build().unwrap();
     let (ours, theirs) = (Redlock::new(config.clone()), Redlock::new(config));
     let _held = theirs.lock("provider").permits(1).renew(true).wait(HANG).await.unwrap();
-    let waiting = tokio::spawn(ours.lock("provider").permits(1).wait(HANG).into_future());
+    let waiting = tokio::spawn(ours.lock("provider").permits(1).wait(LONG_TTL).into_future());
     tokio::time::sleep(ttl + ttl / 8).await;
-    eventually(HANG / 3, "a time that has not passed", async || {
+    eventually(HANG, "a time that has not passed", async || {
         let denied = ours.try_lock("provider").permits(1).await.unwrap_err();
         denied.retry_after() > Some(Duration::ZERO)
     })

@@ -111,7 +111,7 @@ async fn permits_health_and_closing_work_over_a_pool() {
     let held = [permit().await.unwrap(), permit().await.unwrap()];
     assert!(permit().await.unwrap_err().is_contended());
     assert!(redlock.health().await.unwrap()[0].has_majority());
-    assert_eq!(redlock.close(Duration::from_secs(20)).await.unreleased, 0);
+    assert_eq!(redlock.close(HANG).await.unreleased, 0);
     assert!(held.iter().all(|guard| guard.is_lost()));
     assert_eq!(server.keys().await, Vec::<String>::new());
 }

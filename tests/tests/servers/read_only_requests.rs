@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redis::cmd;
 use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::{Fleet, RedisServer, provision};
+use redlock_tests::{Fleet, LONG_TTL, RedisServer, provision};
 
 /// Possible values of other programs: an empty one, as from `SET key ""` in a shell script, and invalid
 /// tokens.
@@ -13,7 +13,8 @@ const VALUES: [&str; 3] = ["", "1", ":"];
 
 fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
     let config = Config::servers(fleet.urls())
-        .ttl(Duration::from_secs(30))
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))
         .safety(safety);
     Redlock::new(config.build().unwrap())

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, HANG, all_answer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, all_answer, eventually, provision};
 use tokio::task::JoinSet;
 
 const READERS: u32 = 6;
@@ -14,7 +14,8 @@ const READERS: u32 = 6;
 async fn process(fleet: &Fleet) -> Redlock {
     // A busy machine needs a long deadline.
     let config = Config::servers(fleet.urls())
-        .ttl(Duration::from_secs(30))
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(10))
         .max_readers(READERS);
     let redlock = Redlock::new(config.build().unwrap());

@@ -7,17 +7,14 @@ use std::time::Duration;
 use redis::cmd;
 use redlock_core::{Config, Guard, Redlock, Released, Safety};
 use redlock_tests::{
-    FakeServer, Fleet, HANG, RedisServer, Reply, all_answer, eventually, provision,
+    FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply, all_answer, eventually, provision,
 };
-
-/// Longer than any test, so that a missing key was deleted and did not expire.
-const TTL: Duration = Duration::from_secs(600);
 
 async fn connected<S: AsRef<str>>(urls: &[S], safety: Safety) -> Redlock {
     let config = Config::servers(urls.iter().map(AsRef::as_ref))
         .safety(safety)
-        .ttl(TTL)
-        .max_ttl(TTL)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(4))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20));
     let redlock = Redlock::new(config.build().unwrap());

@@ -337,10 +337,12 @@ async fn close_and_drop_end_all_key_notifications() {
     eventually(HANG, "both to watch", async || watching(&fleet).await == 2).await;
     closed.close(HANG).await;
     assert_eq!(one.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
-    eventually(HANG, "one to be gone", async || watching(&fleet).await == 1).await;
+    // This deadline is the claim: after a minute, an idle watcher would end by itself.
+    let before_idle = Duration::from_secs(50);
+    eventually(before_idle, "one to be gone", async || watching(&fleet).await == 1).await;
     other.abort();
     drop(dropped);
-    eventually(HANG, "all to be gone", async || watching(&fleet).await == 0).await;
+    eventually(before_idle, "all to be gone", async || watching(&fleet).await == 0).await;
 }
 
 #[tokio::test]

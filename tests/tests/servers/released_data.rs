@@ -4,10 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use redlock_core::{Config, Key, Redlock, Released, Token};
-use redlock_tests::{RedisServer, eventually};
-
-/// Longer than the quarantine after the restart.
-const PATIENCE: Duration = Duration::from_secs(90);
+use redlock_tests::{HANG, RedisServer, eventually};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/released-0.2.0");
 
@@ -50,7 +47,7 @@ async fn finds_all_locks(name: &str, fleet: &str, files: &[&str]) {
     let left = read(name);
     let largest = left.iter().map(|lock| lock.fencing_token).max().unwrap();
 
-    let next = eventually(PATIENCE, "a lock", async || redlock.try_lock("counted").await).await;
+    let next = eventually(HANG, "a lock", async || redlock.try_lock("counted").await).await;
     assert!(next.fencing_token().unwrap().get() > largest);
     next.release().await;
     for (key, label) in [

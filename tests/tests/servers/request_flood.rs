@@ -4,10 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use redlock_core::{Config, ErrorKind, Redlock, Released};
-use redlock_tests::{Fleet, HANG, own_process, provision};
-
-/// Longer than the flood.
-const TTL: Duration = Duration::from_secs(600);
+use redlock_tests::{Fleet, HANG, LONG_TTL, own_process, provision};
 
 /// The resident memory of this process in mebibytes.
 fn resident() -> u64 {
@@ -23,12 +20,12 @@ async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers(
     const WAITERS: usize = 1024;
     const FLOOD: usize = 50_000;
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).ttl(TTL).max_ttl(TTL);
+    let config = Config::servers(fleet.urls()).ttl(LONG_TTL).max_ttl(LONG_TTL);
     let redlock = Redlock::new(config.server_deadline(Duration::from_secs(15)).build().unwrap());
     provision(&redlock).await;
     let held = redlock.lock("order").await.unwrap();
     let mut waiters: Vec<_> =
-        (0..WAITERS).map(|_| redlock.lock("order").wait(HANG).into_future()).collect();
+        (0..WAITERS).map(|_| redlock.lock("order").wait(LONG_TTL).into_future()).collect();
     for waiter in &mut waiters {
         assert!(waiter.now_or_never().is_none(), "it waits");
     }

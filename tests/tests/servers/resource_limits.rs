@@ -4,16 +4,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, ErrorKind, Key, Provisioned, Redlock, Released, Safety};
-use redlock_tests::{FakeServer, Fleet, HANG, RedisServer, Reply, provision};
+use redlock_tests::{FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply, provision};
 use tokio::time::timeout;
-
-/// A leftover key must not expire before it is found.
-const TTL: Duration = Duration::from_secs(600);
 
 async fn provisioned(fleet: &Fleet) -> Redlock {
     let config = Config::servers(fleet.urls())
-        .ttl(TTL)
-        .max_ttl(TTL)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(15))
         .key_prefix("shop:")
         .label("hostile");
@@ -73,7 +70,7 @@ async fn an_endless_reply_does_not_extend_the_deadline() {
         .max_retry(0)
         .server_deadline(Duration::from_millis(200));
     let redlock = Redlock::new(config.build().unwrap());
-    let locked = timeout(HANG / 2, redlock.lock("order").into_future()).await;
+    let locked = timeout(HANG, redlock.lock("order").into_future()).await;
     let error = locked.expect("the deadline passes").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use redlock_core::{
     Config, ConfigBuilder, ErrorKind, Group, Redlock, Released, RingScheme, Safety,
 };
-use redlock_tests::{Fleet, HANG, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 
 const NAMES: [&str; 3] = ["eu", "us", "ap"];
 const SCHEMES: [RingScheme; 2] = [RingScheme::Xxh3, RingScheme::Ketama];
@@ -21,8 +21,8 @@ fn groups(fleet: &Fleet) -> Vec<Group> {
 fn settings(groups: Vec<Group>) -> ConfigBuilder {
     Config::cluster(groups)
         .safety(Safety::Plain)
-        .ttl(10 * HANG)
-        .max_ttl(10 * HANG)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(5))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20))
         .label("ring")

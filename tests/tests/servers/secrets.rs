@@ -58,7 +58,7 @@ fn settings(servers: Vec<Server>) -> ConfigBuilder {
     Config::servers(servers)
         .ttl(HANG)
         .max_ttl(HANG)
-        .server_deadline(HANG / 20)
+        .server_deadline(Duration::from_secs(3))
         .reconnection_interval(often, often)
 }
 
@@ -130,7 +130,7 @@ async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
     .await;
     output.error(held.extend(HANG).await);
     output.value(&(held, &redlock));
-    output.value(&redlock.close(HANG / 20).await);
+    output.value(&redlock.close(Duration::from_secs(3)).await);
     output.error(redlock.lock(KEY).await);
 
     // The recording works: it contains the expected events.

@@ -8,11 +8,10 @@ use parking_lot::Mutex;
 use redlock_core::{
     Config, ConfigBuilder, Credentials, Guard, KeyReader, Provisioned, Redlock, Released, Server,
 };
-use redlock_tests::{History, Proxy, Sentinels, Stamp, all_answer, check, eventually, provision};
+use redlock_tests::{
+    HANG, History, Proxy, Sentinels, Stamp, all_answer, check, eventually, provision,
+};
 use tokio::time::{Instant, sleep};
-
-/// Long enough for a slow machine.
-const HANG: Duration = Duration::from_secs(60);
 
 const SECOND: Duration = Duration::from_secs(1);
 

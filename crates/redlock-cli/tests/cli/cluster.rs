@@ -32,7 +32,7 @@ async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
     let is_warned = matches!(&*warnings, [one] if one.contains("Shards without a replica: 3."));
     assert!(doctor.contains("shards 3") && is_warned, "{doctor}");
 
-    let mut job = redlock(&url, &["run", "--wait", "30s", "job", "--", "sh", "-c", "echo on; cat"]);
+    let mut job = redlock(&url, &["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo on; cat"]);
     job.env("REDLOCK_LABEL", "web-1").stdin(Stdio::piped());
     let mut job = Running::start(job);
     assert_eq!(job.line().await, "on");
@@ -76,7 +76,7 @@ async fn keys_move_from_one_cluster_to_a_ring_of_two() {
     assert_eq!(doctor.matches("Warning: The cluster has one shard").count(), 1, "{doctor}");
     assert_eq!(succeeds(|| redlock(&ring, &["ring", "order:44"])).await.stdout, "order:44: us\n");
 
-    let job = ["run", "--wait", "60s", "order:44", "--", "true"];
+    let job = ["run", "--wait", WAIT, "order:44", "--", "true"];
     succeeds(|| with(&ring, "1", &old, &job)).await;
     succeeds(|| with(&ring, "1", &old, &["finish-resharding"])).await;
     succeeds(|| with(&ring, "1", "", &job)).await;

@@ -5,11 +5,11 @@ use std::mem::replace;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-use super::{Ended, HANG, Running, answered, ended, redlock};
+use super::{Ended, Running, answered, ended, redlock};
 
 fn ran() -> Ended {
     Ended { code: Some(0), stdout: "ran\n".into(), stderr: String::new() }
@@ -19,7 +19,7 @@ fn ran() -> Ended {
 async fn a_locked_key_ends_with_75_and_the_name_of_the_holder() {
     let fleet = Fleet::start(3).await;
     let script = "echo locked; read -r _; exit 3";
-    let mut command = redlock(&fleet, &["run", "--wait", "60s", "job", "--", "sh", "-c", script]);
+    let mut command = redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]);
     command.stdin(Stdio::piped());
     let mut holder = Running::start(command);
     assert_eq!(holder.line().await, "locked");
@@ -32,10 +32,10 @@ async fn a_locked_key_ends_with_75_and_the_name_of_the_holder() {
     let quiet = ["run", "--quiet", "job", "--", "echo", "ran"];
     let quiet = answered(|| redlock(&fleet, &quiet)).await;
     assert_eq!(quiet, Ended { code: Some(75), stdout: String::new(), stderr: String::new() });
-    let other = ["run", "--wait", "60s", "other", "--", "echo", "ran"];
+    let other = ["run", "--wait", WAIT, "other", "--", "echo", "ran"];
     assert_eq!(ended(redlock(&fleet, &other)).await, ran());
 
-    let waiting = redlock(&fleet, &["run", "--wait", "60s", "job", "--", "echo", "ran"]);
+    let waiting = redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "echo", "ran"]);
     let waiting = tokio::spawn(ended(waiting));
     drop(holder.child.stdin.take());
     assert_eq!(holder.ended().await.code, Some(3));
@@ -50,7 +50,7 @@ async fn commands_that_wait_for_one_key_run_one_after_the_other() {
     let script = format!("echo begin >>{0}; sleep 0.1; echo end >>{0}", log.display());
     let mut runs = JoinSet::new();
     for _ in 0..5 {
-        let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", &script];
+        let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", &script];
         runs.spawn(ended(redlock(&fleet, &arguments)));
     }
     for run in runs.join_all().await {
@@ -74,7 +74,7 @@ async fn a_job_with_min_hold_runs_once_although_three_machines_start_it() {
 #[tokio::test]
 async fn the_lock_is_renewed_while_the_command_runs() {
     let fleet = Fleet::start(3).await;
-    let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", "echo $$; sleep 120"];
+    let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo $$; sleep 900"];
     let mut running = Running::start(redlock(&fleet, &arguments));
     assert!(!running.line().await.is_empty());
     let mut left = fleet[0].pttl("job").await;

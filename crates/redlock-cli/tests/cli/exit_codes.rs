@@ -7,18 +7,16 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::Duration;
 
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tokio::process::Command;
 
-use super::{
-    HANG, SECRET, answered, ended, eventually_released, redlock, started_by, with_servers,
-};
+use super::{SECRET, answered, ended, eventually_released, redlock, started_by, with_servers};
 
 #[tokio::test]
 async fn the_exit_code_is_the_status_of_the_command() {
     let fleet = Fleet::start(3).await;
     for (script, code) in [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 137)] {
-        let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", script];
+        let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", script];
         let run = ended(redlock(&fleet, &arguments)).await;
         assert_eq!(run.code, Some(code), "{script}: {run:?}");
         eventually_released(&fleet).await;
@@ -116,7 +114,7 @@ async fn options_replace_the_variables_of_the_services() {
         assert_eq!(run.code, Some(0), "{run:?}");
         fleet[0].keys().await
     };
-    let run = ["run", "--wait", "60s", "--min-hold", "60s", "job", "--", "true"];
+    let run = ["run", "--wait", WAIT, "--min-hold", "60s", "job", "--", "true"];
     assert_eq!(key(&run).await, ["app:job"]);
     assert_eq!(key(&[&["--key-prefix", ""], &run[..]].concat()).await, ["app:job", "job"]);
     let mut misspelled = redlock(&fleet, &["doctor"]);
@@ -147,7 +145,7 @@ async fn the_command_has_the_key_the_fencing_token_the_slot_and_the_input() {
     let mut tokens = Vec::new();
     for _ in 0..2 {
         let script = "echo \"$REDLOCK_KEY,$REDLOCK_SLOT,$REDLOCK_FENCING_TOKEN\"";
-        let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", script];
+        let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", script];
         let mut command = with_servers(&fleet, &arguments);
         command.env("REDLOCK_SLOT", "of an outer command");
         let run = ended(command).await;
@@ -157,7 +155,7 @@ async fn the_command_has_the_key_the_fencing_token_the_slot_and_the_input() {
     assert!(tokens[0] < tokens[1], "{tokens:?}");
 
     let script = "echo $REDLOCK_SLOT; cat";
-    let arguments = ["run", "--wait", "60s", "--permits", "1", "job", "--", "sh", "-c", script];
+    let arguments = ["run", "--wait", WAIT, "--permits", "1", "job", "--", "sh", "-c", script];
     let mut command = with_servers(&fleet, &arguments);
     command.stdin(Stdio::from(File::open("Cargo.toml").unwrap()));
     let run = ended(command).await;
@@ -168,8 +166,7 @@ async fn the_command_has_the_key_the_fencing_token_the_slot_and_the_input() {
 async fn the_exit_code_is_kept_if_the_caller_ignores_the_end_of_children() {
     let fleet = Fleet::start(3).await;
     let starter = ["env", "--ignore-signal=CHLD"];
-    let arguments =
-        ["--safety", "plain", "run", "--wait", "60s", "job", "--", "sh", "-c", "exit 3"];
+    let arguments = ["--safety", "plain", "run", "--wait", WAIT, "job", "--", "sh", "-c", "exit 3"];
     let run = ended(started_by(&starter, &fleet, &arguments)).await;
     assert_eq!((run.code, run.stderr.as_str()), (Some(3), ""), "{run:?}");
 }
@@ -178,7 +175,7 @@ async fn the_exit_code_is_kept_if_the_caller_ignores_the_end_of_children() {
 async fn a_command_that_does_not_start_leaves_no_lock_although_min_hold_is_set() {
     let fleet = Fleet::start(3).await;
     let run = async |permits: &[&str], program: &str| {
-        let options = ["run", "--wait", "60s", "--min-hold", "60s"];
+        let options = ["run", "--wait", WAIT, "--min-hold", "60s"];
         let arguments = [&options[..], permits, &["job", "--", program]].concat();
         ended(redlock(&fleet, &arguments)).await
     };
@@ -208,7 +205,7 @@ async fn a_script_without_an_interpreter_line_runs_in_a_shell_as_under_cron() {
     fs::write(&script, "echo \"$REDLOCK_KEY $*\"; exit 7\n").unwrap();
     fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
     for program in ["script", script.to_str().unwrap()] {
-        let arguments = ["run", "--wait", "60s", "job", "--", program, "a b", "c"];
+        let arguments = ["run", "--wait", WAIT, "job", "--", program, "a b", "c"];
         let mut run = redlock(&fleet, &arguments);
         run.env("PATH", format!("{}:/usr/bin:/bin", folder.path().display()));
         let run = ended(run).await;

@@ -1,13 +1,15 @@
 //! The commands about several keys: `ls`, `watch` and `ring`.
 
+use std::time::Duration;
+
 use std::fs;
 
 use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::{Fleet, RedisServer, all_answer, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{DEADLINE, Ended, HANG, Running, SECRET, answered, ended, redlock, with_servers};
+use super::{DEADLINE, Ended, Running, SECRET, answered, ended, redlock, with_servers};
 
 /// Locks that other processes hold.
 async fn holder(fleet: &Fleet) -> Redlock {
@@ -34,7 +36,7 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let empty = list(&fleet, &[]).await.stdout;
     assert_eq!(empty, "no key is locked (key prefix \"app:\")\n");
     let redlock = holder(&fleet).await;
-    let locks = redlock.lock_all(["job", "order:1", "order:2"]).ttl(2 * HANG).wait(HANG);
+    let locks = redlock.lock_all(["job", "order:1", "order:2"]).ttl(LONG_TTL).wait(HANG);
     let locks = locks.await.unwrap();
     eventually(HANG, "all votes", async || fleet.total_keys().await == 9).await;
     let token = fleet[0].get("app:job").await.unwrap();
@@ -53,7 +55,11 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     assert_eq!(keys(&listed), ["job", "order:1", "order:2"], "{listed:?}");
     assert_eq!(locks_in_json["complete"], true);
     assert_eq!(locks_in_json["locks"][0]["holder"], "web-1");
-    assert!(locks_in_json["locks"][0]["free_in_ms"].as_u64().is_some_and(|left| left <= 120_000));
+    assert!(
+        locks_in_json["locks"][0]["free_in_ms"]
+            .as_u64()
+            .is_some_and(|left| Duration::from_millis(left) <= LONG_TTL)
+    );
 
     assert_eq!(keys(&list(&fleet, &["--json", "order:*"]).await), ["order:1", "order:2"]);
     let some = list(&fleet, &["--json", "--limit", "1"]).await;
@@ -75,14 +81,14 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
 async fn ls_lists_the_locks_of_all_groups() {
     let fleets = [Fleet::start(1).await, Fleet::start(1).await];
     let holders = [holder(&fleets[0]).await, holder(&fleets[1]).await];
-    let _eu = holders[0].lock("job").ttl(HANG / 2).wait(HANG).await.unwrap();
-    let _us = holders[1].lock("report").ttl(HANG / 2).wait(HANG).await.unwrap();
+    let _eu = holders[0].lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
+    let _us = holders[1].lock("report").ttl(LONG_TTL).wait(HANG).await.unwrap();
     let servers = format!("eu = {} ; us={}", fleets[0][0].url(), fleets[1][0].url());
     let listed = list(&fleets[0], &["--json", "--servers", &servers]).await;
     assert_eq!(keys(&listed), ["job", "report"], "{listed:?}");
 
     // During a resharding a moved key is locked on both groups, and an old process uses only the retired one.
-    let _moved = holders[0].lock("report").ttl(HANG / 2).wait(HANG).await.unwrap();
+    let _moved = holders[0].lock("report").ttl(LONG_TTL).wait(HANG).await.unwrap();
     let servers = format!("us={}", fleets[1][0].url());
     let arguments = ["ls", "--json", "--key-prefix", "app:", "--epoch", "1", "--servers", &servers];
     let mut resharding = with_servers(&fleets[0], &arguments);
@@ -100,7 +106,7 @@ async fn ls_names_a_missing_right() {
         let fleet =
             Fleet::start_with(1, RedisServer::options().acl(&format!("{rights}{right}"))).await;
         let holder = holder(&fleet).await;
-        let guard = holder.lock("job").ttl(HANG / 2).wait(HANG).await.unwrap();
+        let guard = holder.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
         let servers = format!("redis://locker:{SECRET}@127.0.0.1:{}", fleet[0].port());
         let refused = list(&fleet, &["--servers", &servers]).await;
         assert_eq!(refused.code, Some(69), "{refused:?}");
@@ -115,7 +121,7 @@ async fn control_characters_in_keys_do_not_reach_the_terminal() {
     let service = holder(&fleet).await;
     let key = "job\n\u{1b}[31m\u{9b}1m\u{202e}";
     let shown = "job\\u000a\\u001b[31m\\u009b1m\\u202e";
-    let guard = service.lock(key).ttl(2 * HANG).wait(HANG).await.unwrap();
+    let guard = service.lock(key).ttl(LONG_TTL).wait(HANG).await.unwrap();
     for arguments in [
         &["ls"][..],
         &["ls", "--json"],
@@ -147,7 +153,7 @@ async fn watch_prints_a_line_for_each_change_until_it_is_interrupted() {
     let mut watch =
         Running::start(redlock(&fleet, &["watch", "--key-prefix", "app:", "job", "other"]));
     assert_eq!([watch.line().await, watch.line().await], ["job is free", "other is free"]);
-    let guard = service.lock("job").ttl(HANG / 2).wait(HANG).await.unwrap();
+    let guard = service.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     assert_eq!(watch.line().await, "job is locked by web-1");
     fleet.reset_stats().await;
     // Each refresh sends at most three commands for a key to a server, and one for each of the 1033 slots of a free key.
@@ -170,7 +176,7 @@ async fn watch_prints_a_line_for_each_change_until_it_is_interrupted() {
 async fn held_permits_and_readers_are_not_reported_as_free() {
     let fleet = Fleet::start(3).await;
     let service = holder(&fleet).await;
-    let lock = || service.lock("pool").ttl(2 * HANG).wait(HANG);
+    let lock = || service.lock("pool").ttl(LONG_TTL).wait(HANG);
     let _permits = [lock().permits(2).await.unwrap(), lock().permits(2).await.unwrap()];
     let reader = lock().read().await.unwrap();
     let redlock =

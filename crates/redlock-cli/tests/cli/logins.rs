@@ -1,10 +1,10 @@
 //! `ls` and `release --force` read keys with the login, the certificates and the rights of services.
 
 use redlock_core::{Config, Guard, Redlock, Safety};
-use redlock_tests::{FakeServer, Fleet, RedisServer, Reply};
+use redlock_tests::{FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply};
 use tokio::process::Command;
 
-use super::{DEADLINE, HANG, SECRET, answered, ended, redlock};
+use super::{DEADLINE, SECRET, answered, ended, redlock};
 
 const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
 
@@ -13,7 +13,7 @@ const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
 async fn lock(url: &str) -> (Redlock, Guard) {
     let config = Config::servers([url]).safety(Safety::Plain).key_prefix("app:").label("web-1");
     let redlock = Redlock::new(config.server_deadline(DEADLINE).build().unwrap());
-    let guard = redlock.lock("job").ttl(2 * HANG).wait(HANG).await.unwrap();
+    let guard = redlock.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     (redlock, guard)
 }
 

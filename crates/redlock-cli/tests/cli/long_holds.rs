@@ -45,7 +45,7 @@ async fn a_quiet_job_reports_a_hold_that_its_own_line_cannot_have_left() {
 #[tokio::test]
 async fn a_quiet_job_does_not_report_the_long_ttl_of_a_run_of_its_own_line() {
     let fleet = Fleet::start(1).await;
-    let line = job("--min-hold 5s --ttl 1h", "report", "echo ready; exec sleep 120");
+    let line = job("--min-hold 5s --ttl 1h", "report", "echo ready; exec sleep 900");
     let mut running = Running::start(redlock(&fleet, &line));
     assert_eq!(running.line().await, "ready");
     assert_eq!(answered(|| redlock(&fleet, &line)).await, silent());
@@ -64,7 +64,7 @@ async fn the_failure_of_a_released_hold_is_forgotten_while_the_next_run_works() 
     answered(|| redlock(&fleet, &job("--min-hold 5m --permits 2", "report", "true"))).await;
     assert!(fleet[0].get("report#failed").await.is_some());
 
-    let line = job("--min-hold 2s", "report", "echo ready; exec sleep 120");
+    let line = job("--min-hold 2s", "report", "echo ready; exec sleep 900");
     let mut running = Running::start(redlock(&fleet, &line));
     assert_eq!(running.line().await, "ready");
     eventually(HANG, "the end of the note", async || fleet[0].get("report#failed").await.is_none())

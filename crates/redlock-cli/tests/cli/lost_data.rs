@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Guard, Redlock};
-use redlock_tests::{Fleet, HANG, RedisServer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, provision};
 use tokio::process::Command;
 
 use super::{DEADLINE, Ended, Running, answered, ended, with_servers};
@@ -51,7 +51,7 @@ impl Loss {
 
 #[tokio::test]
 async fn provision_waits_for_the_next_renewal_and_refuses() {
-    let loss = Loss::of_lock(USERS, Duration::from_secs(30), 10 * HANG).await;
+    let loss = Loss::of_lock(USERS, Duration::from_secs(30), LONG_TTL).await;
     let refused = loss.answer(&["provision"]).await;
     assert!(
         refused.code == Some(75) && refused.stderr.contains("app:job is locked"),
@@ -74,7 +74,7 @@ async fn provision_skips_no_quarantine_of_a_service_if_it_may_not_look_for_locks
 
 #[tokio::test]
 async fn a_key_that_may_be_forgotten_is_not_called_free_without_a_warning() {
-    let loss = Loss::of_lock(USERS, 10 * HANG, 10 * HANG).await;
+    let loss = Loss::of_lock(USERS, LONG_TTL, LONG_TTL).await;
     for command in [&["inspect", "job"][..], &["ls"], &["release", "job", "--force", "--yes"]] {
         eventually(HANG, "the warning", async || {
             let told = ended(loss.redlock(command)).await;
@@ -95,7 +95,7 @@ async fn a_key_that_may_be_forgotten_is_not_called_free_without_a_warning() {
 #[tokio::test]
 async fn provision_takes_no_value_of_a_cache_for_a_lock() {
     let fleet = Fleet::start(1).await;
-    fleet[0].set_foreign("etag:home", "md5:d41d8cd98f00b204e9800998ecf8427e", 10 * HANG).await;
+    fleet[0].set_foreign("etag:home", "md5:d41d8cd98f00b204e9800998ecf8427e", LONG_TTL).await;
     let answer = answered(|| with_servers(&fleet, &["provision", "--json"])).await;
     assert!(answer.code == Some(0) && answer.json()["provisioned"] == true, "{answer:?}");
 }
@@ -103,7 +103,7 @@ async fn provision_takes_no_value_of_a_cache_for_a_lock() {
 #[tokio::test]
 async fn provision_opens_new_servers_beside_a_service_that_waits_for_them() {
     let fleet = Fleet::start(1).await;
-    let config = Config::servers(fleet.urls()).max_ttl(10 * HANG).server_deadline(DEADLINE);
+    let config = Config::servers(fleet.urls()).max_ttl(LONG_TTL).server_deadline(DEADLINE);
     let service = Redlock::new(config.build().unwrap());
     eventually(HANG, "the service's record", async || {
         let _quarantined = service.ready().await;

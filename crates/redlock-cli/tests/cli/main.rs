@@ -32,7 +32,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-/// Longer than a release takes on a busy machine, and shorter than a lock that is not released.
+/// [`HANG`] as the value of `--wait`.
+const WAIT: &str = "5m";
+
+/// This deadline is a claim: a lock that is not released would last longer.
 const RELEASED: Duration = Duration::from_secs(5);
 
 /// The server deadline of locks that a test holds itself. `redlock` has the same.

@@ -1,7 +1,7 @@
 //! The commands on a server that is full, or nearly so.
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, HANG, RedisServer, eventually, keep_entries, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, keep_entries, provision};
 
 use super::{DEADLINE, Running, answered, ended, with_servers};
 
@@ -25,7 +25,7 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
     let (entry, mut entries) = ("x".repeat(1 << 18), 0);
     while server.used_memory().await < 28 << 20 {
         entries += 1;
-        server.set_foreign(&format!("cache:{entries}"), &entry, 10 * HANG).await;
+        server.set_foreign(&format!("cache:{entries}"), &entry, LONG_TTL).await;
     }
     doctor(0, "Warning: Its memory is ").await;
     let json = answered(|| with_servers(&fleet, &["doctor", "--json"])).await.json();

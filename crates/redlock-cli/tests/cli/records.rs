@@ -78,7 +78,7 @@ async fn records(fleet: &Fleet, store: &str, arguments: &[&str], input: impl AsR
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     // The program may end without reading.
     let _written = child.stdin.take().unwrap().write_all(input.as_ref()).await;
-    let output = timeout(3 * HANG, child.wait_with_output()).await.unwrap().unwrap();
+    let output = timeout(HANG, child.wait_with_output()).await.unwrap().unwrap();
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     assert!(!stdout.contains(SECRET) && !stderr.contains(SECRET), "{stdout}{stderr}");

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Redlock, Released, Safety};
-use redlock_tests::{Fleet, Proxy, RedisServer, all_answer, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use super::{
-    DEADLINE, HANG, Running, SECRET, answered, ended, eventually_released, in_terminal, redlock,
+    DEADLINE, Running, SECRET, answered, ended, eventually_released, in_terminal, redlock,
     with_servers,
 };
 
@@ -43,10 +43,13 @@ async fn inspect_shows_the_holder_and_the_answer_of_each_server() {
     assert_eq!(free["locked"], false);
     assert_eq!(free["servers"][2]["answer"], "not held");
 
-    let guard = holder(&fleet).await.lock("job").ttl(HANG / 2).wait(HANG).await.unwrap();
+    let guard = holder(&fleet).await.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     let locked = inspect(&["--json"]).await.json();
     assert_eq!((&locked["locked"], &locked["holder"]), (&json!(true), &json!("web-1")));
-    assert!(locked["free_in_ms"].as_u64().is_some_and(|millis| millis <= 30_000), "{locked}");
+    assert!(
+        locked["free_in_ms"].as_u64().is_some_and(|left| Duration::from_millis(left) <= LONG_TTL),
+        "{locked}"
+    );
     let text = inspect(&[]).await.stdout;
     assert!(text.starts_with("job is locked by web-1 for another "), "{text}");
     assert_eq!(
@@ -65,7 +68,7 @@ async fn release_takes_the_token_of_the_lock_or_force() {
         answered(|| redlock(&fleet, &[&["release", "job"], arguments].concat())).await
     };
     for force in [false, true] {
-        let guard = redlock_of_holder.lock("job").ttl(HANG / 2).wait(HANG).await.unwrap();
+        let guard = redlock_of_holder.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
         let other = release(&["--token", "of-an-earlier-lock"]).await;
         assert_eq!(other.code, Some(75), "{other:?}");
         let token = guard.into_token();
@@ -93,7 +96,7 @@ async fn release_takes_the_token_of_the_lock_or_force() {
 async fn a_release_by_force_keeps_a_lock_that_is_newer_than_its_question() {
     let fleet = fleet().await;
     let holders = holder(&fleet).await;
-    let first = holders.lock("job").ttl(HANG / 2).wait(HANG).await.unwrap();
+    let first = holders.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     let release = "\"$PROGRAM\" --server-deadline 4s --safety plain release job --force";
     let mut release = Running::start(in_terminal(&fleet, release));
     assert!(release.line().await.starts_with("job is locked by web-1 "));
@@ -101,7 +104,7 @@ async fn a_release_by_force_keeps_a_lock_that_is_newer_than_its_question() {
     assert!(release.line().await.starts_with("Is the holder stopped?"));
 
     first.release().await;
-    let second = holders.lock("job").label("web-2").ttl(HANG / 2).wait(HANG).await.unwrap();
+    let second = holders.lock("job").label("web-2").ttl(LONG_TTL).wait(HANG).await.unwrap();
     release.child.stdin.as_mut().unwrap().write_all(b"y\n").await.unwrap();
     let refused = release.ended().await;
     assert_eq!(refused.code, Some(75), "{refused:?}");
@@ -118,7 +121,7 @@ async fn a_release_by_force_stops_the_command_of_the_holder_also_over_tls() {
         command
     };
     // On a busy machine the first TLS connections may take too long.
-    let holder = ["run", "--wait", "60s", "job", "--", "sh", "-c", "echo locked; sleep 120"];
+    let holder = ["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo locked; sleep 900"];
     let mut holder = Running::start(with_authority(&holder));
     assert_eq!(holder.line().await, "locked");
     let released = answered(|| with_authority(&["release", "job", "--force", "--yes"])).await;
@@ -153,7 +156,7 @@ async fn locks_move_from_one_server_to_three() {
         command.env("REDLOCK_PREVIOUS", old[0].url());
         command
     };
-    let job = ["run", "--wait", "60s", "job", "--", "true"];
+    let job = ["run", "--wait", WAIT, "job", "--", "true"];
     for service in [redlock(&old, "0", &job), during(&job)] {
         let ended = ended(service).await;
         assert_eq!(ended.code, Some(0), "{ended:?}");

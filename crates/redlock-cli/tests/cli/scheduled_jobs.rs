@@ -140,8 +140,8 @@ async fn a_job_that_failed_is_no_success_when_it_is_started_again() {
     assert_eq!(twice("succeeds", &[], "echo ran").await, (0, 0));
     assert_eq!(twice("fails", &[], "echo ran; exit 3").await, (3, 75));
     assert_eq!(twice("is killed", &[], "echo ran; kill -9 $$").await, (137, 75));
-    assert_eq!(twice("is stopped", &[], "echo ran; kill $PPID; exec sleep 60").await, (143, 75));
-    assert_eq!(twice("hangs", &["--max-hold", "1s"], "echo ran; exec sleep 60").await, (70, 75));
+    assert_eq!(twice("is stopped", &[], "echo ran; kill $PPID; exec sleep 900").await, (143, 75));
+    assert_eq!(twice("hangs", &["--max-hold", "1s"], "echo ran; exec sleep 900").await, (70, 75));
     assert_eq!(twice("has a permit", &["--permits", "1"], "echo ran; exit 3").await, (3, 75));
 }
 

@@ -2,15 +2,15 @@
 
 use std::fs;
 
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::{
-    HANG, RELEASED, Running, answered, ended, eventually_released, in_terminal, redlock,
-    started_by, with_servers,
+    RELEASED, Running, answered, ended, eventually_released, in_terminal, redlock, started_by,
+    with_servers,
 };
 
 /// Prints the signals that it gets, and ends at TERM. It also ends after two minutes, because a test that fails
@@ -21,7 +21,7 @@ const PRINTS_SIGNALS: &str = "trap 'echo INT' INT; trap 'echo HUP' HUP; trap 'ec
 #[tokio::test]
 async fn signals_are_passed_on_and_the_command_decides_about_its_end() {
     let fleet = Fleet::start(3).await;
-    let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", PRINTS_SIGNALS];
+    let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", PRINTS_SIGNALS];
     let mut running = Running::start(redlock(&fleet, &arguments));
     assert_eq!(running.line().await, "ready");
     for (signal, name) in [(Signal::INT, "INT"), (Signal::HUP, "HUP"), (Signal::TERM, "TERM")] {
@@ -74,7 +74,7 @@ async fn after_a_signal_the_lock_is_held_until_all_programs_of_a_script_have_end
         (&handles_term, Signal::TERM, false, 7),
         (OUTLIVED, Signal::KILL, true, 137),
     ] {
-        let command = redlock(&fleet, &["run", "--wait", "60s", "job", "--", "sh", "-c", script]);
+        let command = redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]);
         let ended = exit_code_after_the_rest_of_the_work(&fleet, command, signal, to_script).await;
         assert_eq!(ended, Some(code), "{signal:?}");
     }
@@ -95,7 +95,7 @@ async fn in_a_terminal_term_ends_the_program_of_a_script_but_no_other_child() {
     // `cat` is a child of `redlock` as well, and ends only after it.
     let job = format!("bash -c 'exec > >(cat); exec {RUN_JOB} sh -c \"$SCRIPT\"'; exit $?");
     let mut terminal = in_terminal(&fleet, &job);
-    terminal.env("SCRIPT", "sleep 120 & echo $$ $PPID; wait");
+    terminal.env("SCRIPT", "sleep 900 & echo $$ $PPID; wait");
     let mut running = Running::start(terminal);
     let ids = running.line().await;
     send(ids.split_once(' ').unwrap().1, Signal::TERM);
@@ -113,7 +113,7 @@ fn exists(pid: &str) -> bool {
 /// The options `run` and a script that starts `$WORKER` in this way, and waits for it. The worker gets the id of the script.
 fn with_worker(fleet: &Fleet, run: &[&str], starter: &str, worker: &str) -> Running {
     let script = format!("{starter} sh -c \"$WORKER\" $$ & wait");
-    let arguments = [&["run", "--wait", "60s"], run, &["--", "sh", "-c", &script]].concat();
+    let arguments = [&["run", "--wait", WAIT], run, &["--", "sh", "-c", &script]].concat();
     let mut command = redlock(fleet, &arguments);
     command.env("WORKER", worker);
     Running::start(command)
@@ -149,7 +149,7 @@ async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
 }
 
 /// Prints the ids of the script and of itself, and ignores TERM.
-const STUBBORN: &str = "trap '' TERM; echo $0 $$; exec sleep 120";
+const STUBBORN: &str = "trap '' TERM; echo $0 $$; exec sleep 900";
 
 #[tokio::test]
 async fn a_program_that_ignores_term_is_named_in_one_line_and_then_killed() {
@@ -179,9 +179,9 @@ async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
 async fn a_command_that_ends_by_itself_leaves_its_background_programs_running() {
     let fleet = Fleet::start(1).await;
     // In a session of its own, so that the signal for the command does not reach it.
-    let script = "trap 'exit 0' USR1; setsid sleep 120 >/dev/null 2>&1 & echo $!; wait";
+    let script = "trap 'exit 0' USR1; setsid sleep 900 >/dev/null 2>&1 & echo $!; wait";
     let mut running =
-        Running::start(redlock(&fleet, &["run", "--wait", "60s", "job", "--", "sh", "-c", script]));
+        Running::start(redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]));
     let daemon = running.line().await;
     let is_started =
         async || fs::read_to_string(format!("/proc/{daemon}/comm")).unwrap() == "sleep\n";
@@ -196,15 +196,15 @@ async fn a_command_that_ends_by_itself_leaves_its_background_programs_running() 
 async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term() {
     let fleet = Fleet::start(1).await;
     let script = "trap 'exit $0' HUP INT TERM; exec 2>/dev/null; \
-                  setsid sleep 120 >/dev/null & daemon=$!; \
-                  (trap '' HUP; exec sleep 120 >/dev/null) & echo $daemon $!; wait";
+                  setsid sleep 900 >/dev/null & daemon=$!; \
+                  (trap '' HUP; exec sleep 900 >/dev/null) & echo $daemon $!; wait";
     for (signal, code, is_kept) in [
         (Signal::HUP, "0", true),
         (Signal::INT, "0", true),
         (Signal::HUP, "3", false),
         (Signal::TERM, "0", false),
     ] {
-        let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", script, code];
+        let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", script, code];
         let mut running = Running::start(redlock(&fleet, &arguments));
         let ids = running.line().await;
         let (daemon, worker) = ids.split_once(' ').unwrap();
@@ -231,10 +231,10 @@ async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term(
 #[tokio::test]
 async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named() {
     let fleet = Fleet::start(1).await;
-    let script = "trap 'setsid sleep 120 >/dev/null 2>&1 & echo $!; exit 0' HUP; echo ready; \
+    let script = "trap 'setsid sleep 900 >/dev/null 2>&1 & echo $!; exit 0' HUP; echo ready; \
                   i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done 2>/dev/null";
     let mut running =
-        Running::start(redlock(&fleet, &["run", "--wait", "60s", "job", "--", "sh", "-c", script]));
+        Running::start(redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]));
     assert_eq!(running.line().await, "ready");
     running.send(Signal::HUP);
     let daemon = running.line().await;
@@ -248,7 +248,7 @@ async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named
 #[tokio::test]
 async fn a_daemon_of_a_command_that_got_no_signal_is_kept_in_silence() {
     let fleet = Fleet::start(1).await;
-    let script = "setsid sleep 120 >/dev/null 2>&1 & echo $!";
+    let script = "setsid sleep 900 >/dev/null 2>&1 & echo $!";
     let ended = answered(|| redlock(&fleet, &["run", "job", "--", "sh", "-c", script])).await;
     let daemon = ended.stdout.trim();
     assert!(exists(daemon), "{ended:?}");
@@ -263,7 +263,7 @@ async fn ctrl_c_ends_the_command_and_the_script_that_called_redlock() {
     let options = "--server-deadline 4s --safety plain run --wait 60s";
     let script = format!("bash -c '\"$PROGRAM\" {options} job -- sh -c \"$SCRIPT\"; echo next'");
     let mut terminal = in_terminal(&fleet, &script);
-    terminal.env("SCRIPT", "echo ready; exec sleep 120");
+    terminal.env("SCRIPT", "echo ready; exec sleep 900");
     let mut running = Running::start(terminal);
     assert_eq!(running.line().await, "ready");
     let mut keyboard = running.child.stdin.take().unwrap();
@@ -277,7 +277,7 @@ async fn ctrl_c_ends_the_command_and_the_script_that_called_redlock() {
 async fn a_signal_that_is_ignored_as_by_nohup_is_not_passed_on() {
     let fleet = Fleet::start(3).await;
     let starter = ["env", "--ignore-signal=HUP", "--default-signal=INT"];
-    let run = ["--safety", "plain", "run", "--wait", "60s", "job"];
+    let run = ["--safety", "plain", "run", "--wait", WAIT, "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let mut running = Running::start(started_by(&starter, &fleet, &arguments));
     assert_eq!(running.line().await, "ready");
@@ -309,10 +309,10 @@ async fn a_signal_ends_redlock_while_it_waits_for_the_key() {
 async fn a_command_whose_lock_is_lost_gets_term_and_at_the_end_of_the_lease_kill() {
     let fleet = Fleet::start(3).await;
     // The background process has the output, so `ended` also waits for its end.
-    let ignores_term = "trap '' TERM; sleep 120 & echo ready; sleep 120";
+    let ignores_term = "trap '' TERM; sleep 900 & echo ready; sleep 900";
     let mut runs = Vec::new();
     for (key, script) in [("a", PRINTS_SIGNALS), ("b", ignores_term)] {
-        let arguments = ["run", "--wait", "60s", key, "--", "sh", "-c", script];
+        let arguments = ["run", "--wait", WAIT, key, "--", "sh", "-c", script];
         let mut run = Running::start(redlock(&fleet, &arguments));
         assert_eq!(run.line().await, "ready");
         runs.push(run);
@@ -354,7 +354,7 @@ async fn a_command_runs_on_through_a_flush_and_an_empty_restart_of_the_only_serv
 #[tokio::test]
 async fn a_command_is_stopped_before_the_end_of_max_hold() {
     let fleet = Fleet::start(3).await;
-    let run = ["run", "--wait", "60s", "--max-hold", "12s", "job"];
+    let run = ["run", "--wait", WAIT, "--max-hold", "12s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let stopped = Running::start(redlock(&fleet, &arguments)).ended().await;
     assert_eq!((stopped.code, stopped.stdout.as_str()), (Some(70), "ready\nTERM\n"), "{stopped:?}");
@@ -364,7 +364,7 @@ async fn a_command_is_stopped_before_the_end_of_max_hold() {
 async fn a_command_whose_lock_is_lost_is_stopped_although_standard_error_is_full() {
     let fleet = Fleet::start(3).await;
     let starter = ["sh", "-c", "exec \"$@\" 2>/dev/full", "sh"];
-    let run = ["--safety", "plain", "run", "--wait", "60s", "--max-hold", "12s", "job"];
+    let run = ["--safety", "plain", "run", "--wait", WAIT, "--max-hold", "12s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let lost = Running::start(started_by(&starter, &fleet, &arguments)).ended().await;
     assert_eq!((lost.code, lost.stdout.as_str()), (Some(70), "ready\nTERM\n"), "{lost:?}");
@@ -374,7 +374,7 @@ async fn a_command_whose_lock_is_lost_is_stopped_although_standard_error_is_full
 async fn signals_without_a_fixed_meaning_are_passed_on() {
     let fleet = Fleet::start(3).await;
     let script = format!("trap 'echo USR1' USR1; trap 'echo USR2' USR2; {PRINTS_SIGNALS}");
-    let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", &script];
+    let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", &script];
     let mut running = Running::start(redlock(&fleet, &arguments));
     assert_eq!(running.line().await, "ready");
     for (signal, name) in [(Signal::USR1, "USR1"), (Signal::USR2, "USR2"), (Signal::TERM, "TERM")] {
@@ -388,7 +388,7 @@ async fn signals_without_a_fixed_meaning_are_passed_on() {
 async fn a_signal_ends_a_command_that_the_system_has_stopped() {
     let fleet = Fleet::start(3).await;
     // A command that reads from a terminal in the background gets TTIN instead of STOP.
-    let arguments = ["run", "--wait", "60s", "job", "--", "sh", "-c", "echo $$; kill -STOP $$"];
+    let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo $$; kill -STOP $$"];
     let mut running = Running::start(redlock(&fleet, &arguments));
     let stat = format!("/proc/{}/stat", running.line().await);
     eventually(HANG, "the command is stopped", async || {
@@ -453,7 +453,7 @@ async fn a_command_of_another_user_is_reported_when_its_lock_is_lost() {
     // Root may send signals to all users only with this capability.
     let starter = ["setpriv", "--bounding-set=-kill"];
     let script = "exec setpriv --reuid=65534 --clear-groups sleep 30 >/dev/null 2>&1";
-    let run = ["--safety", "plain", "run", "--wait", "60s", "--max-hold", "2s", "job"];
+    let run = ["--safety", "plain", "run", "--wait", WAIT, "--max-hold", "2s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", script]].concat();
     let lost = ended(started_by(&starter, &fleet, &arguments)).await;
     assert_eq!(lost.code, Some(70), "{lost:?}");

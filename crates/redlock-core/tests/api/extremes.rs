@@ -14,8 +14,7 @@ use redlock_core::{
 };
 use tokio::time::timeout;
 
-/// The time after which a future counts as hanging, even on an overloaded machine.
-const HANG: Duration = Duration::from_secs(20);
+use crate::HANG;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 

@@ -135,7 +135,7 @@ async fn a_lease_that_ran_out_stays_lost_if_its_guard_is_dropped_before_any_time
             drop(guard)
         }
         assert!(lease.is_lost());
-        let reason = timeout(Duration::from_secs(20), lease.lost()).await;
+        let reason = timeout(crate::HANG, lease.lost()).await;
         assert_eq!(reason, Ok(LostReason::Expired));
     }
 }
@@ -272,7 +272,7 @@ fn a_runtime_ends_while_its_tasks_hold_locks_with_min_hold() {
         drop(runtime);
         ended.send(()).unwrap();
     });
-    end.recv_timeout(Duration::from_secs(60)).expect("the runtime ends");
+    end.recv_timeout(crate::HANG).expect("the runtime ends");
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,3 +12,9 @@ mod long_holds;
 mod provision;
 mod slots;
 mod testing;
+
+use std::time::Duration;
+
+/// The time after which a test counts as hanging. The test kit has the same, but it would turn on
+/// private features of this crate.
+const HANG: Duration = Duration::from_secs(5 * 60);

@@ -9,15 +9,13 @@ use axum::{Json, Router};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use redlock_core::{Key, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use tower::ServiceExt;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, key};
 
 use crate::support::{Gate, problem, send, text};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Deserialize)]
 struct Order {
@@ -135,7 +133,7 @@ async fn an_aborted_upload_leaves_no_lock() {
     let request = tokio::spawn(app.oneshot(json(body)));
     upload.send(Bytes::from_static(b"{\"account\":\"7\"}")).await.unwrap();
     request.abort();
-    eventually(TIMEOUT, "the request is dropped", async || upload.is_closed()).await;
+    eventually(HANG, "the request is dropped", async || upload.is_closed()).await;
     assert!(!is_held(&redlock, "account:7").await);
     assert_eq!(gate.finished(), 0);
 }
@@ -175,7 +173,7 @@ async fn handlers_that_lock_arguments_in_opposite_orders_do_not_deadlock() {
         })
         .collect();
     for (turn, request) in requests.into_iter().enumerate() {
-        let answer = tokio::time::timeout(TIMEOUT, request).await.expect("no deadlock").unwrap();
+        let answer = tokio::time::timeout(HANG, request).await.expect("no deadlock").unwrap();
         let in_order = turn % 2 == 0;
         let expected: &[StatusCode] =
             if in_order { &[StatusCode::OK] } else { &[StatusCode::OK, StatusCode::LOCKED] };

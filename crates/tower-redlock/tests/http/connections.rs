@@ -13,7 +13,7 @@ use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -22,7 +22,6 @@ use tower_redlock::{Hold, LockScope, RedlockLayer, Rejection};
 
 use crate::support::{Gate, redlock_on};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 const PAY: &str = "POST / HTTP/1.1\r\nhost: localhost\r\ncontent-length: 0\r\n\r\n";
 
 fn locking(redlock: &Redlock) -> RedlockLayer {
@@ -52,7 +51,7 @@ async fn first_line(client: &mut TcpStream) -> String {
             assert!(read > 0, "closed after {}", answer.escape_ascii());
         }
     };
-    tokio::time::timeout(TIMEOUT, reading).await.expect("a response");
+    tokio::time::timeout(HANG, reading).await.expect("a response");
     String::from_utf8_lossy(&answer).lines().next().unwrap().to_owned()
 }
 
@@ -68,7 +67,7 @@ async fn a_half_closed_connection_counts_as_a_disconnect_by_default() {
     gate.entered().await;
     client.shutdown().await.unwrap();
     gate.dropped().await;
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,8 +109,8 @@ async fn a_disconnect_after_a_pipelined_request_does_not_cancel_the_handler() {
     other.write_all(PAY.as_bytes()).await.unwrap();
     assert_eq!(first_line(&mut other).await, "HTTP/1.1 423 Locked");
     gate.open();
-    eventually(TIMEOUT, "the handler ends", async || gate.finished() >= 1).await;
-    fleet.eventually_empty(TIMEOUT).await;
+    eventually(HANG, "the handler ends", async || gate.finished() >= 1).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 fn payment(address: SocketAddr) -> Request<Empty<Bytes>> {
@@ -151,7 +150,7 @@ async fn a_stream_reset_while_its_body_is_sent_releases_the_lock() {
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "chunk");
     assert!(is_held(&redlock).await);
     drop(body);
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
     assert!(client.is_ready(), "the connection stays open");
 }
 
@@ -175,9 +174,9 @@ async fn a_stream_reset_while_it_waits_for_the_lock_leaves_the_wait_queue() {
     gate.open();
     assert_eq!(first.await.unwrap().unwrap().status(), StatusCode::OK);
     // The next request does not wait behind twenty cancelled ones.
-    let next = tokio::time::timeout(TIMEOUT, client.send_request(payment(address))).await;
+    let next = tokio::time::timeout(HANG, client.send_request(payment(address))).await;
     assert_eq!(next.expect("the lock").unwrap().status(), StatusCode::OK);
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 /// Responds with 101, and holds another lock while it echoes the data of the connection.
@@ -219,7 +218,7 @@ async fn an_upgrade_releases_the_lock_and_the_connection_can_hold_another() {
             head.push(client.read_u8().await.unwrap());
         }
         assert!(head.starts_with(b"HTTP/1.1 101 "), "{}", head.escape_ascii());
-        eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock).await).await;
+        eventually(HANG, "the lock is free", async || !is_held(&redlock).await).await;
 
         client.write_all(b"ping").await.unwrap();
         let mut echo = [0; 4];
@@ -227,7 +226,7 @@ async fn an_upgrade_releases_the_lock_and_the_connection_can_hold_another() {
         assert_eq!(&echo, b"ping");
         assert!(redlock.inspect("connection").await.unwrap().held);
         drop(client);
-        fleet.eventually_empty(TIMEOUT).await;
+        fleet.eventually_empty(HANG).await;
     }
 }
 
@@ -246,7 +245,7 @@ async fn a_graceful_shutdown_finishes_running_requests_and_leaves_no_key() {
     client.write_all(PAY.as_bytes()).await.unwrap();
     gate.entered().await;
     stop.send(()).unwrap();
-    eventually(TIMEOUT, "new connections are refused", async || {
+    eventually(HANG, "new connections are refused", async || {
         TcpStream::connect(address).await.is_err()
     })
     .await;
@@ -254,7 +253,7 @@ async fn a_graceful_shutdown_finishes_running_requests_and_leaves_no_key() {
     gate.open();
     assert_eq!(first_line(&mut client).await, "HTTP/1.1 200 OK");
     server.await.unwrap().unwrap();
-    let closed = redlock.close(TIMEOUT).await;
+    let closed = redlock.close(HANG).await;
     assert_eq!(closed.unreleased, 0);
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }

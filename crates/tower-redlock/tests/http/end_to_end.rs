@@ -12,15 +12,13 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, Proxy, RedisServer, Sentinels, eventually, provision};
+use redlock_tests::{Fleet, HANG, Proxy, RedisServer, Sentinels, eventually, provision};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tower_redlock::{Disconnect, RedlockLayer, idempotency, key};
 
 use crate::support::{Gate, redlock_on, send};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn locking(redlock: Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock, key::header(idempotency::HEADER))
@@ -76,7 +74,7 @@ async fn sequential_requests_of_a_client_never_meet_their_own_lock() {
             assert_eq!(finish(response).await, StatusCode::OK, "request {turn}");
         }
     }
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,7 +102,7 @@ async fn rides_out(url: String, event: impl Future<Output = ()>) {
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     let (gate, hasty) = (Gate::default(), locking(redlock));
-    let patient = hasty.clone().wait(Duration::from_secs(20));
+    let patient = hasty.clone().wait(HANG);
     let app = Router::new()
         .route("/running", post(gate.handler()).layer(patient.clone()))
         .route("/patient", post(|| async {}).layer(patient))
@@ -116,7 +114,7 @@ async fn rides_out(url: String, event: impl Future<Output = ()>) {
         gate.entered().await;
         event.await;
         let is_refused = async || status("/hasty").await == StatusCode::SERVICE_UNAVAILABLE;
-        eventually(TIMEOUT, "the pause", is_refused).await;
+        eventually(HANG, "the pause", is_refused).await;
         let delayed = status("/patient").await;
         gate.open();
         delayed
@@ -148,7 +146,7 @@ async fn a_disconnect_drops_the_handler_and_leaves_no_key() {
     connection.abort();
     gate.dropped().await;
     assert!(waiting.await.unwrap().is_err());
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 
     // With HTTP/2, only the stream is reset, and the connection stays open.
     let (mut client, _connection) = http2(address).await;
@@ -156,7 +154,7 @@ async fn a_disconnect_drops_the_handler_and_leaves_no_key() {
     gate.entered().await;
     waiting.abort();
     gate.dropped().await;
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
     gate.open();
     let response = client.send_request(payment(address, "two")).await.unwrap();
     assert_eq!(finish(response).await, StatusCode::OK);
@@ -190,9 +188,9 @@ async fn a_detached_handler_survives_disconnects_of_http_1_and_http_2() {
 
     server.abort();
     gate.open();
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.expect("the handlers end");
+    tokio::time::timeout(HANG, detached.finished()).await.expect("the handlers end");
     assert_eq!(gate.finished(), 2);
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,7 +204,7 @@ async fn a_panicking_handler_leaves_no_key() {
         let (address, _server) = serve(Router::new().route("/", post(panics)).layer(layer)).await;
         let (mut client, _connection) = http1(address).await;
         assert!(client.send_request(payment(address, "k")).await.is_err(), "the connection ends");
-        fleet.eventually_empty(TIMEOUT).await;
+        fleet.eventually_empty(HANG).await;
     }
 }
 
@@ -258,7 +256,7 @@ async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     };
 
     let began = Instant::now();
-    let (told, after) = eventually(TIMEOUT, "all servers are connected", async || {
+    let (told, after) = eventually(HANG, "all servers are connected", async || {
         let (sent, refused) = (Instant::now(), pay().await);
         let told = sent..Instant::now();
         assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -268,7 +266,7 @@ async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
         (after > 1).then_some((told, Duration::from_secs(after)))
     })
     .await;
-    eventually(TIMEOUT, "the servers vote", async || finish(pay().await).await == StatusCode::OK)
+    eventually(HANG, "the servers vote", async || finish(pay().await).await == StatusCode::OK)
         .await;
     let (waited, second) = (told.start.elapsed(), Duration::from_secs(1));
     assert!(after <= waited + second, "{after:?}, not {waited:?}");
@@ -299,7 +297,7 @@ async fn requests_are_503_without_a_majority_and_succeed_after_the_servers_retur
 
     fleet.restart(0).await;
     fleet.restart(1).await;
-    eventually(TIMEOUT, "requests are served again", async || {
+    eventually(HANG, "requests are served again", async || {
         finish(pay().await).await == StatusCode::OK
     })
     .await;

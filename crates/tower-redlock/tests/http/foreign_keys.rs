@@ -9,14 +9,12 @@ use axum::routing::post;
 use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use redlock_core::{Config, Key, Redlock, Safety};
-use redlock_tests::{Fleet, all_answer, eventually, provision};
+use redlock_tests::{Fleet, HANG, all_answer, eventually, provision};
 use serde::Deserialize;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Gate, SERVER_DEADLINE, problem, send};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 const MODES: [Safety; 2] = [Safety::Plain, Safety::Guarded];
 
@@ -81,7 +79,7 @@ async fn key_of(fleet: &Fleet, redlock: &Redlock, path: &'static str) -> String 
 }
 
 async fn all_released(fleet: &Fleet) {
-    eventually(TIMEOUT, "all locks are released", async || {
+    eventually(HANG, "all locks are released", async || {
         fleet.keys().await.into_values().flatten().all(|key| key.contains(Key::RESERVED))
     })
     .await;

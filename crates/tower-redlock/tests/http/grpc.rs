@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::stream::{BoxStream, StreamExt, once};
 use http::HeaderName;
 use redlock_core::Redlock;
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
@@ -15,8 +15,6 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord};
 use tower_redlock::{Hold, LockScope, RedlockLayer, RejectionKind, key};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn per_order(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), key::header(HeaderName::from_static("x-order")))
@@ -103,10 +101,8 @@ async fn a_message_stream_holds_its_lock_until_the_client_drops_it() {
     assert!(watching.message().await.unwrap().is_some());
     assert_eq!(client.check(request(Some("7"))).await.unwrap_err().code(), Code::Aborted);
     drop(watching);
-    eventually(TIMEOUT, "the lock is free", async || {
-        client.check(request(Some("7"))).await.is_ok()
-    })
-    .await;
+    eventually(HANG, "the lock is free", async || client.check(request(Some("7"))).await.is_ok())
+        .await;
 }
 
 /// Locks the account in its message.

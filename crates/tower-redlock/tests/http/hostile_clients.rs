@@ -10,17 +10,12 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::{Config, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, LONG_TTL, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tower_redlock::{Hold, RedlockLayer, key};
 
 use crate::support::{Gate, problem, send, text};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A TTL that no test exceeds. A flood blocks the runtime of the test, which can't renew locks meanwhile.
-const LONG_TTL: Duration = Duration::from_secs(600);
 
 const ORDER: HeaderName = HeaderName::from_static("x-order");
 
@@ -32,13 +27,13 @@ fn with_key(key: impl AsRef<[u8]>) -> http::request::Builder {
     Request::post("/").header("x-order", key.as_ref())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn requests_beyond_the_waiter_limit_of_a_key_are_423_at_once() {
     const WAITERS: usize = 100;
     let config = Config::memory().max_waiters(WAITERS).ttl(LONG_TTL);
     let redlock = Redlock::new(config.build().unwrap());
     let gate = Gate::default();
-    let app = Router::new().route("/", post(gate.handler())).layer(keyed(&redlock).wait(TIMEOUT));
+    let app = Router::new().route("/", post(gate.handler())).layer(keyed(&redlock).wait(HANG));
     let running = tokio::spawn(send(app.clone(), with_key("k")));
     gate.entered().await;
 
@@ -131,12 +126,12 @@ async fn an_unread_response_body_holds_its_lock_until_max_hold() {
     let address = endless(keyed(&redlock).hold(Hold::Body).max_hold(max_hold).unwrap()).await;
     let began = Instant::now();
     let mut stalled = begins_to_read(address).await;
-    let next = redlock.lock("header:x-order:k").wait(TIMEOUT).await.unwrap();
+    let next = redlock.lock("header:x-order:k").wait(HANG).await.unwrap();
     assert!(began.elapsed() >= max_hold, "{:?}", began.elapsed());
     next.release().await;
 
     // The connection is aborted, so that the client does not mistake the partial body for a complete one.
-    let rest = tokio::time::timeout(TIMEOUT, stalled.read_to_end(&mut Vec::new())).await.unwrap();
+    let rest = tokio::time::timeout(HANG, stalled.read_to_end(&mut Vec::new())).await.unwrap();
     assert!(rest.is_err() || rest.is_ok_and(|length| length > 0));
 }
 
@@ -147,9 +142,8 @@ async fn an_unread_response_body_releases_its_lock_when_the_client_disconnects()
     let stalled = begins_to_read(address).await;
     assert!(redlock.try_lock("header:x-order:k").await.unwrap_err().is_contended());
     drop(stalled);
-    let freed = eventually(TIMEOUT, "the lock is free", async || {
-        redlock.try_lock("header:x-order:k").await
-    })
-    .await;
+    let freed =
+        eventually(HANG, "the lock is free", async || redlock.try_lock("header:x-order:k").await)
+            .await;
     freed.release().await;
 }

@@ -10,6 +10,7 @@ use axum::routing::{any, get, post};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode};
 use redlock_core::{Config, ErrorKind, Key, Redlock};
+use redlock_tests::HANG;
 use serde::Deserialize;
 use tower_redlock::idempotency::{self, IdempotencyLayer, MemoryRecords};
 use tower_redlock::{
@@ -365,7 +366,7 @@ async fn a_request_shares_its_own_locks_and_locks_out_of_order_without_deadlock(
         )
         .route("/ab", post(|scope: LockScope| both(scope, ["a", "b"])))
         .route("/ba", post(|scope: LockScope| both(scope, ["b", "a"])))
-        .layer(layer.wait(Duration::from_secs(60)));
+        .layer(layer.wait(2 * HANG));
     assert_eq!(send(app.clone(), Request::post("/own")).await.status(), StatusCode::OK);
 
     let requests = ["/ab", "/ba"].map(|path| tokio::spawn(send(app.clone(), Request::post(path))));
@@ -373,7 +374,7 @@ async fn a_request_shares_its_own_locks_and_locks_out_of_order_without_deadlock(
         let [ab, ba] = requests;
         [ab.await.unwrap().status(), ba.await.unwrap().status()]
     };
-    let [ab, ba] = tokio::time::timeout(Duration::from_secs(20), waiting).await.unwrap();
+    let [ab, ba] = tokio::time::timeout(HANG, waiting).await.unwrap();
     assert_eq!(ab, StatusCode::OK, "keys in ascending order wait");
     assert!(
         [StatusCode::OK, StatusCode::LOCKED].contains(&ba),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use http::{HeaderName, Request, Response, StatusCode};
 use redlock_core::Redlock;
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tokio::task::JoinHandle;
 use tower::buffer::Buffer;
 use tower::limit::ConcurrencyLimit;
@@ -15,8 +15,6 @@ use tower::{Layer, Service, ServiceExt, service_fn};
 use tower_redlock::{Disconnect, Lost, RedlockLayer, RedlockService, ResponseBody, key};
 
 use crate::support::Gate;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn keyed(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), key::header(HeaderName::from_static("x-order")))
@@ -62,14 +60,14 @@ where
 }
 
 async fn status(answer: JoinHandle<Answer>) -> StatusCode {
-    tokio::time::timeout(TIMEOUT, answer).await.expect("a response in time").unwrap().status()
+    tokio::time::timeout(HANG, answer).await.expect("a response in time").unwrap().status()
 }
 
 #[tokio::test]
 async fn a_request_that_waits_for_its_lock_uses_no_permit_of_an_inner_limit() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
-    let service = limited!(keyed(&redlock).wait(TIMEOUT), 2, gate);
+    let service = limited!(keyed(&redlock).wait(HANG), 2, gate);
     let first = send(&service, 1);
     gate.entered().await;
     let waiting: Vec<_> = (0..5).map(|_| send(&service, 1)).collect();
@@ -95,18 +93,17 @@ async fn detached_handlers_count_towards_an_inner_limit() {
         request.abort();
     }
     let waiting: Vec<_> = (2..50).map(|number| send(&service, number)).collect();
-    eventually(TIMEOUT, "the last request has its lock", async || is_held(&redlock, 49).await)
-        .await;
+    eventually(HANG, "the last request has its lock", async || is_held(&redlock, 49).await).await;
     assert_eq!(detached.len(), 2, "no other handler begins");
     for request in &waiting[1..] {
         request.abort();
     }
-    eventually(TIMEOUT, "the lock of a cancelled request is released", async || {
+    eventually(HANG, "the lock of a cancelled request is released", async || {
         !is_held(&redlock, 49).await
     })
     .await;
     gate.open();
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.expect("the handlers end");
+    tokio::time::timeout(HANG, detached.finished()).await.expect("the handlers end");
     assert_eq!(status(waiting.into_iter().next().unwrap()).await, StatusCode::OK);
     assert_eq!(gate.finished(), 3, "the handlers of cancelled requests do not begin");
 }
@@ -120,7 +117,7 @@ async fn a_request_that_loses_its_lock_while_it_waits_for_a_permit_is_not_handle
         let running = send(&service, 1);
         gate.entered().await;
         let waiting = send(&service, 2);
-        eventually(TIMEOUT, "the lock is held", async || is_held(&redlock, 2).await).await;
+        eventually(HANG, "the lock is held", async || is_held(&redlock, 2).await).await;
         redlock.close(Duration::ZERO).await;
         assert_eq!(status(waiting).await, StatusCode::SERVICE_UNAVAILABLE, "{on_lost:?}");
         gate.open();
@@ -196,7 +193,7 @@ async fn an_idempotency_layer_polls_the_inner_service_ready_for_every_request() 
     let service = layer.optional().layer(Strict::default());
     for request in [Request::get("/"), Request::post("/").header("idempotency-key", "k")] {
         let answer = service.clone().oneshot(request.body(Body::empty()).unwrap());
-        let answer = tokio::time::timeout(TIMEOUT, answer).await.expect("a response in time");
+        let answer = tokio::time::timeout(HANG, answer).await.expect("a response in time");
         assert_eq!(answer.unwrap().status(), StatusCode::OK);
     }
 }
@@ -237,7 +234,7 @@ async fn requests_that_wait_for_a_lock_do_not_fill_an_inner_buffer() {
         }
     });
     let buffer = Buffer::new(ConcurrencyLimit::new(handler, 2), 1);
-    let service = keyed(&redlock).wait(TIMEOUT).layer(buffer);
+    let service = keyed(&redlock).wait(HANG).layer(buffer);
     let request = |number| {
         let service = service.clone();
         tokio::spawn(async move { service.oneshot(order(number)).await.unwrap().status() })
@@ -250,7 +247,7 @@ async fn requests_that_wait_for_a_lock_do_not_fill_an_inner_buffer() {
     gate.entered().await;
     gate.open();
     for answer in waiting.into_iter().chain([first, other]) {
-        let answer = tokio::time::timeout(TIMEOUT, answer).await.expect("a response in time");
+        let answer = tokio::time::timeout(HANG, answer).await.expect("a response in time");
         assert_eq!(answer.unwrap(), StatusCode::OK);
     }
 }

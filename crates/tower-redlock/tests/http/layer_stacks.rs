@@ -13,7 +13,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use http::{Method, Request, Response, StatusCode};
 use redlock_core::{Config, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tower::buffer::BufferLayer;
 use tower::limit::ConcurrencyLimitLayer;
 use tower::{Layer, Service, ServiceBuilder, ServiceExt, service_fn};
@@ -23,8 +23,6 @@ use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{Disconnect, LockScope, OnUnavailable, RedlockLayer};
 
 use crate::support::{Gate, problem, send, text};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn locking(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), |_: &http::request::Parts| "k")
@@ -49,7 +47,7 @@ async fn a_timeout_above_the_layer_drops_the_handler_and_releases_the_lock() {
     let app = Router::new().route("/", post(gate.handler())).layer(stack);
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::GATEWAY_TIMEOUT);
     gate.dropped().await;
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -81,17 +79,17 @@ async fn detached_below(outer: RedlockLayer, redlock: &Redlock, gate: &Gate) {
 async fn the_locks_around_a_detached_handler_are_released_after_it_has_ended() {
     let (redlock, gate) = (Redlock::in_memory(), Gate::default());
     detached_below(locking(&redlock), &redlock, &gate).await;
-    tokio::time::sleep(TIMEOUT).await;
+    tokio::time::sleep(2 * redlock.config().ttl()).await;
     assert!(!is_free(&redlock).await, "the handler still runs");
     gate.open();
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
     assert_eq!(gate.finished(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_detached_handler_is_dropped_when_a_lock_around_it_is_lost() {
     let (redlock, gate) = (Redlock::in_memory(), Gate::default());
-    let outer = locking(&redlock).max_hold(TIMEOUT / 4).unwrap();
+    let outer = locking(&redlock).max_hold(Duration::from_secs(5)).unwrap();
     detached_below(outer, &redlock, &gate).await;
     gate.dropped().await;
     assert!(!redlock.inspect("inner").await.unwrap().held);
@@ -161,7 +159,7 @@ async fn the_inner_instance_that_was_polled_ready_is_called() {
         Ok::<_, Infallible>(Response::new(request.into_body()))
     });
     let mut service = ServiceBuilder::new()
-        .layer(locking(&redlock).wait(TIMEOUT))
+        .layer(locking(&redlock).wait(HANG))
         .layer(BufferLayer::new(4))
         .layer(ConcurrencyLimitLayer::new(1))
         .service(echo);
@@ -284,7 +282,7 @@ async fn a_middleware_that_commits_inside_of_the_layers_loses_no_update_and_no_f
     let committing = from_fn_with_state(database.clone(), commit);
     let app =
         Router::new().route("/", post(deposit)).with_state(database.clone()).layer(committing);
-    let locked = app.clone().layer(locking(&redlock).wait(TIMEOUT));
+    let locked = app.clone().layer(locking(&redlock).wait(HANG));
     let deposits = (0..50).map(|_| tokio::spawn(send(locked.clone(), Request::post("/"))));
     for deposit in deposits.collect::<Vec<_>>() {
         assert_eq!(deposit.await.unwrap().status(), StatusCode::OK);

@@ -11,15 +11,13 @@ use http::{Request, StatusCode};
 use http_body_util::BodyExt;
 use redlock_core::testing::Cluster;
 use redlock_core::{Config, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tokio::sync::mpsc;
 use tower::{Layer, Service, ServiceExt};
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_redlock::{Disconnect, Hold, LockScope, Lost, RedlockLayer, RejectionKind};
 
 use crate::support::{Gate, problem, send};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn locking(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), |_: &http::request::Parts| "k")
@@ -158,7 +156,7 @@ async fn a_disconnect_drops_the_handler_and_releases_the_lock() {
     gate.entered().await;
     request.abort();
     gate.dropped().await;
-    eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, "k").await).await;
+    eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
 }
 
 /// Returns a handler that locks another key and sends its scope to the test.
@@ -191,7 +189,7 @@ async fn a_scope_that_outlives_a_cancelled_request_holds_and_acquires_no_lock() 
     request.abort();
     gate.dropped().await;
     for key in ["k", "other"] {
-        eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, key).await).await;
+        eventually(HANG, "the lock is free", async || !is_held(&redlock, key).await).await;
     }
     assert!(scope.lease().is_none());
     for key in ["k", "third"] {
@@ -205,7 +203,7 @@ async fn a_lock_that_is_acquired_after_the_request_was_cancelled_is_released() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let (handler, mut kept) = handler_with_shared_scope(&gate);
-    let layer = RedlockLayer::scope_only(redlock.clone()).wait(TIMEOUT);
+    let layer = RedlockLayer::scope_only(redlock.clone()).wait(HANG);
     let app = Router::new().route("/", handler).layer(layer);
     let request = tokio::spawn(send(app, Request::post("/")));
     let scope = kept.recv().await.unwrap();
@@ -218,7 +216,7 @@ async fn a_lock_that_is_acquired_after_the_request_was_cancelled_is_released() {
     let rejection = late.await.unwrap().unwrap_err();
     assert_eq!(rejection.kind(), RejectionKind::Lost);
     for key in ["z", "other"] {
-        eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, key).await).await;
+        eventually(HANG, "the lock is free", async || !is_held(&redlock, key).await).await;
     }
 }
 
@@ -237,7 +235,7 @@ async fn a_detached_handler_finishes_under_its_lock_after_a_disconnect() {
     assert_eq!(send(app.clone(), Request::post("/")).await.status(), StatusCode::LOCKED);
 
     gate.open();
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.expect("the handler ends");
+    tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     assert_eq!((gate.finished(), detached.is_empty()), (1, true));
     assert!(!is_held(&redlock, "k").await, "the lock is released before the task ends");
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);
@@ -252,9 +250,9 @@ async fn closing_the_lock_service_drops_detached_handlers() {
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
     let request = tokio::spawn(send(app, Request::post("/")));
     gate.entered().await;
-    assert_eq!(redlock.close(TIMEOUT).await.unreleased, 0);
+    assert_eq!(redlock.close(HANG).await.unreleased, 0);
     gate.dropped().await;
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.expect("the handler ends");
+    tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     assert_eq!(request.await.unwrap().status(), StatusCode::INTERNAL_SERVER_ERROR);
 }
 
@@ -272,7 +270,7 @@ async fn a_panicking_handler_releases_the_lock() {
         for app in [inside, outside] {
             let response = send(app, Request::post("/")).await;
             assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
-            eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, "k").await).await;
+            eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
         }
     }
 }
@@ -322,7 +320,7 @@ async fn with_hold_body_the_lock_is_held_until_the_body_ends() {
     assert!(is_held(&redlock, "k").await);
     drop(sender);
     assert!(body.frame().await.is_none());
-    eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, "k").await).await;
+    eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
     drop(body);
 }
 
@@ -333,7 +331,7 @@ async fn with_hold_body_dropping_the_body_releases_the_lock() {
     let response = send(app, Request::post("/")).await;
     assert!(is_held(&redlock, "k").await);
     drop(response);
-    eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, "k").await).await;
+    eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
 }
 
 #[tokio::test]
@@ -351,7 +349,7 @@ async fn a_scope_that_outlives_a_dropped_body_holds_no_lock() {
     assert!(scope.lease().is_some());
     drop(response);
     assert!(scope.lease().is_none());
-    eventually(TIMEOUT, "the lock is free", async || !is_held(&redlock, "k").await).await;
+    eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
 }
 
 #[tokio::test]
@@ -360,7 +358,7 @@ async fn a_body_that_loses_its_lock_ends_with_an_error() {
     let (app, _sender) = streaming(Hold::Body, &redlock);
     let response = send(app, Request::post("/")).await;
     redlock.close(Duration::ZERO).await;
-    let body = tokio::time::timeout(TIMEOUT, response.into_body().collect()).await;
+    let body = tokio::time::timeout(HANG, response.into_body().collect()).await;
     let error = body.expect("the body ends").unwrap_err();
     assert!(error.to_string().contains("lock"), "{error}");
 }
@@ -375,7 +373,7 @@ async fn by_default_the_lock_is_released_before_the_body_is_sent() {
     let whole =
         Router::new().route("/", post(|| async {})).layer(locking(&redlock).hold(Hold::Body));
     let _response = send(whole, Request::post("/")).await;
-    eventually(TIMEOUT, "the lock of an empty body is released", async || {
+    eventually(HANG, "the lock of an empty body is released", async || {
         !is_held(&redlock, "k").await
     })
     .await;

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use http::{Request, Response};
 use redlock_core::Released;
-use redlock_tests::{Fleet, Log, eventually, own_process};
+use redlock_tests::{Fleet, HANG, Log, eventually, own_process};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::RedlockLayer;
 use tracing::Level;
 
 use crate::support::redlock_on;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the events of a lock in order.
 fn events(log: &Log, lock: &str) -> Vec<String> {
@@ -62,7 +60,7 @@ async fn the_events_of_each_lock_are_logged_without_its_key() {
     extended.release().await;
     let lost = redlock.lock("very-secret-key").await.unwrap();
     let thief = redlock_on(&fleet);
-    eventually(TIMEOUT, "the key is gone", async || {
+    eventually(HANG, "the key is gone", async || {
         let gone = thief.unlock("very-secret-key", lost.token()).await;
         matches!(gone, Ok(Released::Released | Released::AlreadyExpired))
     })

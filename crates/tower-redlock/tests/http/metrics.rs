@@ -9,14 +9,12 @@ use http::{Request, Response};
 use metrics::{Counter, Gauge, Histogram, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use redlock_core::{Config, ErrorKind, LostReason, Redlock, Released, Safety, ServerAnswer, Token};
-use redlock_tests::{Fleet, eventually, own_process};
+use redlock_tests::{Fleet, HANG, eventually, own_process};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{OnUnavailable, RedlockLayer, key};
 
 use crate::support::redlock_on;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The sums of all snapshots, by name and labels. A snapshot has the changes since the last one.
 #[derive(Default)]
@@ -51,7 +49,7 @@ impl Metrics {
 
 /// Deletes the key on a majority.
 async fn steal(thief: &Redlock, token: &Token) {
-    eventually(TIMEOUT, "the key is gone", async || {
+    eventually(HANG, "the key is gone", async || {
         let gone = thief.unlock("very-secret-key", token).await;
         matches!(gone, Ok(Released::Released | Released::AlreadyExpired))
     })
@@ -81,7 +79,7 @@ async fn cause_all_events() -> (Metrics, Vec<String>) {
     assert_eq!(metrics.of("redlock_held lock=unnamed"), 1.0);
     guard.extend(Duration::from_secs(20)).await.unwrap();
     theirs.try_lock("very-secret-key").await.unwrap_err();
-    let waiting = theirs.lock("very-secret-key").wait(TIMEOUT).into_future();
+    let waiting = theirs.lock("very-secret-key").wait(HANG).into_future();
     assert!(tokio::time::timeout(Duration::from_millis(20), waiting).await.is_err());
     guard.release().await;
     drop(ours.lock("very-secret-key").await.unwrap());
@@ -98,13 +96,13 @@ async fn cause_all_events() -> (Metrics, Vec<String>) {
     let held = ours.lock("very-secret-key").await.unwrap();
     fleet.kill(0);
     fleet.kill(1);
-    let down = eventually(TIMEOUT, "the servers are down", async || {
+    let down = eventually(HANG, "the servers are down", async || {
         let refused = theirs.try_lock("very-secret-key").await.err();
         refused.filter(|error| error.kind() == ErrorKind::Unavailable)
     })
     .await;
     // An extension that meets a broken connection is sent again, and would count twice.
-    eventually(TIMEOUT, "the holder to find the servers down", async || {
+    eventually(HANG, "the holder to find the servers down", async || {
         let error = ours.try_lock("another").await.unwrap_err();
         let answers = error.servers().iter().map(|server| &server.answer);
         answers.filter(|answer| matches!(answer, ServerAnswer::Refused(_))).count() == 2
@@ -183,10 +181,10 @@ async fn the_metrics_of_locks_have_their_names() {
         redlock.try_lock("order:42").name(name).await.unwrap_err();
         guard.release().await;
     }
-    let job = redlock.lock("job").name("jobs").min_hold(TIMEOUT).await.unwrap();
+    let job = redlock.lock("job").name("jobs").min_hold(Duration::from_secs(20)).await.unwrap();
     assert_eq!(job.release().await, Released::Deferred);
     let closed = redlock.lock("order:43").name("jobs").await.unwrap();
-    redlock.close(TIMEOUT).await;
+    redlock.close(HANG).await;
     assert_eq!(closed.lost().await, LostReason::Closed);
 
     let mut metrics = Metrics::default();
@@ -294,8 +292,8 @@ async fn a_recorder_that_blocks_stops_no_renewal() {
     let (fleet, ttl) = (Fleet::start(1).await, Duration::from_secs(9));
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).own_thread(true);
     let redlock = Redlock::new(config.ttl(ttl).server_deadline(ttl / 3).build().unwrap());
-    let guard = redlock.lock("order").renew(true).wait(TIMEOUT).await.unwrap();
+    let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
     // Further than one renewal of the lock service and one of the standby reach.
     let later = guard.valid_until() + ttl;
-    eventually(3 * TIMEOUT, "the renewals", async || guard.valid_until() > later).await;
+    eventually(HANG, "the renewals", async || guard.valid_until() > later).await;
 }

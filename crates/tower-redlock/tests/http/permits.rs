@@ -12,15 +12,13 @@ use futures_util::future::join_all;
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use redlock_core::{ErrorKind, Key, LockError, Redlock};
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{LockResource, Locked, Permits, RedlockLayer, RejectionKind, RetryAfter};
 
 use crate::support::{Client, Gate, redlock_on, send, serve};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize)]
 struct Provider(String);
@@ -86,7 +84,7 @@ async fn a_request_without_a_permit_gets_a_429() {
     for response in running {
         assert_eq!(response.await.unwrap().status(), StatusCode::OK);
     }
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,7 +104,7 @@ async fn two_instances_never_run_more_handlers_than_permits() {
     };
     let mut instances = Vec::new();
     for _ in 0..2 {
-        let app = charges(&redlock_on(&fleet), Duration::from_secs(100), handler.clone());
+        let app = charges(&redlock_on(&fleet), HANG, handler.clone());
         instances.push(serve(app).await);
     }
     let requests = (0..60)
@@ -117,7 +115,7 @@ async fn two_instances_never_run_more_handlers_than_permits() {
     }
     let most = most.load(Ordering::SeqCst);
     assert!(most <= 3, "{most}");
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,17 +126,15 @@ async fn a_waiting_request_gets_the_first_free_permit() {
         assert_eq!(permit.fencing_token(), None, "the tokens of two permits have no order");
         permit.lease().unwrap().slot().unwrap().to_string()
     };
-    let layer = RedlockLayer::scope_only(ours.clone()).wait(TIMEOUT);
+    let layer = RedlockLayer::scope_only(ours.clone()).wait(HANG);
     let address = serve(Router::new().route("/{provider}", post(handler)).layer(layer)).await;
     for first in [0, 1] {
         let mut held = Vec::new();
         for _ in 0..2 {
-            held.push(
-                theirs.lock("provider:a").permits(2).ttl(TIMEOUT / 3).renew(true).await.unwrap(),
-            );
+            held.push(theirs.lock("provider:a").permits(2).renew(true).await.unwrap());
         }
         let waiting = request(address, "/a");
-        eventually(TIMEOUT, "the request to wait", async || !ours.waiting().is_empty()).await;
+        eventually(HANG, "the request to wait", async || !ours.waiting().is_empty()).await;
         let free = held.remove(first);
         let slot = free.slot().unwrap().to_string();
         free.release().await;

@@ -12,7 +12,7 @@ use axum::routing::{get, post, put};
 use futures_util::future::join_all;
 use http::{Method, Request, Response, StatusCode};
 use redlock_core::{Key, Redlock};
-use redlock_tests::Fleet;
+use redlock_tests::{Fleet, HANG};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tower_redlock::{
@@ -21,8 +21,6 @@ use tower_redlock::{
 };
 
 use crate::support::{Client, Gate, problem, redlock_on, send, serve};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Deserialize)]
 struct CatalogId(String);
@@ -83,7 +81,7 @@ async fn a_writer_in_one_instance_excludes_the_requests_of_the_other() {
         }
         writer.abort();
         gate.dropped().await;
-        fleet.eventually_empty(TIMEOUT).await;
+        fleet.eventually_empty(HANG).await;
     }
     let mut readers = Vec::new();
     for (instance, path) in [(ours, paths[0]), (theirs, paths[0]), (ours, paths[1])] {
@@ -96,7 +94,7 @@ async fn a_writer_in_one_instance_excludes_the_requests_of_the_other() {
         assert_eq!(reader.await.unwrap().status(), StatusCode::OK);
     }
     assert_eq!(request(theirs, Method::PUT, paths[0]).await.unwrap().status(), StatusCode::OK);
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,7 +116,7 @@ async fn a_writer_is_alone_and_all_requests_succeed_within_their_wait() {
             tokio::time::sleep(Duration::from_millis(2)).await;
             writes.fetch_sub(WRITER, Ordering::SeqCst);
         };
-        let layer = RedlockLayer::scope_only(redlock_on(&fleet)).wait(Duration::from_secs(100));
+        let layer = RedlockLayer::scope_only(redlock_on(&fleet)).wait(HANG);
         let app = Router::new().route("/{id}", get(read).put(write)).layer(layer);
         instances.push(serve(app).await);
     }
@@ -130,7 +128,7 @@ async fn a_writer_is_alone_and_all_requests_succeed_within_their_wait() {
         let response = response.unwrap();
         assert_eq!(response.status(), StatusCode::OK, "{:?}", response.body());
     }
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -212,7 +210,7 @@ async fn a_request_shares_its_own_lock_only_if_that_includes_the_second_one() {
         ("Read and LockScope", post(scope)),
     ];
     let redlock = Redlock::in_memory();
-    let layer = RedlockLayer::scope_only(redlock.clone()).wait(TIMEOUT);
+    let layer = RedlockLayer::scope_only(redlock.clone()).wait(HANG);
     let ask = async |handler| {
         let app = Router::new().route("/{id}", handler).layer(layer.clone());
         send(app, Request::post("/7")).await

@@ -14,7 +14,7 @@ use http::{HeaderMap, Request, StatusCode};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use redlock_core::{Key, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,7 +26,6 @@ use tower_redlock::{LockResource, Locked, ReadBodyLayer, RedlockLayer, WholeBody
 
 use crate::support::{problem, text};
 
-const TIMEOUT: Duration = Duration::from_secs(20);
 const WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
@@ -95,7 +94,7 @@ async fn a_slow_body_holds_no_lock_and_is_408_after_the_time_limit() {
 #[tokio::test]
 async fn a_body_up_to_the_size_limit_reaches_the_handler_and_a_larger_one_is_413() {
     let echo = post(|body: Bytes| async { body });
-    let app = Router::new().route("/", echo).layer(ReadBodyLayer::new(8, TIMEOUT));
+    let app = Router::new().route("/", echo).layer(ReadBodyLayer::new(8, HANG));
     for (body, expected) in [
         (Body::empty(), Ok("")),
         (Body::from("12345678"), Ok("12345678")),
@@ -125,7 +124,7 @@ async fn a_body_whose_length_exceeds_the_limit_is_not_read() {
     let inner = service_fn(|_: Request<Body>| async {
         Ok::<_, Infallible>(http::Response::new(Body::empty()))
     });
-    let service = ReadBodyLayer::new(8, TIMEOUT).layer(inner);
+    let service = ReadBodyLayer::new(8, HANG).layer(inner);
     let response = service.oneshot(Request::new(Unreadable)).await.unwrap();
     assert_eq!(response.status(), StatusCode::PAYLOAD_TOO_LARGE);
 }
@@ -170,7 +169,7 @@ async fn request_trailers_are_preserved() {
         response.headers_mut().insert("digest", digest.unwrap());
         Ok::<_, Infallible>(response)
     });
-    let service = ReadBodyLayer::with_body(100, TIMEOUT, |body| body).layer(echo);
+    let service = ReadBodyLayer::with_body(100, HANG, |body| body).layer(echo);
     let trailers = HeaderMap::from_iter([("digest".parse().unwrap(), "abc".parse().unwrap())]);
     let frames = [Frame::data(Bytes::from_static(b"body")), Frame::trailers(trailers)];
     let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)));
@@ -198,7 +197,7 @@ async fn a_body_has_an_exact_length_only_without_trailers() {
             assert_eq!(body.collect().await.unwrap().trailers().is_none(), is_last);
             Ok::<_, Infallible>(http::Response::new(Full::new(Bytes::new())))
         });
-        let service = ReadBodyLayer::with_body(100, TIMEOUT, |body| body).layer(check);
+        let service = ReadBodyLayer::with_body(100, HANG, |body| body).layer(check);
         let body = StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>)));
         service.oneshot(Request::new(body)).await.unwrap();
     }
@@ -209,7 +208,7 @@ async fn a_slow_body_uses_no_permit_of_an_inner_limit() {
     let handler = service_fn(|_: Request<Body>| async {
         Ok::<_, Infallible>(http::Response::new(Body::empty()))
     });
-    let service = ReadBodyLayer::new(100, TIMEOUT).layer(ConcurrencyLimit::new(handler, 1));
+    let service = ReadBodyLayer::new(100, HANG).layer(ConcurrencyLimit::new(handler, 1));
     let (sender, mut receiver) = mpsc::channel::<Result<Bytes, Infallible>>(1);
     let body = Body::from_stream(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
     let slow = tokio::spawn(service.clone().oneshot(Request::new(body)));
@@ -235,9 +234,9 @@ async fn an_incomplete_upload_over_http_1_is_408_and_leaves_no_lock() {
     let mut client = TcpStream::connect(address).await.unwrap();
     client.write_all(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\n1").await.unwrap();
     let mut answer = [0; 12];
-    tokio::time::timeout(TIMEOUT, client.read_exact(&mut answer)).await.unwrap().unwrap();
+    tokio::time::timeout(HANG, client.read_exact(&mut answer)).await.unwrap().unwrap();
     assert_eq!(&answer, b"HTTP/1.1 408");
-    let rest = tokio::time::timeout(TIMEOUT, client.read_to_end(&mut Vec::new())).await;
+    let rest = tokio::time::timeout(HANG, client.read_to_end(&mut Vec::new())).await;
     assert!(
         rest.is_ok(),
         "the server closes the connection, because the rest of the body is unread"
@@ -246,10 +245,8 @@ async fn an_incomplete_upload_over_http_1_is_408_and_leaves_no_lock() {
     let mut gone = TcpStream::connect(address).await.unwrap();
     gone.write_all(b"POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\n1").await.unwrap();
     drop(gone);
-    eventually(TIMEOUT, "nothing is locked", async || {
-        !redlock.inspect("path:/").await.unwrap().held
-    })
-    .await;
+    eventually(HANG, "nothing is locked", async || !redlock.inspect("path:/").await.unwrap().held)
+        .await;
     server.abort();
 }
 

@@ -10,11 +10,9 @@ use http::{HeaderMap, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt, StreamBody};
 use redlock_core::Redlock;
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::{Hold, LockScope, RedlockLayer, ResponseBody};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn is_free(redlock: &Redlock) -> bool {
     !redlock.inspect("k").await.unwrap().held
@@ -48,7 +46,7 @@ async fn a_body_may_acquire_the_first_lock_of_its_request() {
     let layer = RedlockLayer::scope_only(redlock.clone()).hold(Hold::Body);
     let response = layer.layer(handler).oneshot(Request::new(())).await.unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "1");
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
 
 type Frames = Vec<Result<Frame<Bytes>, std::io::ErrorKind>>;
@@ -105,7 +103,7 @@ async fn a_body_with_a_known_end_releases_the_lock_with_its_last_frame() {
     assert!(!is_free(&redlock).await);
     body.frame().await.unwrap().unwrap();
     // Not polled again, because hyper does not poll a body that is at its end.
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
     assert!(body.is_end_stream());
 }
 
@@ -119,7 +117,7 @@ async fn a_failed_body_releases_the_lock_and_returns_its_error() {
     let error = body.frame().await.unwrap().unwrap_err();
     let error: &std::io::Error = error.downcast_ref().expect("the error of the handler's body");
     assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
 
 #[tokio::test]
@@ -136,14 +134,14 @@ async fn trailers_are_sent_under_the_lock() {
     assert_eq!(trailers["grpc-status"], "0");
     assert!(!is_free(&redlock).await, "the body has not ended yet");
     assert!(body.frame().await.is_none());
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
 
 #[tokio::test]
 async fn an_empty_body_holds_no_lock() {
     let redlock = Redlock::in_memory();
     let _body = under_lock(&redlock, Counted(0)).await;
-    eventually(TIMEOUT, "the lock is free", async || is_free(&redlock).await).await;
+    eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
 
 #[tokio::test(start_paused = true)]

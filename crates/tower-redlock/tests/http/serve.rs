@@ -11,7 +11,7 @@ use axum::body::{Body, to_bytes};
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
 use redlock_core::Redlock;
-use redlock_tests::{eventually, own_process};
+use redlock_tests::{HANG, eventually, own_process};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,7 +21,6 @@ use tower_redlock::{Disconnect, Hold, ReadBodyLayer, RedlockLayer, key};
 
 use crate::support::Gate;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD: &str = "HTTP/1.1\r\nhost: localhost\r\n";
 
 /// A response of thirty rows that takes three seconds.
@@ -59,7 +58,7 @@ impl Server {
             .route("/work", post(gate.handler()))
             .route("/upload", post(async |body: String| body))
             .route("/late", post(reads_late))
-            .route("/read", post(async |body: String| body).layer(ReadBodyLayer::new(9, TIMEOUT)))
+            .route("/read", post(async |body: String| body).layer(ReadBodyLayer::new(9, 2 * HANG)))
             .layer(lock)
             .route("/export", post(export).layer(streams.clone()))
             .route("/endless", post(endless).layer(streams));
@@ -83,7 +82,7 @@ impl Server {
 
     /// Waits until the server has ended, and checks that its locks are closed.
     async fn ended(self) {
-        let ended = tokio::time::timeout(TIMEOUT, self.running).await.expect("the server ends");
+        let ended = tokio::time::timeout(HANG, self.running).await.expect("the server ends");
         ended.unwrap().unwrap();
         assert!(self.redlock.lock("a").await.is_err(), "the locks are closed");
     }
@@ -96,7 +95,7 @@ fn signal(signal: Signal) {
 async fn answer(mut client: TcpStream) -> String {
     let mut answer = String::new();
     let reading = client.read_to_string(&mut answer);
-    tokio::time::timeout(TIMEOUT, reading).await.expect("an answer").unwrap();
+    tokio::time::timeout(HANG, reading).await.expect("an answer").unwrap();
     answer
 }
 
@@ -112,7 +111,7 @@ async fn a_stopped_server_finishes_running_requests_and_gives_up_those_that_are_
             let half = format!("POST {path} {HEAD}content-length: 9\r\n\r\nhalf");
             let client = server.send(half).await;
             let key = format!("path:{path}");
-            eventually(TIMEOUT, "the upload is locked", async || server.is_held(&key).await).await;
+            eventually(HANG, "the upload is locked", async || server.is_held(&key).await).await;
             client
         };
         let (half_body, half_read) = (upload("/upload").await, upload("/read").await);
@@ -142,8 +141,7 @@ async fn a_request_that_was_sent_completely_is_read_after_the_end_of_half_sent_o
     let sent = server.send(head + &"x".repeat(300_000)).await;
     server.gate.entered().await;
     let half = server.send(format!("POST /upload {HEAD}content-length: 9\r\n\r\nhalf")).await;
-    eventually(TIMEOUT, "the upload is locked", async || server.is_held("path:/upload").await)
-        .await;
+    eventually(HANG, "the upload is locked", async || server.is_held("path:/upload").await).await;
     signal(Signal::TERM);
     let refused = answer(half).await;
     assert!(refused.starts_with("HTTP/1.1 400 "), "{refused}");
@@ -161,7 +159,7 @@ async fn a_stopped_server_waits_for_a_handler_whose_client_has_left() {
     server.gate.entered().await;
     drop(working);
     signal(Signal::TERM);
-    eventually(TIMEOUT, "the port is closed", async || {
+    eventually(HANG, "the port is closed", async || {
         TcpStream::connect(server.address).await.is_err()
     })
     .await;
@@ -191,7 +189,7 @@ async fn a_stopped_server_does_not_wait_for_a_client_that_reads_nothing() {
     own_process!();
     let server = Server::start(Disconnect::Cancel).await;
     let _client = server.send(format!("POST /endless {HEAD}content-length: 0\r\n\r\n")).await;
-    eventually(TIMEOUT, "the lock", async || server.is_held("path:/endless").await).await;
+    eventually(HANG, "the lock", async || server.is_held("path:/endless").await).await;
     signal(Signal::TERM);
     server.ended().await;
 }
@@ -203,7 +201,7 @@ async fn a_second_signal_stops_a_handler_that_does_not_end() {
     let _working = server.send(format!("POST /work {HEAD}content-length: 0\r\n\r\n")).await;
     server.gate.entered().await;
     signal(Signal::INT);
-    eventually(TIMEOUT, "the port is closed", async || {
+    eventually(HANG, "the port is closed", async || {
         TcpStream::connect(server.address).await.is_err()
     })
     .await;

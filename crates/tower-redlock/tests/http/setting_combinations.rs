@@ -9,11 +9,9 @@ use futures_util::future::join_all;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use redlock_core::{Config, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::{Disconnect, Hold, LockScope, Lost, RedlockLayer};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug)]
 enum End {
@@ -78,8 +76,8 @@ async fn is_free_after(hold: Hold, disconnect: Disconnect, lost: Lost, end: End)
     if let Some(response) = response.filter(|_| !matches!(end, ClientLeavesTheBody)) {
         assert!(response.into_body().collect().await.is_ok());
     }
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.unwrap();
-    drop(eventually(TIMEOUT, "the key is free", async || redlock.try_lock("k").await).await);
+    tokio::time::timeout(HANG, detached.finished()).await.unwrap();
+    drop(eventually(HANG, "the key is free", async || redlock.try_lock("k").await).await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,13 +9,11 @@ use futures_util::future::join_all;
 use http::request::Parts;
 use http::{Request, StatusCode};
 use redlock_core::{Key, Redlock};
-use redlock_tests::Fleet;
+use redlock_tests::{Fleet, HANG};
 use serde::Deserialize;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Client, redlock_on, serve};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Deserialize)]
 struct AccountId(String);
@@ -78,7 +76,7 @@ async fn transfers_in_both_directions_all_succeed_within_their_wait() {
     let fleet = Fleet::start(3).await;
     let mut instances = Vec::new();
     for _ in 0..2 {
-        instances.push(serve(transfers(&redlock_on(&fleet), Duration::from_secs(100))).await);
+        instances.push(serve(transfers(&redlock_on(&fleet), HANG)).await);
     }
     let transfers = (0..60).map(|number| {
         let address = instances[number % 2];
@@ -93,7 +91,7 @@ async fn transfers_in_both_directions_all_succeed_within_their_wait() {
         }
     });
     join_all(transfers).await;
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +106,7 @@ async fn a_request_locks_all_of_its_keys_or_none() {
                 let response = client.send(Request::post(&path), "").await;
                 assert_eq!(response.status(), StatusCode::LOCKED, "{held}: {path}");
                 let other = if held == "account:7" { "account:8" } else { "account:7" };
-                redlock.lock(other).wait(TIMEOUT).await.unwrap().release().await;
+                redlock.lock(other).wait(HANG).await.unwrap().release().await;
             }
         }
         guard.release().await;
@@ -117,7 +115,7 @@ async fn a_request_locks_all_of_its_keys_or_none() {
         let twice = client.send(Request::post(format!("/{route}/7/7")), "").await;
         assert_eq!(twice.status(), StatusCode::OK, "{route}: a key may occur twice");
     }
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test]

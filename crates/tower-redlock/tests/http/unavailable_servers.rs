@@ -7,7 +7,7 @@ use axum::extract::Path;
 use axum::routing::post;
 use http::{Request, Response, StatusCode};
 use redlock_core::{Config, Key, Redlock, Safety};
-use redlock_tests::{Fleet, all_answer, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, all_answer, eventually};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tower_redlock::{
@@ -15,8 +15,6 @@ use tower_redlock::{
 };
 
 use crate::support::{Client, Gate, serve};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLICIES: [OnUnavailable; 3] =
     [OnUnavailable::Refuse, OnUnavailable::RunUnlocked, OnUnavailable::ThisProcessOnly];
@@ -29,9 +27,6 @@ impl LockResource for AccountId {
         Key::hashed(format!("account:{}", self.0))
     }
 }
-
-/// Longer than any test takes.
-const LONG_TTL: Duration = Duration::from_secs(600);
 
 /// The deadline of a server is long, because a busy machine must not look like a server that is stopped.
 fn redlock(fleet: &Fleet, ttl: Duration) -> Redlock {
@@ -106,12 +101,12 @@ async fn while_servers_are_stopped_the_policy_decides_which_requests_run() {
             let response = response.await.unwrap();
             assert_eq!((response.status(), fallback(&response)), (StatusCode::OK, header));
         }
-        eventually(TIMEOUT, "requests are locked on the servers again", async || {
+        eventually(HANG, "requests are locked on the servers again", async || {
             let response = request(address, "/7").await.unwrap();
             response.status() == StatusCode::OK && fallback(&response).is_none()
         })
         .await;
-        fleet.eventually_empty(TIMEOUT).await;
+        fleet.eventually_empty(HANG).await;
     }
 }
 
@@ -180,7 +175,7 @@ async fn a_handler_that_loses_its_lock_is_stopped_with_every_policy() {
         all_answer(&redlock).await;
         let gate = Gate::default();
         let layer = RedlockLayer::new(redlock.clone(), key::path());
-        let layer = layer.wait(TIMEOUT).on_unavailable(policy);
+        let layer = layer.wait(HANG).on_unavailable(policy);
         let app = Router::new().route("/{id}", post(gate.handler())).layer(layer);
         let running = request(serve(app).await, "/7");
         gate.entered().await;

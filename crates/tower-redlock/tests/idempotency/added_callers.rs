@@ -8,7 +8,7 @@ use axum::{Extension, Router};
 use http::request::{Builder, Parts};
 use http::{Request, Response};
 use redlock_core::Redlock;
-use redlock_tests::{Log, own_process};
+use redlock_tests::{HANG, Log, own_process};
 use tower_redlock::idempotency::{
     EventId, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished,
 };
@@ -16,7 +16,7 @@ use tower_redlock::idempotency::{
 use crate::default_callers::{interrupt, jwt};
 use crate::support::{problem, text};
 use crate::test_store::TestStore;
-use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send};
 
 const POLICIES: [Unfinished; 3] =
     [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
@@ -56,7 +56,7 @@ fn stages<T>(before: IdempotencyLayer<T>) -> [IdempotencyLayer<T>; 3] {
 }
 
 fn waiting(policy: Unfinished) -> IdempotencyLayer<Store> {
-    once(&Store::default()).on_unfinished(policy).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap()
+    once(&Store::default()).on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap()
 }
 
 /// The stages that run side by side, in both orders.

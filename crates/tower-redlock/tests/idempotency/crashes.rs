@@ -16,7 +16,7 @@ use axum::routing::post;
 use futures_util::{StreamExt, stream};
 use http::{Request, StatusCode};
 use redlock_core::{Config, FencingToken, Redlock};
-use redlock_tests::{Fleet, Postgres, eventually, provision};
+use redlock_tests::{Fleet, HANG, Postgres, eventually, provision};
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::watch;
@@ -28,7 +28,7 @@ use tower_redlock::idempotency::{
     SqlRecords, Unfinished, WriteResult,
 };
 
-use crate::{TIMEOUT, send};
+use crate::send;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -76,7 +76,7 @@ impl Records for RedisRecords {
     const IS_IN_DATABASE: bool = false;
 
     async fn open(locks: &str, _: &AnyPool) -> Self {
-        eventually(TIMEOUT, "a connection", async || Self::connect(locks).await).await
+        eventually(HANG, "a connection", async || Self::connect(locks).await).await
     }
 }
 
@@ -125,7 +125,7 @@ impl<T: Records> Service<T> {
         let store = StoppingStore { records: self.records.clone(), stop: self.stop.clone() };
         let layer = IdempotencyLayer::new(self.redlock.clone(), store).on_unfinished(policy);
         // A request that has stopped stays there, even if a busy machine renews its lock too late.
-        layer.lock(|lock| Ok(lock.wait(2 * TIMEOUT).on_lost(Lost::Continue))).unwrap()
+        layer.lock(|lock| Ok(lock.wait(2 * HANG).on_lost(Lost::Continue))).unwrap()
     }
 
     fn app(&self) -> Router {
@@ -340,11 +340,10 @@ async fn is_charged_exactly_once<T: Records>(test: &'static str, database: Strin
     let unfinished = recovery.unfinished(keys.len()).await.unwrap();
     assert_eq!(unfinished.len(), keys.iter().filter(|key| interrupted(key)).count());
     for (id, _) in unfinished {
-        let attempt =
-            eventually(TIMEOUT, "the lock of a request that nobody handles", async || {
-                recovery.lock(&id).await.ok().flatten()
-            })
-            .await;
+        let attempt = eventually(HANG, "the lock of a request that nobody handles", async || {
+            recovery.lock(&id).await.ok().flatten()
+        })
+        .await;
         let written = match service.charges(id).await {
             0 => attempt.abort().await,
             _ => {
@@ -375,10 +374,8 @@ async fn requests_of_killed_processes_are_charged_once_with_postgresql() {
     let server = Postgres::start();
     sqlx::any::install_default_drivers();
     let database = server.url("postgres");
-    eventually(TIMEOUT, "PostgreSQL accepts connections", async || {
-        AnyPool::connect(&database).await
-    })
-    .await;
+    eventually(HANG, "PostgreSQL accepts connections", async || AnyPool::connect(&database).await)
+        .await;
     let test = "crashes::requests_of_killed_processes_are_charged_once_with_postgresql";
     is_charged_exactly_once::<SqlRecords>(test, database).await;
 }

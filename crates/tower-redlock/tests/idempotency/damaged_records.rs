@@ -3,15 +3,13 @@
 use std::time::{Duration, Instant};
 
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, Log, Postgres, eventually, own_process};
+use redlock_tests::{Fleet, HANG, Log, Postgres, eventually, own_process};
 use sqlx::{AnyPool, AssertSqlSafe};
 use tokio::time::{advance, pause, resume};
 use tower_redlock::idempotency::{
     Attempt, Entry, Existing, Fingerprint, IdempotencyLayer, RecordId, RecordStore, RedisRecords,
     SqlRecords,
 };
-
-use crate::TIMEOUT;
 
 /// The youngest of the requests, and the only one that the tests do not damage.
 const SOUND: u64 = 5;
@@ -27,8 +25,7 @@ async fn begin(store: &impl RecordStore, number: u64) {
 
 async fn damaged_table(url: &str, last_damage: &str) -> (SqlRecords, AnyPool) {
     sqlx::any::install_default_drivers();
-    let pool =
-        eventually(TIMEOUT, "the database starts", async || AnyPool::connect(url).await).await;
+    let pool = eventually(HANG, "the database starts", async || AnyPool::connect(url).await).await;
     let store = SqlRecords::connect(url).await.unwrap().keep_expired();
     store.create_table().await.unwrap();
     for (number, damage) in
@@ -62,7 +59,7 @@ async fn assert_recovered(store: impl RecordStore + Clone, damaged: usize, first
     let task = tokio::spawn(recovery.clone().run(Duration::ZERO, async |recovery, id| {
         recovery.lock(&id).await?.ok_or("locked")?.complete_with("paid").await.map(drop)
     }));
-    eventually(TIMEOUT, "the sound request is finished", async || {
+    eventually(HANG, "the sound request is finished", async || {
         matches!(store.find(&id(SOUND)).await, Ok(Some(Entry::Finished(_))))
     })
     .await;
@@ -106,7 +103,7 @@ async fn assert_overdue(store: impl RecordStore) {
         // Real time, because the clock of the runtime jumps. A jump may end a count that is still running.
         let started = Instant::now();
         while log.lines(&format!("requests={requests}")).is_empty() {
-            assert!(started.elapsed() < TIMEOUT, "no warning about {requests} requests");
+            assert!(started.elapsed() < HANG, "no warning about {requests} requests");
             pause();
             advance(Duration::from_secs(61)).await;
             resume();

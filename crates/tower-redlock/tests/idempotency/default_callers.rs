@@ -8,6 +8,7 @@ use axum::response::Response;
 use http::StatusCode;
 use http::request::Builder;
 use redlock_core::Redlock;
+use redlock_tests::HANG;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{
     Entry, Fingerprint, IdempotencyLayer, RecordId, RecordStore, Unfinished,
@@ -237,7 +238,7 @@ async fn an_interrupted_request_is_continued_and_recovered_only_for_its_cookies(
     assert_refused(send(&app, of("s=bob"), "").await, "interrupted").await;
     let (id, _) = recovery.unfinished(1).await.unwrap()[0];
     let lock = async || recovery.lock(&id).await.unwrap();
-    let attempt = redlock_tests::eventually(crate::TIMEOUT, "the lock is free", lock).await;
+    let attempt = redlock_tests::eventually(HANG, "the lock is free", lock).await;
     attempt.complete(http::Response::new("voucher")).await.unwrap();
     assert_refused(send(&app, of("s=bob"), "").await, "recovered").await;
     assert_eq!(text(send(&app, of("s=ann"), "").await).await, "voucher");
@@ -320,7 +321,7 @@ async fn a_retry_with_a_refreshed_token_is_handled_if_the_first_request_did_no_w
 async fn a_refreshed_token_does_not_repeat_an_interrupted_request_until_it_is_aborted() {
     for was_done in [false, true] {
         let work = Work::ungated();
-        let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(crate::TIMEOUT))).unwrap();
+        let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap();
         let (app, recovery) = (work.app(layer.clone()), layer.recovery());
         interrupt(&app, signed_in("ann", 1)).await;
         assert_eq!(send(&app, signed_in("ann", 2), "").await.status(), StatusCode::CONFLICT);

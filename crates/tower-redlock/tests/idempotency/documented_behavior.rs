@@ -11,7 +11,7 @@ use axum::routing::any;
 use futures_util::future::join_all;
 use http::{Method, Request, StatusCode, header};
 use redlock_core::{Config, Key, Redlock, Safety};
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tower::ServiceExt;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::timeout::TimeoutLayer;
@@ -22,7 +22,7 @@ use tower_redlock::{Disconnect, KeyRejection, LockScope, ReadBodyLayer};
 
 use crate::support::{Gate, problem, redlock_on, text};
 use crate::test_store::TestStore;
-use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send};
 
 /// A little more than the time for which a late write keeps its request locked.
 const LONGEST_WRITE: Duration = Duration::from_secs(31);
@@ -443,7 +443,7 @@ async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
         () = gate.entered() => gate.open(),
     }
     let is_stored = async || recovery.unfinished(9).await.unwrap().len() == 1;
-    eventually(TIMEOUT, "the attempt is stored", is_stored).await;
+    eventually(HANG, "the attempt is stored", is_stored).await;
     drop(request);
     layer.detached().finished().await;
     assert_eq!((recovery.unfinished(9).await.unwrap().len(), work.times()), (0, 0));
@@ -581,7 +581,7 @@ async fn a_client_that_disconnects_gets_the_response_when_it_retries() {
     assert!(request.await.unwrap_err().is_cancelled());
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
     work.gate.open();
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.expect("the handler ends");
+    tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     let answer = send(&app, keyed("k"), "").await;
     assert!(is_replayed(&answer));
     assert_eq!((text(answer).await, work.times()), ("1".into(), 1));
@@ -594,7 +594,7 @@ async fn after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repeated() 
     {
         let work = Work::ungated();
         // After a panic, the lock is released in the background.
-        let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap();
+        let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap();
         let layer = layer.on_unfinished(policy);
         let recovery = layer.recovery();
         let app = work.app(layer).layer(CatchPanicLayer::new());
@@ -616,7 +616,7 @@ async fn a_request_that_exceeds_a_timeout_above_the_layer_gets_its_response_on_t
     let app = work.app(layer).layer(timeout);
     assert_eq!(send(&app, keyed("k"), "").await.status(), status);
     work.gate.open();
-    tokio::time::timeout(TIMEOUT, detached.finished()).await.expect("the handler ends");
+    tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     let answer = send(&app, keyed("k"), "").await;
     assert!(is_replayed(&answer));
     assert_eq!((text(answer).await, work.times()), ("1".into(), 1));
@@ -633,7 +633,7 @@ async fn interrupt(work: &Work, app: &Router) {
 
 /// A layer that drops the handler when the client disconnects. A retry waits until the lock is released.
 fn interruptible<T: RecordStore>(layer: IdempotencyLayer<T>) -> IdempotencyLayer<T> {
-    layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).wait(TIMEOUT))).unwrap()
+    layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).wait(HANG))).unwrap()
 }
 
 #[tokio::test]
@@ -696,7 +696,7 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
         interrupt(&work, &app).await;
         let unfinished = recovery.unfinished(10).await.unwrap();
         let [(id, _)] = unfinished[..] else { panic!("{unfinished:?}") };
-        let attempt = eventually(TIMEOUT, "the lock is released", async || {
+        let attempt = eventually(HANG, "the lock is released", async || {
             recovery.lock(&id.to_string().parse().unwrap()).await.unwrap()
         })
         .await;
@@ -785,7 +785,7 @@ async fn fifty_duplicates_at_two_instances_are_handled_once() {
         }
         assert_eq!(work.times(), round);
     }
-    fleet.eventually_empty(TIMEOUT).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test]

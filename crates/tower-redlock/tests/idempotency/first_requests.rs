@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::routing::post;
 use redlock_core::testing::Cluster;
 use redlock_core::{Config, FencingToken, Redlock, Safety};
+use redlock_tests::HANG;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
 use tower_redlock::LockScope;
@@ -18,7 +19,7 @@ use tower_redlock::idempotency::{
     RecordStore, Unfinished, WriteResult,
 };
 
-use crate::{TIMEOUT, Work, is_replayed, keyed, send};
+use crate::{Work, is_replayed, keyed, send};
 
 type Answer<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -132,8 +133,7 @@ async fn duplicates_that_all_find_nothing_before_the_lock_are_handled_as_later_o
         (Unfinished::PassToHandler, 666, 201, 2),
     ] {
         let (work, layer) = (Work::ungated(), once(&Redlock::in_memory(), &Arc::default()));
-        let app =
-            work.app(layer.on_unfinished(policy).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap());
+        let app = work.app(layer.on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap());
         let first = keyed("k").header("answer", first_answer).body(Body::empty()).unwrap();
         tokio::spawn(app.clone().oneshot(first));
         sleep(TRIP / 2).await;
@@ -148,7 +148,7 @@ async fn a_failure_of_the_store_does_not_remove_an_attempt_that_the_request_has_
     for safety in [Safety::Guarded, Safety::Plain] {
         let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
         let (work, store) = (Work::ungated(), Arc::<Distant>::default());
-        let app = work.app(once(&redlock, &store).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap());
+        let app = work.app(once(&redlock, &store).lock(|lock| Ok(lock.wait(HANG))).unwrap());
         let panics = keyed("k").header("answer", 666).body(Body::empty()).unwrap();
         tokio::spawn(app.clone().oneshot(panics)).await.unwrap_err();
         store.misses_then_fails.store(true, Ordering::SeqCst);

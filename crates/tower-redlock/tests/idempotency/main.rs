@@ -52,7 +52,6 @@ mod webhooks;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -61,11 +60,10 @@ use axum::routing::any;
 use http::request::Builder;
 use http::{Request, header};
 use redlock_core::Redlock;
+use redlock_tests::HANG;
 use support::Gate;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, REPLAYED, RecordStore};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 type Store = Arc<MemoryRecords>;
 
@@ -120,7 +118,7 @@ fn keyed(key: &str) -> Builder {
 
 async fn send(app: &Router, request: Builder, body: impl Into<Body>) -> Response {
     let response = app.clone().oneshot(request.body(body.into()).unwrap());
-    tokio::time::timeout(2 * TIMEOUT, response).await.expect("a response in time").unwrap()
+    tokio::time::timeout(HANG, response).await.expect("a response in time").unwrap()
 }
 
 fn is_replayed(response: &Response) -> bool {

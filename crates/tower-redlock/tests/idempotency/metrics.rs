@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use http::Request;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use redlock_tests::HANG;
 use tower::ServiceExt;
 use tower_redlock::idempotency::EventId;
 
@@ -49,7 +50,7 @@ async fn each_request_is_counted_once_with_its_outcome() {
     }
     let panics = keyed("p").header("answer", "666").body(Body::empty()).unwrap();
     tokio::spawn(app.oneshot(panics)).await.unwrap_err();
-    let waits = layer.lock(|lock| Ok(lock.wait(crate::TIMEOUT))).unwrap();
+    let waits = layer.lock(|lock| Ok(lock.wait(HANG))).unwrap();
     send(&work.app(waits), keyed("p"), "").await;
 
     let expected = [

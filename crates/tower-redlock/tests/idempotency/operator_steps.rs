@@ -10,13 +10,13 @@ use axum::routing::post;
 use http::StatusCode;
 use parking_lot::Mutex;
 use redlock_core::Redlock;
-use redlock_tests::{Postgres, RedisServer, eventually};
+use redlock_tests::{HANG, Postgres, RedisServer, eventually};
 use sqlx::{AnyPool, AssertSqlSafe, Row};
 use tower_redlock::idempotency::{
     IdempotencyLayer, PendingRecord, RecordStore, RedisRecords, SqlRecords,
 };
 
-use crate::{TIMEOUT, keyed, send};
+use crate::{keyed, send};
 
 const SQL: &str = "\
 -- List the unfinished requests, with their start in Unix time.
@@ -92,7 +92,7 @@ async fn the_commands_of_the_guide_recover_requests_in_sqlite_and_postgresql() {
     let file = format!("sqlite://{}/records.db", directory.path().display());
     for url in [file, server.url("postgres")] {
         let connect = async || SqlRecords::connect(&url).await;
-        let records = eventually(TIMEOUT, "the database accepts connections", connect).await;
+        let records = eventually(HANG, "the database accepts connections", connect).await;
         records.create_table().await.unwrap();
         let pool = AnyPool::connect(&url).await.unwrap();
         follow_the_runbook(records, SQL, async |command, id| {

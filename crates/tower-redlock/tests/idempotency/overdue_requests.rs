@@ -3,13 +3,11 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
-use redlock_tests::{Fleet, Log, own_process};
+use redlock_tests::{Fleet, HANG, Log, own_process};
 use tokio::time::{advance, pause, resume};
 use tower_redlock::idempotency::{
     Attempt, Existing, Fingerprint, RecordId, RecordStore, RedisRecords, SqlRecords,
 };
-
-use crate::TIMEOUT;
 
 fn id(number: u8) -> RecordId {
     format!("{number:064x}").parse().unwrap()
@@ -35,7 +33,7 @@ async fn assert_counted<T: RecordStore>(stores: [T; 2]) {
         // Real time, because the clock of the runtime jumps. A jump may end a count that is still running.
         let started = Instant::now();
         loop {
-            assert!(started.elapsed() < TIMEOUT, "the gauge never has {requests}");
+            assert!(started.elapsed() < HANG, "the gauge never has {requests}");
             pause();
             advance(Duration::from_secs(61)).await;
             resume();

@@ -15,7 +15,7 @@ use http::request::Parts;
 use parking_lot::Mutex;
 use redlock_core::testing::Cluster;
 use redlock_core::{FencingToken, Redlock};
-use redlock_tests::{Log, own_process};
+use redlock_tests::{HANG, Log, eventually, own_process};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower::limit::GlobalConcurrencyLimitLayer;
@@ -428,11 +428,10 @@ async fn connections_that_a_firewall_has_forgotten_cost_one_attempt() {
     let mut pools = Vec::new();
     for pings in [false, true] {
         let connect = async || PgPoolOptions::new().test_before_acquire(pings).connect(&url).await;
-        let pool = eventually(crate::TIMEOUT, "PostgreSQL accepts connections", connect).await;
+        let pool = eventually(HANG, "PostgreSQL accepts connections", connect).await;
         SqlRecords::from_pool(pool.clone()).create_table().await.unwrap();
         drop(join_all((0..10).map(|_| pool.acquire())).await);
-        eventually(crate::TIMEOUT, "all connections are idle", async || pool.num_idle() == 10)
-            .await;
+        eventually(HANG, "all connections are idle", async || pool.num_idle() == 10).await;
         pools.push(pool);
     }
     firewall.hold_open_connections();

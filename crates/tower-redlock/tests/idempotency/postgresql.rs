@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use redlock_core::Redlock;
 use redlock_tests::{
-    Log, Optional, PgBouncer, Postgres, PostgresAddress, eventually, needs, own_process,
+    HANG, Log, Optional, PgBouncer, Postgres, PostgresAddress, eventually, needs, own_process,
 };
 use sqlx::PgPool;
 use tokio::time::timeout;
@@ -21,13 +21,13 @@ use tower_redlock::idempotency::{
 };
 use tracing::Level;
 
-use crate::{TIMEOUT, Work, is_replayed, keyed, send};
+use crate::{Work, is_replayed, keyed, send};
 
 /// The number of requests that are sent together, which use all connections of a store.
 const TOGETHER: usize = 40;
 
 async fn connect(url: &str) -> PgPool {
-    eventually(TIMEOUT, "PostgreSQL accepts connections", async || PgPool::connect(url).await).await
+    eventually(HANG, "PostgreSQL accepts connections", async || PgPool::connect(url).await).await
 }
 
 /// Returns a store with its table.
@@ -133,13 +133,14 @@ async fn a_table_that_is_locked_for_long_uses_up_no_connections() {
         assert!(join_all(lookups).await.iter().all(Result::is_err));
     }
     let count = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'";
-    eventually(TIMEOUT, "few connections", async || {
+    // This deadline is the claim: after a minute, the pool would close idle connections anyway.
+    eventually(Duration::from_secs(50), "few connections", async || {
         let connections: i64 = sqlx::query_scalar(count).fetch_one(&operator).await.unwrap();
         if connections <= 10 + 2 { Ok(()) } else { Err(connections) }
     })
     .await;
     vacuum.commit().await.unwrap();
-    eventually(TIMEOUT, "an answer", async || records.unfinished(1).await).await;
+    eventually(HANG, "an answer", async || records.unfinished(1).await).await;
 }
 
 /// PostgreSQL then refuses statements that have disturbed each other, with the code 40001.

@@ -10,10 +10,9 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http::Request;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, assert_printed, eventually, provision};
+use redlock_tests::{Fleet, HANG, assert_printed, eventually, provision};
 use tokio::net::TcpStream;
 
-use crate::TIMEOUT;
 use crate::support::Client;
 
 const PAYMENTS: usize = 210;
@@ -84,8 +83,7 @@ impl Service {
         command.args([test, "--exact"]).current_dir(folder).stdout(Stdio::null());
         command.env(ADDRESS, address.to_string()).env("REDLOCK_SERVERS", servers);
         let service = Self(command.env("REDLOCK_SERVER_DEADLINE", "4s").spawn().unwrap(), address);
-        eventually(TIMEOUT, "the service listens", async || TcpStream::connect(address).await)
-            .await;
+        eventually(HANG, "the service listens", async || TcpStream::connect(address).await).await;
         service
     }
 }
@@ -99,7 +97,7 @@ impl Drop for Service {
 
 /// Repeats a payment while it is refused for the moment, and returns its status.
 async fn pay(address: SocketAddr, number: usize) -> u16 {
-    eventually(6 * TIMEOUT, "a final answer", async || {
+    eventually(HANG, "a final answer", async || {
         let request = Request::post("/payments").header("authorization", "Bearer demo");
         let request = request.header("idempotency-key", number);
         let cents = ["500", "501", "5000"][number % 3];
@@ -138,7 +136,7 @@ fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once(
         let are_in_flight = async || lines("calls").len() == PAYMENTS;
         tokio::select! {
             statuses = clients => panic!("the provider has not answered: {statuses:?}"),
-            () = eventually(3 * TIMEOUT, "all payments are in flight", are_in_flight) => drop(killed),
+            () = eventually(HANG, "all payments are in flight", are_in_flight) => drop(killed),
         }
         assert_eq!(lines("charges").len(), PAYMENTS / 3);
 

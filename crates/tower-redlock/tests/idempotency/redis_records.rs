@@ -20,7 +20,8 @@ use bb8_redis::redis::cmd;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use redlock_core::{CheckPolicy, FencingToken, Redlock, Safety, ServerCheck};
 use redlock_tests::{
-    Fleet, Log, Monitor, Proxy, RedisServer, eventually, guarded_config, own_process,
+    Fleet, HANG, LONG_TTL, Log, Monitor, Proxy, RedisServer, crowd_out_locks, eventually,
+    guarded_config, own_process,
 };
 use tower_redlock::idempotency::{
     Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Record, RecordId,
@@ -29,7 +30,7 @@ use tower_redlock::idempotency::{
 use tracing::Level;
 
 use crate::stores::check_store;
-use crate::{TIMEOUT, Work, is_replayed, keyed, send};
+use crate::{Work, is_replayed, keyed, send};
 
 const FINGERPRINT: [u8; 32] = [0xf1; 32];
 
@@ -241,7 +242,7 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
     fleet.reset_stats().await;
 
     // On a slow machine, the monitor may also see the periodic replacement of the connection.
-    eventually(TIMEOUT, "a write with one command", async || {
+    eventually(HANG, "a write with one command", async || {
         fleet[0].delete(&key(1)).await;
         begin(&records, 1, attempt(1, u64::MAX)).await;
         let monitor = Monitor::start(&fleet).await;
@@ -249,7 +250,7 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
         monitor.commands(&fleet).await == one_command
     })
     .await;
-    eventually(TIMEOUT, "a read with one command", async || {
+    eventually(HANG, "a read with one command", async || {
         let monitor = Monitor::start(&fleet).await;
         let Some(Entry::Finished(found)) = records.find(&id(1)).await.unwrap() else { panic!() };
         assert!(found.body == record.body);
@@ -295,7 +296,7 @@ async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
         assert!(audited.find(&id(0)).await.unwrap().is_none());
         assert!(records.find(&id(0)).await.unwrap().is_none());
     }
-    eventually(TIMEOUT, "the cleanup", async || key_count(&server).await == 302 + 3).await;
+    eventually(HANG, "the cleanup", async || key_count(&server).await == 302 + 3).await;
     for index in ["expiry", "unfinished"] {
         let ids = server.try_run::<usize>(&format!("ZCARD {{redlock}}:records:{index}")).await;
         assert_eq!(ids.unwrap(), 300);
@@ -325,7 +326,7 @@ async fn records_stay_while_volatile_lru_evicts_a_cache() {
     for replayed in [false, true] {
         for number in 0..100 {
             assert_eq!(pay(&app, &number.to_string()).await, (201, replayed));
-            server.set_foreign(&format!("{replayed}{number}"), &cached, 30 * TIMEOUT).await;
+            server.set_foreign(&format!("{replayed}{number}"), &cached, LONG_TTL).await;
         }
     }
     let stats: String = server.try_run("INFO stats").await.unwrap();
@@ -348,13 +349,9 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
     let running = start(&work, &one, "running").await;
     let cached = "x".repeat(10_000);
     let cache = async || {
-        server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, 30 * TIMEOUT).await
+        server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, LONG_TTL).await
     };
-    eventually(TIMEOUT, "the lock to be evicted", async || {
-        cache().await;
-        server.keys().await.iter().all(|key| key.starts_with("cache:"))
-    })
-    .await;
+    crowd_out_locks(&server).await;
     assert_eq!(pay(&other, "running").await, (423, false));
     work.gate.open();
     assert!(running.await.unwrap());
@@ -376,7 +373,7 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
     }
     let (app, page) = (Work::ungated().app(layer(&records)), "x".repeat(50_000));
     for number in 0..200 {
-        server.set_foreign(&format!("page:{number}"), &page, 30 * TIMEOUT).await;
+        server.set_foreign(&format!("page:{number}"), &page, LONG_TTL).await;
         assert_eq!(pay(&app, &number.to_string()).await, (201, false), "{number}");
     }
     let stats: String = server.try_run("INFO stats").await.unwrap();
@@ -525,7 +522,7 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
         assert!(refusal(&records).await.contains("is a replica"));
     }
     address.lead_new_connections_to(&[&new]);
-    eventually(TIMEOUT, "a new connection", async || pay(&app, "late").await == (201, false)).await;
+    eventually(HANG, "a new connection", async || pay(&app, "late").await == (201, false)).await;
     assert_eq!(work.times(), 2);
 }
 
@@ -650,7 +647,7 @@ async fn a_server_that_comes_back_empty_logs_a_warning_and_a_first_start_does_no
     let (log, server) = (Log::listen(Level::INFO), RedisServer::start().await);
     let redlock = Redlock::new(guarded_config([server.url()]).build().unwrap());
     let is_logged = async || !log.lines("server is in quarantine").is_empty();
-    eventually(TIMEOUT, "the first quarantine", is_logged).await;
+    eventually(HANG, "the first quarantine", is_logged).await;
     for losses in 0..2 {
         redlock_tests::provision(&redlock).await;
         redlock_tests::all_vote(&redlock).await;
@@ -659,7 +656,7 @@ async fn a_server_that_comes_back_empty_logs_a_warning_and_a_first_start_does_no
             0 => server.run(&["FLUSHALL"]).await,
             _ => server.restart().await,
         }
-        eventually(TIMEOUT, "the warning", async || {
+        eventually(HANG, "the warning", async || {
             let _refused = redlock.try_lock("order").await;
             if log.lines(EMPTY).len() > losses { Ok(()) } else { Err(log.text()) }
         })

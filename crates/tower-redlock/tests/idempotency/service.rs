@@ -11,6 +11,7 @@ use axum::response::Response;
 use futures_util::future::{Ready, ready};
 use http::Request;
 use redlock_core::Redlock;
+use redlock_tests::HANG;
 use tokio::time::{Instant, sleep, sleep_until};
 use tower::{Layer, Service, ServiceExt};
 use tower_redlock::idempotency::{BufferedBody, EXPIRES_IN, IdempotencyLayer, MemoryRecords};
@@ -70,10 +71,7 @@ async fn a_permit_of_an_inner_limit_is_returned_after_each_request() {
         let response = async {
             ServiceExt::<Request<Body>>::ready(&mut service).await.unwrap().call(request).await
         };
-        tokio::time::timeout(crate::TIMEOUT, response)
-            .await
-            .expect("a permit of the limit")
-            .unwrap();
+        tokio::time::timeout(HANG, response).await.expect("a permit of the limit").unwrap();
     }
 }
 

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use http::request::{Builder, Parts};
 use parking_lot::Mutex;
 use redlock_core::{FencingToken, Redlock};
+use redlock_tests::HANG;
 use tower_redlock::idempotency::{
     Attempt, Begun, Entry, Existing, IdempotencyLayer, MemoryRecords, Record, RecordId,
     RecordStore, Unfinished, WriteResult,
 };
 
 use crate::default_callers::{interrupt, jwt};
-use crate::{TIMEOUT, Work, keyed, send};
+use crate::{Work, keyed, send};
 
 type Answer<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -93,7 +94,7 @@ async fn calls(caller: &str, authorization: &str, policy: Unfinished, requests: 
     let spy = Arc::new(Spy::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&spy)).on_unfinished(policy);
     let layer = layer.record_if(|response| response.status != 429);
-    let layer = layer.lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap();
+    let layer = layer.lock(|lock| Ok(lock.wait(HANG))).unwrap();
     let layer = match caller {
         "guessed" => layer,
         "named" => layer.caller(|_: &Parts| "ann"),

@@ -15,11 +15,12 @@ use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use redlock_tests::HANG;
 use tokio::net::{TcpListener, TcpStream};
 use tower_http::catch_panic::CatchPanicLayer;
 
 use crate::support::text;
-use crate::{Store, TIMEOUT, is_replayed, keyed, once, send};
+use crate::{Store, is_replayed, keyed, once, send};
 
 fn app<S>(
     max: usize,
@@ -35,7 +36,7 @@ where
         (StatusCode::CREATED, Body::new(StreamBody::new(frames())))
     };
     // After a panic, the lock is released in the background.
-    let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap();
+    let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap();
     let layer = layer.max_response_body(max);
     (Router::new().route("/", any(handler)).layer(layer), done)
 }

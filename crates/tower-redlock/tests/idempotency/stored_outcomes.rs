@@ -12,7 +12,7 @@ use axum::response::Response;
 use axum::routing::{any, post};
 use http::{Request, StatusCode};
 use redlock_core::{Key, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use tokio::sync::Semaphore;
 use tower::limit::GlobalConcurrencyLimitLayer;
 use tower::{Layer, ServiceBuilder, ServiceExt};
@@ -24,7 +24,7 @@ use tower_redlock::{
 };
 
 use crate::support::{problem, text};
-use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send};
 
 #[tokio::test(start_paused = true)]
 async fn a_timeout_response_below_the_layer_is_stored_with_any_status() {
@@ -335,7 +335,7 @@ async fn the_lock_lost_response_of_an_inner_layer_is_not_stored_if_the_handler_h
     let layers = ServiceBuilder::new().layer(once(&store)).layer(below).layer(limit);
     let app = Router::new().route("/", any(handler).layer(layers));
     let close = async {
-        eventually(TIMEOUT, "the inner lock is held", async || {
+        eventually(HANG, "the inner lock is held", async || {
             redlock.inspect("account").await.unwrap().held
         })
         .await;
@@ -376,7 +376,7 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
             () = work.gate.entered() => {}
         }
     });
-    first.shutdown_timeout(TIMEOUT);
+    first.shutdown_timeout(HANG);
     let stopped = second.block_on(answer).unwrap();
     assert_eq!(
         (stopped.status(), is_replayed(&stopped)),

@@ -12,7 +12,7 @@ use axum::Router;
 use axum::routing::any;
 use http::StatusCode;
 use redlock_core::{FencingToken, Redlock};
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 #[cfg(feature = "postgres")]
 use sqlx::AnyPool;
 #[cfg(feature = "postgres")]
@@ -22,7 +22,7 @@ use tower_redlock::idempotency::{
     Record, RecordId, RecordStore, WriteResult,
 };
 
-use crate::{Store, TIMEOUT, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send};
 
 /// Checks the requirements of `RecordStore`. No other test may use the ids.
 pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: RecordId) {
@@ -232,7 +232,7 @@ async fn postgresql_records_are_not_replaced_with_an_older_token() {
     let mut transaction = pool.begin().await.unwrap();
     let write = sqlx::query("DELETE FROM idempotency_records");
     write.execute(&mut *transaction).await.unwrap();
-    let created = tokio::time::timeout(TIMEOUT, records.create_table()).await;
+    let created = tokio::time::timeout(HANG, records.create_table()).await;
     created.expect("it does not wait").unwrap();
 }
 
@@ -240,7 +240,7 @@ async fn postgresql_records_are_not_replaced_with_an_older_token() {
 #[cfg(feature = "postgres")]
 async fn postgres() -> (redlock_tests::Postgres, SqlRecords, AnyPool) {
     let server = redlock_tests::Postgres::start();
-    let records = eventually(TIMEOUT, "PostgreSQL accepts connections", async || {
+    let records = eventually(HANG, "PostgreSQL accepts connections", async || {
         SqlRecords::connect(&server.url("postgres")).await
     })
     .await;
@@ -252,7 +252,7 @@ async fn postgres() -> (redlock_tests::Postgres, SqlRecords, AnyPool) {
 /// The processes of PostgreSQL that wait for a lock, once there are so many.
 #[cfg(feature = "postgres")]
 async fn blocked(pool: &AnyPool, processes: usize) -> Vec<i32> {
-    eventually(TIMEOUT, "statements that wait", async || {
+    eventually(HANG, "statements that wait", async || {
         let blocked = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'";
         let pids: Vec<i32> = sqlx::query_scalar(blocked).fetch_all(pool).await.unwrap();
         if pids.len() == processes { Ok(pids) } else { Err(format!("{pids:?}")) }
@@ -362,7 +362,7 @@ async fn ten_instances_create_the_postgresql_table_concurrently() {
     use tower_redlock::idempotency::SqlRecords;
     let server = redlock_tests::Postgres::start();
     let url = server.url("postgres");
-    eventually(TIMEOUT, "PostgreSQL accepts connections", async || SqlRecords::connect(&url).await)
+    eventually(HANG, "PostgreSQL accepts connections", async || SqlRecords::connect(&url).await)
         .await;
     let pool = AnyPool::connect(&url).await.unwrap();
     for _ in 0..5 {

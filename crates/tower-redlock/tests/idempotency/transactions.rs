@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use http::{HeaderMap, StatusCode};
 use redlock_core::Redlock;
+use redlock_tests::HANG;
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::Barrier;
@@ -96,11 +97,10 @@ async fn a_response_is_saved_in_a_postgresql_transaction_of_the_handler() {
     sqlx::any::install_default_drivers();
     let server = redlock_tests::Postgres::start();
     let url = server.url("postgres");
-    let any_pool =
-        redlock_tests::eventually(crate::TIMEOUT, "PostgreSQL accepts connections", async || {
-            AnyPool::connect(&url).await
-        })
-        .await;
+    let any_pool = redlock_tests::eventually(HANG, "PostgreSQL accepts connections", async || {
+        AnyPool::connect(&url).await
+    })
+    .await;
     let postgres = sqlx::PgPool::connect(&url).await.unwrap();
     let layer = prepare(&any_pool).await;
     let native = async move |record: PendingRecord| charge!(postgres, record, PAID).unwrap();

@@ -12,7 +12,7 @@ use futures_util::stream::Empty;
 use http::{HeaderMap, HeaderName, StatusCode};
 use http_body_util::{BodyExt, Full};
 use redlock_core::Redlock;
-use redlock_tests::{Log, own_process};
+use redlock_tests::{HANG, Log, own_process};
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
@@ -431,7 +431,7 @@ impl Health for Payments {
 
 #[tokio::test]
 async fn an_error_of_tonic_in_a_retry_does_not_hide_the_payment() {
-    let layer = layer(PassToHandler).lock(|lock| Ok(lock.wait(crate::TIMEOUT))).unwrap();
+    let layer = layer(PassToHandler).lock(|lock| Ok(lock.wait(HANG))).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let channel = Channel::from_shared(format!("http://{}", listener.local_addr().unwrap()));
     let server = Server::builder().layer(layer).add_service(HealthServer::new(Payments));

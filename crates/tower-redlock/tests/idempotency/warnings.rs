@@ -7,13 +7,13 @@ use axum::routing::post;
 use http::request::Parts;
 use http::{HeaderName, Method, Request};
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Log, own_process};
+use redlock_tests::{HANG, Log, own_process};
 use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
 use tracing::Level;
 
 use crate::default_callers::interrupt;
 use crate::support::send;
-use crate::{Store, TIMEOUT, Work, keyed, once};
+use crate::{Store, Work, keyed, once};
 
 #[tokio::test]
 async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_the_next_step() {
@@ -97,7 +97,7 @@ async fn an_interrupted_request_is_logged_once_however_often_it_is_repeated() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let app =
-        Work::ungated().app(once(&Store::default()).lock(|lock| Ok(lock.wait(TIMEOUT))).unwrap());
+        Work::ungated().app(once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap());
     for (key, warnings) in [("a", 1), ("b", 2)] {
         interrupt(&app, keyed(key)).await;
         for _ in 0..3 {

@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::routing::post;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::Redlock;
-use redlock_tests::{Log, eventually, own_process};
+use redlock_tests::{HANG, Log, eventually, own_process};
 use tower::ServiceExt;
 use tower_redlock::idempotency::{EXPIRES_IN, EventId, IdempotencyLayer, Unfinished};
 use tower_redlock::{LockScope, RedlockLayer};
@@ -43,7 +43,7 @@ async fn an_event_is_handled_once_although_its_deliveries_differ() {
 async fn an_event_is_handled_until_a_delivery_succeeds() {
     let work = Work::ungated();
     let layer = once(&Store::default()).webhooks(EventId::field("id"));
-    let app = work.app(layer.lock(|lock| Ok(lock.wait(crate::TIMEOUT))).unwrap());
+    let app = work.app(layer.lock(|lock| Ok(lock.wait(HANG))).unwrap());
     // The handler panics at 666.
     for (attempt, (answer, status)) in
         [(500, Some(500)), (666, None), (400, Some(400)), (200, Some(200)), (500, Some(200))]
@@ -86,7 +86,7 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
         interrupt(&app, delivery(event)).await;
         let (id, _) = recovery.unfinished(1).await.unwrap()[0];
         let lock = async || recovery.lock(&id).await.unwrap();
-        let request = eventually(crate::TIMEOUT, "the lock is free", lock).await;
+        let request = eventually(HANG, "the lock is free", lock).await;
         request.complete_without_body(status).await.unwrap();
     }
     assert_eq!(text(send(&app, delivery("too-large"), "").await).await, "3");

@@ -13,8 +13,8 @@ use axum::response::Response;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::Fleet;
+use redlock_core::Redlock;
+use redlock_tests::{Fleet, HANG, plain_config};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -26,15 +26,8 @@ pub const SERVER_DEADLINE: Duration = Duration::from_millis(4_500);
 
 /// Plain locks on these servers.
 pub fn redlock_on(fleet: &Fleet) -> Redlock {
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain);
-    Redlock::new(config.server_deadline(SERVER_DEADLINE).build().unwrap())
+    Redlock::new(plain_config(fleet.urls()).server_deadline(SERVER_DEADLINE).build().unwrap())
 }
-
-/// The time limit for a handler to reach the gate or to be dropped.
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The time limit for a response, so that a test fails instead of hanging.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A gate at which handlers wait until the test opens it.
 #[derive(Clone)]
@@ -95,13 +88,13 @@ impl Gate {
 
     /// Waits until one more handler has reached the gate.
     pub async fn entered(&self) {
-        let entered = timeout(HANDLER_TIMEOUT, self.0.entered.acquire()).await;
+        let entered = timeout(HANG, self.0.entered.acquire()).await;
         entered.expect("a handler is called").unwrap().forget();
     }
 
     /// Waits until one more handler was dropped at the gate.
     pub async fn dropped(&self) {
-        let dropped = timeout(HANDLER_TIMEOUT, self.0.dropped.acquire()).await;
+        let dropped = timeout(HANG, self.0.dropped.acquire()).await;
         dropped.expect("the handler is dropped").unwrap().forget();
     }
 
@@ -110,10 +103,10 @@ impl Gate {
     }
 }
 
-/// Sends a request without a body and returns the response. Panics after [`RESPONSE_TIMEOUT`].
+/// Sends a request without a body and returns the response. Panics after [`HANG`].
 pub async fn send(app: Router, request: http::request::Builder) -> Response {
     let response = app.oneshot(request.body(Body::empty()).unwrap());
-    timeout(RESPONSE_TIMEOUT, response).await.expect("a response in time").unwrap()
+    timeout(HANG, response).await.expect("a response in time").unwrap()
 }
 
 pub async fn text(response: Response) -> String {
@@ -145,7 +138,7 @@ impl Client {
         Self(client)
     }
 
-    /// Sends a request and returns the whole response. Panics after [`RESPONSE_TIMEOUT`].
+    /// Sends a request and returns the whole response. Panics after [`HANG`].
     pub async fn send(
         &mut self,
         request: http::request::Builder,
@@ -157,6 +150,6 @@ impl Client {
             let (parts, body) = self.0.send_request(request).await.unwrap().into_parts();
             http::Response::from_parts(parts, body.collect().await.unwrap().to_bytes())
         };
-        timeout(RESPONSE_TIMEOUT, exchange).await.expect("a response in time")
+        timeout(HANG, exchange).await.expect("a response in time")
     }
 }

@@ -1,10 +1,10 @@
 //! Databases that are copied, or fail over.
 
 use futures_util::future::join_all;
-use redlock_tests::{Postgres, PostgresAddress, eventually};
+use redlock_tests::{HANG, Postgres, PostgresAddress, eventually};
 use sqlx::{AssertSqlSafe, raw_sql};
 
-use crate::support::{Database, Service, TIMEOUT, command};
+use crate::support::{Database, Service, command};
 
 /// A copy of the file alone lacks the changes that SQLite keeps beside it.
 #[tokio::test]
@@ -31,7 +31,7 @@ async fn a_database_of_the_released_version_keeps_its_payments() {
     let balance = async |account: &str| {
         service.get(&format!("/accounts/{account}")).await.body["balance_cents"].as_i64()
     };
-    eventually(TIMEOUT, "the interrupted payment", async || balance("carol").await == Some(99_300))
+    eventually(HANG, "the interrupted payment", async || balance("carol").await == Some(99_300))
         .await;
     for (key, account, cents) in [("order-1", "alice", 1_999), ("order-4", "carol", 700)] {
         let again = service.pay(key, account, cents).await;

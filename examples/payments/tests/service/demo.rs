@@ -5,11 +5,11 @@ use std::process::Command;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::support::{Database, Provider, Service, TIMEOUT, answer, command, fleet};
+use crate::support::{Database, Provider, Service, answer, command, fleet};
 
 const WITHOUT_LOCK: &str = "/demo/payments-without-lock";
 const DATA_LOSS: &str = "/demo/data-loss";
@@ -36,7 +36,7 @@ async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_wi
         let service = Service::start(command(&database).env("PAYMENTS_PROVIDER_DELAY", "500ms"));
         assert_eq!((burst(&service, false).await, service.balance().await), (1, (99_999, 1)));
         // On a busy machine, the copies may arrive one after the other.
-        eventually(TIMEOUT, "a double charge", async || {
+        eventually(HANG, "a double charge", async || {
             let (balance, charges) = service.balance().await;
             let paid = burst(&service, true).await;
             assert_eq!(service.balance().await, (balance - paid, charges + paid));
@@ -102,7 +102,7 @@ async fn without_redis_a_loss_of_data_gives_a_second_holder_only_without_the_qua
     let service = Service::start(command(&database).env("PATH", ""));
     let lose = async |body: Value| service.post(DATA_LOSS, "k", &body).await;
     // On a busy machine, the lease of A may end, or A may put its lock back before B asks.
-    let guarded = eventually(TIMEOUT, "A keeps its lock through the quarantine", async || {
+    let guarded = eventually(HANG, "A keeps its lock through the quarantine", async || {
         let report = lose(json!({})).await.body;
         assert_ne!(report["two_holders"], true, "{report}");
         let steps = report["steps"].as_array().into_iter().flatten();
@@ -115,7 +115,7 @@ async fn without_redis_a_loss_of_data_gives_a_second_holder_only_without_the_qua
         ])
     });
     let others = async {
-        eventually(TIMEOUT, "two holders in the plain mode", async || {
+        eventually(HANG, "two holders in the plain mode", async || {
             lose(json!({ "without_quarantine": true })).await.body["two_holders"] == true
         })
         .await;
@@ -159,7 +159,7 @@ async fn two_withdrawals_at_once_get_200_and_423() {
         answer(service.request(Method::POST, path).body(r#"{"amount_cents":1}"#)).await.status
     };
     // On a busy machine, the second request may arrive after the first has finished.
-    eventually(TIMEOUT, "two withdrawals overlap", async || {
+    eventually(HANG, "two withdrawals overlap", async || {
         let (before, _) = service.balance().await;
         let other = withdraw("/demo/accounts/bob/withdrawals");
         let (one, two, other) = tokio::join!(withdraw(WITHDRAWALS), withdraw(WITHDRAWALS), other);
@@ -169,7 +169,7 @@ async fn two_withdrawals_at_once_get_200_and_423() {
         overlapped
     })
     .await;
-    eventually(TIMEOUT, "the real route takes the same lock", async || {
+    eventually(HANG, "the real route takes the same lock", async || {
         let key = fastrand::u64(..).to_string();
         let (demo, real) = tokio::join!(withdraw(WITHDRAWALS), service.withdraw(&key, "alice", 1));
         demo == 423 || real.status == 423
@@ -206,7 +206,7 @@ async fn a_server_without_its_data_names_the_server_that_it_waits_for() {
     };
     let health = async |what: &str, condition: fn(&Value) -> bool| {
         let read = async || Some(service.get("/demo/servers").await.body).filter(condition);
-        eventually(TIMEOUT, what, read).await
+        eventually(HANG, what, read).await
     };
     for action in ["0/stop", "1/stop", "1/start"] {
         control(action).await;
@@ -227,10 +227,8 @@ async fn a_server_without_its_data_names_the_server_that_it_waits_for() {
     assert_eq!(service.pay("k", "alice", 1).await.status, 503);
 
     control("0/start").await;
-    eventually(TIMEOUT, "the advice works", async || {
-        service.pay("k", "alice", 1).await.status == 201
-    })
-    .await;
+    eventually(HANG, "the advice works", async || service.pay("k", "alice", 1).await.status == 201)
+        .await;
 }
 
 #[tokio::test]

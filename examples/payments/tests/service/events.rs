@@ -1,10 +1,11 @@
 //! The live events of `/events`.
 
+use redlock_tests::HANG;
 use reqwest::{Method, Response};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::support::{Database, Provider, Service, TIMEOUT, answer, command};
+use crate::support::{Database, Provider, Service, answer, command};
 
 /// A client of `/events`.
 struct Events {
@@ -31,7 +32,7 @@ impl Events {
                     return data;
                 }
             }
-            let part = timeout(TIMEOUT, self.response.chunk()).await.unwrap().unwrap()?;
+            let part = timeout(HANG, self.response.chunk()).await.unwrap().unwrap()?;
             self.unparsed += std::str::from_utf8(&part).unwrap();
         }
     }

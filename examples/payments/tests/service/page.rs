@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use redlock_tests::{Optional, eventually, needs};
+use redlock_tests::{HANG, Optional, eventually, needs};
 use serde_json::json;
 use tempfile::TempDir;
 use thirtyfour::ChromeCapabilities;
@@ -14,7 +14,7 @@ use thirtyfour::common::capabilities::chromium::ChromiumLikeCapabilities;
 use thirtyfour::prelude::*;
 use tokio::time::timeout;
 
-use crate::support::{Database, Service, TIMEOUT, command};
+use crate::support::{Database, Service, command};
 
 /// A shell that starts chromedriver on a free port and kills it when standard input ends, also after a panic. Chromium
 /// ends with chromedriver, because a pipe connects them.
@@ -93,7 +93,7 @@ fn with_screen(width: u32) -> ChromeCapabilities {
 
 /// Waits until an element of the page contains this text.
 async fn see(browser: &WebDriver, id: &str, text: &str) {
-    eventually(TIMEOUT, &format!("`{id}` contains `{text}`"), async || {
+    eventually(HANG, &format!("`{id}` contains `{text}`"), async || {
         let shown = browser.find(By::Id(id)).await.ok()?.text().await.ok()?;
         shown.contains(text).then_some(())
     })
@@ -102,7 +102,7 @@ async fn see(browser: &WebDriver, id: &str, text: &str) {
 
 async fn press(browser: &WebDriver, label: &str) {
     let button = By::XPath(format!("//button[normalize-space()='{label}']"));
-    eventually(TIMEOUT, &format!("the button `{label}` can be pressed"), async || {
+    eventually(HANG, &format!("the button `{label}` can be pressed"), async || {
         browser.find(button.clone()).await?.click().await
     })
     .await;
@@ -111,7 +111,7 @@ async fn press(browser: &WebDriver, label: &str) {
 /// Presses a button until its result contains this text. On a busy machine, requests that are sent
 /// together may not overlap.
 async fn press_until(browser: &WebDriver, label: &str, id: &str, text: &str) {
-    eventually(TIMEOUT, &format!("`{label}` shows `{text}`"), async || {
+    eventually(HANG, &format!("`{label}` shows `{text}`"), async || {
         press(browser, label).await;
         timeout(Duration::from_secs(6), see(browser, id, text)).await.is_ok()
     })
@@ -288,7 +288,7 @@ async fn the_first_screen_says_what_the_demo_is_and_links_to_each_experiment() {
             let label = link.text().await.unwrap();
             assert!(heading.text().await.unwrap().ends_with(&label), "{label}");
             link.click().await.unwrap();
-            eventually(TIMEOUT, &label, async || is_on_screen(&browser, heading).await).await;
+            eventually(HANG, &label, async || is_on_screen(&browser, heading).await).await;
         }
         browser.quit().await.unwrap();
         driver.wait().unwrap();

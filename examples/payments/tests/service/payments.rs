@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use redlock_tests::eventually;
+use redlock_tests::{HANG, eventually};
 use reqwest::Method;
 use serde_json::{Value, json};
 use sqlx::{query, query_scalar};
 
-use crate::support::{Database, Provider, Service, TIMEOUT, answer, command};
+use crate::support::{Database, Provider, Service, answer, command};
 
 /// Returns the command of a service that charges through this provider, and recovers payments only when it starts.
 fn with_provider(database: &Database, provider: &Provider) -> Command {
@@ -132,7 +132,7 @@ async fn after_an_outage_of_the_provider_an_abandoned_payment_ends_as_charged_or
         assert_eq!(service.pay("k", "alice", 10).await.status, 502);
         provider.answer(decision);
         let payment = format!("/payments/{}", provider.requests(1).await[0]);
-        eventually(TIMEOUT, "the recovery ends the payment", async || {
+        eventually(HANG, "the recovery ends the payment", async || {
             service.get(&payment).await.body["status"] != "in_progress"
         })
         .await;
@@ -156,7 +156,7 @@ async fn the_next_process_finishes_the_charge_of_a_killed_one_without_a_retry() 
         assert_eq!(lost.status, 0, "{lost:?}");
         provider.answer(201);
         let next = Service::start(&mut command);
-        eventually(TIMEOUT, "the charge is booked", async || next.balance().await == (98_001, 1))
+        eventually(HANG, "the charge is booked", async || next.balance().await == (98_001, 1))
             .await;
         assert!(next.pay("k", "alice", 1999).await.replayed);
         let ids = provider.requests(2).await;
@@ -182,7 +182,7 @@ async fn the_recovery_leaves_the_interrupted_requests_of_other_services() {
         query(copy).bind(&other).execute(&pool).await.unwrap();
         provider.answer(201);
         let next = Service::start(&mut command);
-        eventually(TIMEOUT, "the charge is booked", async || next.balance().await == (98_001, 1))
+        eventually(HANG, "the charge is booked", async || next.balance().await == (98_001, 1))
             .await;
         let unfinished = "SELECT count(*) FROM idempotency_records WHERE unfinished_since IS NOT NULL AND id = $1";
         let unfinished = query_scalar::<_, i64>(unfinished).bind(&other).fetch_one(&pool).await;
@@ -206,8 +206,7 @@ async fn a_payment_is_charged_once_even_if_two_processes_share_no_lock() {
             two
         });
         assert_eq!(replaced.status, 409, "{replaced:?}");
-        eventually(TIMEOUT, "the charge is booked", async || one.balance().await == (99_990, 1))
-            .await;
+        eventually(HANG, "the charge is booked", async || one.balance().await == (99_990, 1)).await;
         assert!(two.pay("k", "alice", 10).await.replayed);
     }
 }

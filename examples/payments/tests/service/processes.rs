@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{RedisServer, eventually, keep_entries, provision};
+use redlock_tests::{
+    HANG, LONG_TTL, RedisServer, crowd_out_locks, eventually, keep_entries, provision,
+};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::{Database, Provider, Service, TIMEOUT, answer, command, fleet};
-
-/// The ten seconds that a killed process leaves its keys locked, or the 30 of a lost lock server, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+use crate::support::{Database, Provider, Service, answer, command, fleet};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_killed() {
@@ -30,7 +29,7 @@ async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_k
 
     let pay = async |number: usize| {
         let (key, account) = (format!("key-{number}"), ["alice", "bob"][number % 2]);
-        eventually(PATIENCE, "the payment is charged", async || {
+        eventually(HANG, "the payment is charged", async || {
             let service = Arc::clone(&services[fastrand::usize(..3)].read().unwrap());
             let answer = service.pay(&key, account, 100).await;
             // Only these statuses, and a lost connection, allow a retry.
@@ -45,7 +44,7 @@ async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_k
     let kill = async {
         fleet.kill(0);
         for charges in [5, 10, 15] {
-            eventually(PATIENCE, "some payments are charged", async || {
+            eventually(HANG, "some payments are charged", async || {
                 let charged = provider.get("/charges").await.body;
                 charged["charges"].as_object().is_some_and(|charged| charged.len() >= charges)
             })
@@ -77,7 +76,7 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
     let servers = json!(["unreachable", "unreachable", "votes"]);
     let groups = json!([{ "majority": false, "servers": servers }]);
     let unready = json!({ "ready": false, "database": true, "groups": groups });
-    eventually(TIMEOUT, "two servers are unreachable", async || {
+    eventually(HANG, "two servers are unreachable", async || {
         let ready = service.get("/ready").await;
         ready.status == 503 && ready.body == unready
     })
@@ -87,7 +86,7 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
     assert_eq!((service.get("/healthz").await.status, service.balance().await), (200, (99_999, 1)));
     fleet.restart(0).await;
     fleet.restart(1).await;
-    eventually(PATIENCE, "payments work again", async || {
+    eventually(HANG, "payments work again", async || {
         service.pay("later", "alice", 1).await.status == 201
     })
     .await;
@@ -108,10 +107,10 @@ async fn lock_servers_of_the_service_can_be_stopped_and_end_with_it() {
     for (stop, status) in [("0/stop", 204), ("1/stop", 204), ("3/stop", 404)] {
         assert_eq!(control(stop).await, status, "{stop}");
     }
-    eventually(TIMEOUT, "no majority", async || service.pay("one", "alice", 1).await.status == 503)
+    eventually(HANG, "no majority", async || service.pay("one", "alice", 1).await.status == 503)
         .await;
     assert_eq!((control("0/start").await, control("1/start").await), (204, 204));
-    eventually(TIMEOUT, "a server is in quarantine", async || {
+    eventually(HANG, "a server is in quarantine", async || {
         let servers = service.get("/demo/servers").await.body["servers"].take();
         servers[0]["state"] == "quarantined" && servers[0]["votes_in_ms"].is_u64()
     })
@@ -122,9 +121,9 @@ async fn lock_servers_of_the_service_can_be_stopped_and_end_with_it() {
         let folders = processes.filter_map(|process| process.path().join("cwd").read_link().ok());
         folders.filter(|folder| folder == temporary.path()).count()
     };
-    eventually(TIMEOUT, "all servers run", async || running() >= 3).await;
+    eventually(HANG, "all servers run", async || running() >= 3).await;
     service.kill();
-    eventually(TIMEOUT, "the servers end", async || running() == 0).await;
+    eventually(HANG, "the servers end", async || running() == 0).await;
 }
 
 #[tokio::test]
@@ -164,7 +163,7 @@ async fn a_request_whose_body_arrives_after_the_signal_is_charged() {
     connection.read_exact(&mut asked).await.unwrap();
     assert_eq!(&asked, b"HTTP/1.1 100 Continue\r\n\r\n");
     service.terminate();
-    eventually(TIMEOUT, "the service to stop listening", async || {
+    eventually(HANG, "the service to stop listening", async || {
         TcpStream::connect(address).await.is_err()
     })
     .await;
@@ -261,15 +260,11 @@ async fn payments_are_charged_once_with_their_locks_on_a_cache_that_is_always_fu
 
     let cached = "x".repeat(100_000);
     let cache = async || {
-        server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, PATIENCE).await
+        server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, LONG_TTL).await
     };
     let duplicate = async {
         provider.requests(1).await;
-        eventually(TIMEOUT, "the locks are evicted", async || {
-            cache().await;
-            server.keys().await.iter().all(|key| key.starts_with("cache:"))
-        })
-        .await;
+        crowd_out_locks(&server).await;
         assert_eq!(services[1].pay("first", "alice", 100).await.status, 423);
         provider.answer(201);
     };

@@ -34,7 +34,7 @@ impl Default for ClusterOptions {
         Self {
             shards: 3,
             replicas: 0,
-            node_timeout: HANG,
+            node_timeout: Duration::from_secs(60),
             login: None,
             tls: false,
             relays: false,
@@ -57,7 +57,7 @@ impl ClusterOptions {
         self
     }
 
-    /// Sets the time after which a silent node counts as failed. The default is [`HANG`], so that a busy machine
+    /// Sets the time after which a silent node counts as failed. The default is a minute, so that a busy machine
     /// causes no failover. See also [`RedisCluster::set_node_timeout`].
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
         self.node_timeout = timeout;

@@ -10,16 +10,13 @@ use redis::{
 use redlock_core::Key;
 
 use super::{Address, Admin, RedisServer, ServerOptions};
-use crate::eventually;
+use crate::{HANG, eventually};
 
 /// The user of the test kit. Tests may change the default user freely.
 pub(super) const ACL: &str = "redlock-harness on >redlock-harness ~* &* +@all";
 /// The name of that user, which is also its password.
 pub(crate) const HARNESS: &str = "redlock-harness";
 const CREDENTIALS: &str = "redlock-harness:redlock-harness";
-
-/// Long enough for a busy machine. Killed and paused servers are not asked.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Commands that run as a user with all rights.
 impl RedisServer {
@@ -73,7 +70,7 @@ impl RedisServer {
     /// Makes the server a replica of the one on this port of 127.0.0.1, and waits until it has its data.
     pub async fn follow(&self, port: u16) {
         self.run(&["REPLICAOF", "127.0.0.1", &port.to_string()]).await;
-        eventually(PATIENCE, "the replica to follow", async || {
+        eventually(HANG, "the replica to follow", async || {
             let replication: String = self.ask(cmd("INFO").arg("replication")).await;
             replication.contains("master_link_status:up")
         })
@@ -138,7 +135,7 @@ impl RedisServer {
             self.ask(cmd("CONFIG").arg("GET").arg("maxmemory*")).await;
         self.config_set("maxmemory-policy", "volatile-lru").await;
         self.config_set("maxmemory", "1").await;
-        eventually(PATIENCE, "the keys to be evicted", async || {
+        eventually(HANG, "the keys to be evicted", async || {
             let databases: String = self.ask(cmd("INFO").arg("keyspace")).await;
             databases.matches(",expires=").count() == databases.matches(",expires=0,").count()
         })
@@ -206,8 +203,8 @@ pub(super) async fn connect(
         _ => Client::open(format!("redis://{CREDENTIALS}@127.0.0.1:{}/", address.port))?,
     };
     let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(PATIENCE))
-        .set_response_timeout(Some(PATIENCE));
+        .set_connection_timeout(Some(HANG))
+        .set_response_timeout(Some(HANG));
     client.get_multiplexed_async_connection_with_config(&config).await
 }
 

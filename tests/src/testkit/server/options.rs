@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use tokio::time::{Instant, sleep};
 
-use super::{Address, Admin, READY, RedisServer, State, admin, clock};
-use crate::Certificates;
+use super::{Address, Admin, RedisServer, State, admin, clock};
 use crate::testkit::optional::not_found;
 use crate::testkit::process::Process;
+use crate::{Certificates, HANG};
 
 /// Settings of a `redis.conf` that depend on the machine.
 const PLACES: [&str; 9] = [
@@ -164,7 +164,7 @@ impl ServerOptions {
         if let Some(data) = &self.data {
             std::fs::write(dir.path().join("dump.rdb"), std::fs::read(data)?)?;
         }
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + HANG;
         loop {
             let address = Address {
                 port: self.port.map_or_else(free_port, Ok)?,
@@ -205,7 +205,7 @@ impl ServerOptions {
                 _ => error.into(),
             },
         )?;
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + HANG;
         loop {
             let problem = match admin::connect(self, address).await {
                 Ok(mut admin) => match admin::process_id(&mut admin).await {

@@ -6,13 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use redlock_core::{Config, ErrorKind, Provisioned, Redlock, Term};
-use redlock_tests::{Fleet, Proxy, eventually, provision};
+use redlock_tests::{Fleet, HANG, Proxy, eventually, provision};
 use tokio::runtime;
 use tokio::sync::mpsc;
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{sleep, timeout};
 
-use super::{HANG, candidate};
+use super::candidate;
 
 /// So long that the short TTL makes no speed test of a lock.
 const SERVER_DEADLINE: Duration = Duration::from_secs(2);
@@ -110,7 +110,7 @@ async fn each_candidate_leads_once_if_every_leader_resigns() {
     let (sender, mut leaders) = mpsc::unbounded_channel();
     for label in ["one", "two", "three"] {
         // A long pause after a term, so that a slow machine does not matter.
-        let pause = HANG / 3;
+        let pause = Duration::from_secs(20);
         let config = Config::servers(fleet.urls()).ttl(pause).retry_interval(pause, pause);
         let config = config.server_deadline(Duration::from_secs(5)).label(label);
         let redlock = Redlock::new(config.build().unwrap());

@@ -2,9 +2,10 @@
 
 use redlock_core::testing::Cluster;
 use redlock_core::{Leadership, Role};
+use redlock_tests::HANG;
 use tokio::time::{Instant, timeout};
 
-use super::{Candidate, HANG, PAUSE, SECOND, candidate};
+use super::{Candidate, PAUSE, SECOND, candidate};
 
 fn following(leader: &str) -> Role {
     Role::Following { leader: Some(leader.into()) }
@@ -66,7 +67,7 @@ async fn a_change_of_the_leader_is_reported_if_each_call_is_dropped_early() {
     cluster.servers().for_each(|server| server.delay(SECOND / 500));
     let mut leadership = cluster.redlock().election("mailer").watch();
     assert_eq!(leadership.changed().await.unwrap(), Role::Following { leader: None });
-    assert!(timeout(10 * HANG, leadership.changed()).await.is_err());
+    assert!(timeout(2 * HANG, leadership.changed()).await.is_err());
     let mut one = candidate(&cluster.redlock(), "one");
     one.next_term().await;
     let start = Instant::now();

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use redlock_core::testing::Cluster;
 use redlock_core::{ErrorKind, LeaseState, Redlock, Role, Term};
+use redlock_tests::HANG;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{HANG, PAUSE, SECOND, TTL, candidate};
+use super::{PAUSE, SECOND, TTL, candidate};
 
 #[tokio::test(start_paused = true)]
 async fn the_output_of_the_work_ends_the_election_and_releases_the_lock() {
@@ -87,7 +88,7 @@ async fn the_election_goes_on_after_a_long_outage() {
     let mut candidate = candidate(&cluster.redlock(), "one");
     candidate.next_term().await;
     cluster.servers().for_each(|server| server.pause());
-    sleep(60 * HANG).await;
+    sleep(3600 * SECOND).await;
     assert!(candidate.terms.is_empty());
     let healed = Instant::now();
     cluster.heal();

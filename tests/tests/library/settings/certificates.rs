@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use redlock_core::{Config, Redlock, Safety, Server};
-use redlock_tests::{Certificates, RedisServer, eventually};
+use redlock_tests::{Certificates, HANG, RedisServer, eventually};
 
-use super::{PATIENCE, millis};
+use super::millis;
 
 fn client(server: impl Into<Server>) -> Redlock {
     let config = Config::servers([server.into()]).safety(Safety::Plain);
@@ -42,7 +42,7 @@ async fn the_command_in_the_error_of_a_self_signed_certificate_makes_a_usable_on
     );
     let server = server_with(folder.path()).await;
     let redlock = client(url(&server));
-    let error = eventually(PATIENCE, "the reason", async || {
+    let error = eventually(HANG, "the reason", async || {
         let error = redlock.try_lock("order").await.unwrap_err().to_string();
         if error.contains("that of a certificate authority") { Ok(error) } else { Err(error) }
     })
@@ -52,7 +52,7 @@ async fn the_command_in_the_error_of_a_self_signed_certificate_makes_a_usable_on
     make(folder.path(), &command.replace("NAME", "localhost"));
     let server = server_with(folder.path()).await;
     let redlock = client(url(&server));
-    let guard = eventually(PATIENCE, "a lock", async || redlock.try_lock("order").await).await;
+    let guard = eventually(HANG, "a lock", async || redlock.try_lock("order").await).await;
     guard.release().await;
 }
 
@@ -78,8 +78,7 @@ async fn a_byte_order_mark_is_no_part_of_a_password_or_certificate() {
         let by_file = Server::new("localhost").port(port.parse().unwrap()).password_file(&password);
         for server in [by_file.clone().tls_ca_file(&ca), by_file.tls_ca(pem)] {
             let redlock = client(server);
-            let guard =
-                eventually(PATIENCE, "a lock", async || redlock.try_lock("order").await).await;
+            let guard = eventually(HANG, "a lock", async || redlock.try_lock("order").await).await;
             guard.release().await;
         }
     }

@@ -1,10 +1,10 @@
 //! Configurations that are deserialized from a file.
 
 use redlock_core::{Config, ConfigError, Provisioned, Redlock, Released};
-use redlock_tests::{Fleet, eventually, provision};
+use redlock_tests::{Fleet, HANG, eventually, provision};
 use serde_json::json;
 
-use super::{PATIENCE, millis};
+use super::millis;
 
 #[tokio::test]
 async fn a_deserialized_configuration_is_applied() {
@@ -29,11 +29,11 @@ async fn a_deserialized_configuration_is_applied() {
     assert_eq!(guard.token().label(), "reader");
     assert!(guard.remaining() < millis(30_000));
     for server in &fleet {
-        let left = eventually(PATIENCE, "the key", async || server.pttl("shop:order").await).await;
+        let left = eventually(HANG, "the key", async || server.pttl("shop:order").await).await;
         assert!(left > millis(30_000) && left <= millis(40_000), "{left:?}");
     }
     assert_eq!(guard.release().await, Released::Released);
-    fleet.eventually_empty(PATIENCE).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test]
@@ -57,7 +57,7 @@ async fn a_deserialized_cluster_uses_its_ring() {
     assert_eq!(fleet[0].keys().await, ["foo"]);
     assert_eq!(fleet[1].keys().await, ["example_key:42"]);
     drop(guards);
-    fleet.eventually_empty(PATIENCE).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 /// Reads a file with this content.

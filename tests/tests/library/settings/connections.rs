@@ -2,9 +2,9 @@
 
 use futures_util::future::join_all;
 use redlock_core::Released;
-use redlock_tests::{Fleet, RedisServer, eventually};
+use redlock_tests::{Fleet, HANG, RedisServer, eventually};
 
-use super::{PATIENCE, build, settings};
+use super::{build, settings};
 
 /// The connections of all clients except the test kit.
 async fn connections(server: &RedisServer) -> usize {
@@ -23,9 +23,9 @@ async fn pool_size_is_the_number_of_connections_per_server() {
                 join_all((0..64).map(|order| redlock.lock(format!("order:{order}")).into_future()));
             let guards = guards.await.into_iter().collect::<Result<Vec<_>, _>>().unwrap();
             // While a server connects, it has a few connections more.
-            eventually(PATIENCE, "every vote", async || fleet.total_keys().await == 3 * 64).await;
+            eventually(HANG, "every vote", async || fleet.total_keys().await == 3 * 64).await;
             for server in &fleet {
-                eventually(PATIENCE, "every connection", async || {
+                eventually(HANG, "every connection", async || {
                     let open = connections(server).await;
                     assert!(open <= pool_size, "{open} connections in round {round}");
                     open == pool_size
@@ -37,7 +37,7 @@ async fn pool_size_is_the_number_of_connections_per_server() {
         }
         drop(redlock);
         for server in &fleet {
-            eventually(PATIENCE, "an end", async || connections(server).await == 0).await;
+            eventually(HANG, "an end", async || connections(server).await == 0).await;
         }
     }
 }
@@ -50,5 +50,5 @@ async fn no_connection_is_opened_before_the_first_lock() {
         assert_eq!(connections(server).await, 0);
     }
     redlock.lock("order").await.unwrap().release().await;
-    eventually(PATIENCE, "a connection", async || connections(&fleet[2]).await > 0).await;
+    eventually(HANG, "a connection", async || connections(&fleet[2]).await > 0).await;
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 
-use super::{PATIENCE, build, millis, settings};
+use super::{build, millis, settings};
 
 #[tokio::test]
 async fn ttl_is_the_time_to_live_on_the_servers() {
@@ -19,7 +19,7 @@ async fn ttl_is_the_time_to_live_on_the_servers() {
         let guard = request.await.unwrap();
         let key = String::from_utf8(guard.key().as_bytes().to_vec()).unwrap();
         for server in &fleet {
-            let left = eventually(PATIENCE, "the key", async || server.pttl(&key).await).await;
+            let left = eventually(HANG, "the key", async || server.pttl(&key).await).await;
             // The key was set after `began`, and the server rounds to milliseconds.
             assert!(
                 left <= ttl && left + began.elapsed() + millis(2) >= ttl,
@@ -34,7 +34,7 @@ async fn ttl_is_the_time_to_live_on_the_servers() {
 async fn drift_factor_shortens_the_validity_but_not_the_ttl_on_the_servers() {
     let fleet = Fleet::start(3).await;
     for (factor, drift) in [(0.0, millis(2)), (0.01, millis(602)), (0.25, millis(15_002))] {
-        let redlock = build(settings(&fleet).drift_factor(factor));
+        let redlock = build(settings(&fleet).ttl(Duration::from_secs(60)).drift_factor(factor));
         let began = Instant::now();
         let guard = redlock.lock("order").await.unwrap();
         let (remaining, elapsed) = (guard.remaining(), began.elapsed());
@@ -42,15 +42,15 @@ async fn drift_factor_shortens_the_validity_but_not_the_ttl_on_the_servers() {
         assert!(remaining < most, "{remaining:?} of at most {most:?}");
         // If the system clocks are set, the lease is shortened a little.
         assert!(remaining + elapsed + millis(50) >= most, "{remaining:?} of {most:?}");
-        let on_server =
-            eventually(PATIENCE, "the key", async || fleet[0].pttl("order").await).await;
+        let on_server = eventually(HANG, "the key", async || fleet[0].pttl("order").await).await;
         assert!(on_server + began.elapsed() + millis(2) >= Duration::from_secs(60));
 
         let began = Instant::now();
         let validity = guard.extend(Duration::from_secs(60)).await.unwrap();
         assert!(validity < most && validity + began.elapsed() + millis(50) >= most);
+        guard.extend(LONG_TTL).await.unwrap();
         guard.release().await;
-        fleet.eventually_empty(PATIENCE).await;
+        fleet.eventually_empty(HANG).await;
     }
 }
 
@@ -62,7 +62,7 @@ async fn key_prefix_is_added_to_keys_on_the_servers_only() {
         build(settings(&fleet).key_prefix("shop:")).lock("order").await.unwrap(),
         build(settings(&fleet).key_prefix("bank:")).lock("order").await.unwrap(),
     ];
-    eventually(PATIENCE, "the keys of all three", async || {
+    eventually(HANG, "the keys of all three", async || {
         fleet.keys().await.values().all(|keys| keys == &["bank:order", "order", "shop:order"])
     })
     .await;
@@ -78,7 +78,7 @@ async fn label_identifies_the_holder_of_a_lock() {
         (rival.config().label(), build(settings(&fleet))),
     ] {
         let guard = redlock.lock("order").await.unwrap();
-        let value = eventually(PATIENCE, "the key", async || fleet[0].get("order").await).await;
+        let value = eventually(HANG, "the key", async || fleet[0].get("order").await).await;
         assert_eq!(value, guard.token().as_str());
         assert!(value.starts_with(&format!("{label}:")), "{value}");
         let error = rival.try_lock("order").await.unwrap_err();

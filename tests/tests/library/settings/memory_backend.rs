@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use redlock_core::{Config, ConfigBuilder, LockError, Provisioned, Redlock, Token};
-use redlock_tests::{Fleet, eventually, provision};
+use redlock_tests::{Fleet, HANG, eventually, provision};
 
-use super::{PATIENCE, millis};
+use super::millis;
 
 /// The parts of an outcome that a caller can distinguish, without times.
 fn outcome<T: std::fmt::Debug>(result: Result<T, LockError>) -> String {
@@ -45,7 +45,7 @@ async fn locks(redlock: &Redlock) -> Outcomes {
     outcomes.push(("free again after a drop", outcome(redlock.try_lock("order").await.map(drop))));
 
     let guard = redlock.lock("order").await.unwrap();
-    let mut behind = redlock.lock("order").wait(PATIENCE).into_future();
+    let mut behind = redlock.lock("order").wait(HANG).into_future();
     outcomes.push(("queued", format!("{}", behind.as_mut().now_or_never().is_some())));
     drop(guard);
     outcomes.push(("acquired by the waiter", outcome(behind.await.map(drop))));
@@ -58,10 +58,8 @@ async fn ends(redlock: &Redlock) -> Outcomes {
     let mut outcomes: Outcomes = Vec::new();
     let short = redlock.lock("short").ttl(ttl).await.unwrap();
     outcomes.push(("expires", format!("{:?}", short.lost().await)));
-    eventually(PATIENCE, "the end of the key", async || {
-        !redlock.inspect("short").await.unwrap().held
-    })
-    .await;
+    eventually(HANG, "the end of the key", async || !redlock.inspect("short").await.unwrap().held)
+        .await;
     outcomes.push(("too late", outcome(short.extend(ttl).await)));
     outcomes.push(("released late", format!("{:?}", short.release().await)));
 
@@ -81,17 +79,15 @@ async fn tokens(redlock: &Redlock) -> Outcomes {
     let other: Token = "other:00112233445566778899aabbccddeeff".parse().unwrap();
     outcomes.push(("after into_token", inspected(redlock, "order").await));
     outcomes.push(("unlock with another token", outcome(redlock.unlock("order", &other).await)));
-    outcomes.push((
-        "extend with another token",
-        outcome(redlock.extend("order", &other, PATIENCE).await),
-    ));
+    outcomes
+        .push(("extend with another token", outcome(redlock.extend("order", &other, HANG).await)));
     outcomes.push(("still held", inspected(redlock, "order").await));
     let validity = redlock.extend("order", &mine, Duration::from_secs(90)).await;
     outcomes.push(("mine", outcome(validity.map(|validity| validity > Duration::from_secs(60)))));
     outcomes.push(("contended", outcome(redlock.try_lock("order").await.map(drop))));
     outcomes.push(("unlocked", outcome(redlock.unlock("order", &mine).await)));
     outcomes.push(("only once", outcome(redlock.unlock("order", &mine).await)));
-    outcomes.push(("never created", outcome(redlock.extend("order", &mine, PATIENCE).await)));
+    outcomes.push(("never created", outcome(redlock.extend("order", &mine, HANG).await)));
     outcomes.push(("still free", inspected(redlock, "order").await));
     outcomes
 }
@@ -119,7 +115,7 @@ async fn several(redlock: &Redlock) -> Outcomes {
         outcomes.push((what, outcome(request.await.map(drop))));
     }
     let held = redlock.lock("a").await.unwrap();
-    outcomes.push(("closed", format!("{:?}", redlock.close(PATIENCE).await)));
+    outcomes.push(("closed", format!("{:?}", redlock.close(HANG).await)));
     outcomes.push(("lost", format!("{:?}", held.lost().await)));
     outcomes.push(("no more", outcome(redlock.lock("a").await.map(drop))));
     outcomes.push(("not ready", outcome(redlock.ready().await)));
@@ -145,5 +141,5 @@ async fn the_memory_backend_behaves_like_redis() {
     let (in_memory, on_redis) = tokio::join!(ends(&memory), ends(&redis));
     assert_eq!(in_memory, on_redis);
     assert_eq!(several(&memory).await, several(&redis).await);
-    fleet.eventually_empty(PATIENCE).await;
+    fleet.eventually_empty(HANG).await;
 }

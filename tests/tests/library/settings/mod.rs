@@ -13,11 +13,8 @@ mod templates;
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Redlock, Safety};
-use redlock_tests::Fleet;
-
-/// Shorter than the TTL, so that a key that is gone by then was released.
-const PATIENCE: Duration = Duration::from_secs(30);
+use redlock_core::{ConfigBuilder, Redlock};
+use redlock_tests::{Fleet, plain_config};
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -25,11 +22,7 @@ const fn millis(millis: u64) -> Duration {
 
 /// Deadlines that a busy machine can meet. Everything else has its default.
 fn settings(fleet: &Fleet) -> ConfigBuilder {
-    let settings = Config::servers(fleet.urls()).safety(Safety::Plain);
-    settings
-        .ttl(Duration::from_secs(60))
-        .max_ttl(Duration::from_secs(60))
-        .server_deadline(millis(5_000))
+    plain_config(fleet.urls())
 }
 
 fn build(settings: ConfigBuilder) -> Redlock {

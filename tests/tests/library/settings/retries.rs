@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use redlock_core::testing::Cluster;
 use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Safety, ServerAnswer};
-use redlock_tests::{FakeServer, Fleet, RedisServer, all_answer, eventually};
+use redlock_tests::{FakeServer, Fleet, HANG, RedisServer, all_answer, eventually};
 use tokio::time::{sleep, timeout};
 
-use super::{PATIENCE, build, millis, settings};
+use super::{build, millis, settings};
 
 /// Servers on which another program holds the key for longer than any test.
 async fn fleet_with_held_key() -> Fleet {
@@ -29,9 +29,9 @@ async fn rounds(fleet: &Fleet, settings: ConfigBuilder, wait: Option<Duration>) 
         Some(wait) => request.wait(wait),
         None => request,
     };
-    let error = timeout(PATIENCE, request.into_future()).await.expect("an end").unwrap_err();
+    let error = timeout(HANG, request.into_future()).await.expect("an end").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Contended);
-    assert_eq!(redlock.close(PATIENCE).await.unreleased, 0);
+    assert_eq!(redlock.close(HANG).await.unreleased, 0);
     let set = fleet.commands().await["set"];
     assert!(set.is_multiple_of(3), "{set} SET are not as many on each of three servers");
     set / 3
@@ -58,7 +58,7 @@ async fn the_cap_of_retry_interval_limits_the_pauses() {
 async fn the_pauses_of_a_request_that_gets_notifications_grow_while_it_waits() {
     let fleet = fleet_with_held_key().await;
     // A busy machine only makes fewer tries.
-    let growing = settings(&fleet).retry_interval(millis(1), millis(60_000));
+    let growing = settings(&fleet).retry_interval(millis(1), millis(3_600_000));
     let growing = rounds(&fleet, growing, Some(millis(3_000))).await;
     assert!(growing < 40, "{growing} tries in 3 seconds with growing pauses");
 }
@@ -68,7 +68,9 @@ async fn simulated_rounds(base: Duration, wait: Option<Duration>) -> u32 {
     let cluster = Cluster::new(3);
     let process = || {
         let plain = |config: ConfigBuilder| config.safety(Safety::Plain).max_retry(100);
-        cluster.redlock_with(|config| plain(config).retry_interval(base, millis(60_000))).unwrap()
+        cluster
+            .redlock_with(|config| plain(config).retry_interval(base, millis(3_600_000)))
+            .unwrap()
     };
     let (holder, redlock) = (process(), process());
     let _held = holder.lock("order").await.unwrap();
@@ -103,7 +105,7 @@ async fn retry_interval_grows_from_the_base_to_the_cap() {
     let growing = simulated_rounds(millis(1), None).await;
     assert!((2..40).contains(&growing), "{growing} tries in 3 seconds with growing pauses");
     // A pause of up to a minute is shortened to the remaining wait.
-    let slow = simulated_rounds(millis(60_000), Some(millis(2_000))).await;
+    let slow = simulated_rounds(millis(3_600_000), Some(millis(2_000))).await;
     assert!((2..=4).contains(&slow), "{slow} tries with pauses of a minute");
 }
 
@@ -116,16 +118,16 @@ fn client_of_closing_server(fake: &FakeServer, base: Duration, cap: Duration) ->
 async fn reconnection_interval_is_the_pause_between_connection_attempts() {
     let fakes = [FakeServer::closing(), FakeServer::closing(), FakeServer::closing()];
     let often = client_of_closing_server(&fakes[0], millis(1), millis(10));
-    let rarely = client_of_closing_server(&fakes[1], millis(60_000), millis(60_000));
-    let ever_less = client_of_closing_server(&fakes[2], millis(1), millis(60_000));
-    for (redlock, cap) in [(&often, 10), (&rarely, 60_000), (&ever_less, 60_000)] {
+    let rarely = client_of_closing_server(&fakes[1], millis(3_600_000), millis(3_600_000));
+    let ever_less = client_of_closing_server(&fakes[2], millis(1), millis(3_600_000));
+    for (redlock, cap) in [(&often, 10), (&rarely, 3_600_000), (&ever_less, 3_600_000)] {
         let error = redlock.try_lock("order").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert_eq!(error.retry_after(), Some(millis(cap)));
     }
     // Connection attempts continue without any request. Bounds in connections and not in time hold on slow
     // machines as well. Each attempt makes four connections.
-    eventually(PATIENCE, "many connections", async || fakes[0].connections() >= 540).await;
+    eventually(HANG, "many connections", async || fakes[0].connections() >= 540).await;
     let connections = fakes.each_ref().map(FakeServer::connections);
     assert!(connections[1] <= 20, "{connections:?}");
     assert!(connections[2] <= 135, "{connections:?}");
@@ -137,12 +139,12 @@ async fn a_restarted_server_votes_within_the_cap_of_reconnection_interval() {
     let redlock = build(settings(&fleet).reconnection_interval(millis(5), millis(50)));
     redlock.lock("order").await.unwrap().release().await;
     fleet.kill(0);
-    eventually(PATIENCE, "the loss to be noticed", async || {
+    eventually(HANG, "the loss to be noticed", async || {
         redlock.try_lock("order").await.is_err_and(|error| error.is_unavailable())
     })
     .await;
     fleet.restart(0).await;
-    let guard = eventually(PATIENCE, "its vote", async || redlock.try_lock("order").await).await;
+    let guard = eventually(HANG, "its vote", async || redlock.try_lock("order").await).await;
     guard.release().await;
 }
 
@@ -152,7 +154,7 @@ async fn server_deadline_is_the_time_limit_for_silent_servers() {
     for deadline in [millis(500), millis(1_500)] {
         let redlock = build(settings(&fleet).server_deadline(deadline));
         redlock.lock("order").await.unwrap().release().await;
-        fleet.eventually_empty(PATIENCE).await;
+        fleet.eventually_empty(HANG).await;
         fleet.pause(0);
         // One silent server does not delay a lock.
         let guard = redlock.lock("order").await.unwrap();
@@ -167,6 +169,6 @@ async fn server_deadline_is_the_time_limit_for_silent_servers() {
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert_eq!(error.servers()[1].answer, ServerAnswer::TimedOut, "{error}");
         [&fleet[0], &fleet[1]].into_iter().for_each(RedisServer::resume);
-        fleet.eventually_empty(PATIENCE).await;
+        fleet.eventually_empty(HANG).await;
     }
 }

@@ -6,22 +6,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use redlock_core::{
     Clock, Config, ConfigBuilder, Guard, Moment, Redlock, ServerAnswer, SystemClock,
 };
-use redlock_tests::{Fleet, Proxy, RedisServer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, RedisServer, eventually, provision};
 
-use super::{HANG, LONG, settings};
+use super::settings;
 
 /// Longer than a command takes on a busy machine. The clock is set by more.
 const SKEW: Duration = Duration::from_secs(2);
 
 /// Longer than the time to live, so that the key expires immediately.
-const JUMP_MILLIS: i64 = 120_000;
+const JUMP_MILLIS: i64 = 2 * LONG_TTL.as_millis() as i64;
 
 async fn fleet() -> Fleet {
     Fleet::start_with(3, RedisServer::options().own_clock()).await
 }
 
 fn builder(fleet: &Fleet) -> ConfigBuilder {
-    settings(&fleet.urls(), LONG)
+    settings(&fleet.urls(), LONG_TTL)
 }
 
 fn with_skew_check(fleet: &Fleet) -> Redlock {
@@ -63,7 +63,7 @@ async fn max_clock_skew_prevents_a_second_lock_while_a_clock_is_ahead_and_after_
     fleet[0].set_clock(0);
     // It may have expired locks in the meantime.
     let ready_in = quarantined_first(&rival).await;
-    assert!(ready_in > LONG - HANG, "{ready_in:?}");
+    assert!(ready_in > LONG_TTL - HANG, "{ready_in:?}");
     assert!(!guard.is_lost());
 }
 
@@ -89,7 +89,7 @@ async fn the_quarantine_after_a_restart_with_a_wrong_clock_restarts_when_the_clo
     fleet[0].set_clock(0);
     let rival = with_skew_check(&fleet);
     let ready_in = quarantined_first(&rival).await;
-    assert!(ready_in > LONG - HANG, "{ready_in:?}");
+    assert!(ready_in > LONG_TTL - HANG, "{ready_in:?}");
     assert!(!guard.is_lost());
 }
 
@@ -99,7 +99,7 @@ async fn a_wrong_clock_is_detected_in_an_answer_that_arrives_after_the_decision(
     let fleet = fleet().await;
     let proxy = Proxy::in_front_of(&fleet[0]).await;
     let urls = [proxy.url(), fleet[1].url(), fleet[2].url()];
-    let make = || settings(&urls, LONG).fleet("clocks").max_clock_skew(SKEW).build().unwrap();
+    let make = || settings(&urls, LONG_TTL).fleet("clocks").max_clock_skew(SKEW).build().unwrap();
     let holder = Redlock::new(make());
     provision(&holder).await;
     let guard = holder.lock("order").await.unwrap();
@@ -119,7 +119,7 @@ async fn a_wrong_clock_is_detected_in_an_answer_that_arrives_after_the_decision(
     fleet[0].set_clock(0);
     let rival = Redlock::new(make());
     let ready_in = quarantined_first(&rival).await;
-    assert!(ready_in > LONG - HANG, "{ready_in:?}");
+    assert!(ready_in > LONG_TTL - HANG, "{ready_in:?}");
     assert!(!guard.is_lost());
 }
 
@@ -156,7 +156,8 @@ async fn a_server_with_a_wrong_clock_prevents_no_lock_and_confirms_no_extension(
             eventually(HANG, "a lock of the others", async || redlock.try_lock("order").await)
                 .await;
         fleet.kill(1);
-        eventually(HANG, "an extension to fail", async || guard.extend(LONG).await.is_err()).await;
+        eventually(HANG, "an extension to fail", async || guard.extend(LONG_TTL).await.is_err())
+            .await;
         let error = redlock.try_lock("another").await.unwrap_err();
         assert!(error.is_unavailable(), "{error}");
         assert!(!guard.is_lost(), "the old validity remains");
@@ -173,7 +174,7 @@ impl Clock for WrongClock {
 
     fn unix_micros(&self) -> u64 {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        u64::try_from((now + 2 * LONG).as_micros()).unwrap()
+        u64::try_from((now + 2 * LONG_TTL).as_micros()).unwrap()
     }
 }
 

@@ -1,17 +1,17 @@
 //! The owner of the slot in a cluster gets a larger config epoch when it imports another slot, and loses nothing.
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, RedisCluster, eventually, provision};
+use redlock_tests::{HANG, LONG_TTL, RedisCluster, eventually, provision};
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 
-use super::{LONG, SERVER_DEADLINE};
+use super::SERVER_DEADLINE;
 
 const PREFIX: &str = "{app}:";
 
 fn config(cluster: &RedisCluster) -> Config {
     let config = Config::servers([cluster.url()]).key_prefix(PREFIX);
-    config.ttl(LONG).max_ttl(2 * LONG).server_deadline(SERVER_DEADLINE).build().unwrap()
+    config.ttl(LONG_TTL).max_ttl(2 * LONG_TTL).server_deadline(SERVER_DEADLINE).build().unwrap()
 }
 
 async fn field_of_record(cluster: &RedisCluster, owner: usize, field: &str) -> String {
@@ -44,7 +44,7 @@ async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epo
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     eventually(HANG, "an extension at the start of a quarantine", async || {
         raise_epoch(&cluster, owner).await;
-        guard.extend(LONG).await
+        guard.extend(LONG_TTL).await
     })
     .await;
     assert!(Redlock::new(config(&cluster)).try_lock("free").await.unwrap_err().is_unavailable());
@@ -72,7 +72,7 @@ async fn a_process_that_continues_with_an_old_config_epoch_begins_no_quarantine(
     let quarantine = field_of_record(&cluster, owner, "number").await;
     // A longer lifetime is announced by a call of the script, which has the epoch of the connection.
     let attempt = move || {
-        runtime.block_on(async move { suspended.try_lock("after").ttl(2 * LONG).await.is_ok() })
+        runtime.block_on(async move { suspended.try_lock("after").ttl(2 * LONG_TTL).await.is_ok() })
     };
     assert!(!spawn_blocking(attempt).await.unwrap());
     assert_eq!(field_of_record(&cluster, owner, "number").await, quarantine);

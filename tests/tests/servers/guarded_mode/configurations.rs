@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use redlock_core::{Config, Provisioned, Redlock, RingScheme, ServerAnswer};
-use redlock_tests::{Fleet, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 use tokio::time::sleep;
 
-use super::{HANG, LONG, SHORT, provisioned, quarantined, redlock, settings};
+use super::{SHORT, provisioned, quarantined, redlock, settings};
 
 /// The reason of the first server that refuses.
 async fn refusal(redlock: &Redlock) -> String {
@@ -29,10 +29,10 @@ async fn refusal(redlock: &Redlock) -> String {
 async fn a_different_list_of_servers_under_the_same_epoch_is_refused() {
     let fleet = Fleet::start(5).await;
     let (three, five) = (fleet.urls()[..3].to_vec(), fleet.urls());
-    let first = Redlock::new(settings(&three, LONG).build().unwrap());
+    let first = Redlock::new(settings(&three, LONG_TTL).build().unwrap());
     assert_eq!(provision(&first).await, Provisioned::New);
     let _held = first.lock("order").await.unwrap();
-    let second = Redlock::new(settings(&five, LONG).build().unwrap());
+    let second = Redlock::new(settings(&five, LONG_TTL).build().unwrap());
     let reason = refusal(&second).await;
     assert!(reason.contains("use the same settings"), "{reason}");
     let error = second.provision().await.unwrap_err();
@@ -70,8 +70,8 @@ async fn a_list_that_adds_two_servers_to_one_in_use_gets_no_lock() {
 #[tokio::test]
 async fn a_different_ring_is_refused_with_both_values_in_the_error() {
     let fleet = Fleet::start(3).await;
-    provisioned(&fleet, LONG).await;
-    let other = settings(&fleet.urls(), LONG).ring(RingScheme::Ketama);
+    provisioned(&fleet, LONG_TTL).await;
+    let other = settings(&fleet.urls(), LONG_TTL).ring(RingScheme::Ketama);
     let reason = refusal(&Redlock::new(other.build().unwrap())).await;
     assert!(reason.contains("with ring xxh3, and this process has ring ketama;"), "{reason}");
 }
@@ -80,14 +80,14 @@ async fn a_different_ring_is_refused_with_both_values_in_the_error() {
 #[tokio::test]
 async fn a_different_ttl_max_ttl_or_spelling_of_localhost_is_the_same_configuration() {
     let fleet = Fleet::start(3).await;
-    let old = provisioned(&fleet, LONG).await;
+    let old = provisioned(&fleet, LONG_TTL).await;
     let by_name: Vec<String> =
         fleet.iter().map(|server| format!("redis://LocalHost:{}", server.port())).collect();
     let others = [
-        settings(&fleet.urls(), LONG).ttl(LONG / 4),
-        settings(&fleet.urls(), LONG / 2),
-        settings(&fleet.urls(), LONG).ttl(2 * LONG).max_ttl(2 * LONG),
-        settings(&by_name, LONG),
+        settings(&fleet.urls(), LONG_TTL).ttl(LONG_TTL / 4),
+        settings(&fleet.urls(), LONG_TTL / 2),
+        settings(&fleet.urls(), LONG_TTL).ttl(2 * LONG_TTL).max_ttl(2 * LONG_TTL),
+        settings(&by_name, LONG_TTL),
     ];
     for (number, other) in others.into_iter().enumerate() {
         let other = Redlock::new(other.build().unwrap());
@@ -128,11 +128,11 @@ async fn a_quarantine_lasts_as_long_as_the_longest_max_ttl_of_any_process() {
 #[tokio::test]
 async fn the_order_of_servers_and_local_settings_are_no_part_of_the_configuration() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     let guard = redlock.lock("order").await.unwrap();
     let mut urls = fleet.urls();
     urls.reverse();
-    let other = settings(&urls, LONG / 2).max_ttl(LONG).pool_size(3).label("other");
+    let other = settings(&urls, LONG_TTL / 2).max_ttl(LONG_TTL).pool_size(3).label("other");
     let other = Redlock::new(other.build().unwrap());
     let error = other.try_lock("order").await.unwrap_err();
     assert_eq!(error.holder(), Some("guarded"), "{error}");
@@ -158,13 +158,15 @@ async fn a_later_epoch_quarantines_the_servers_and_locks_out_the_earlier_epoch()
 #[tokio::test]
 async fn clients_of_a_named_fleet_may_use_different_addresses() {
     let fleet = Fleet::start(3).await;
-    let by_address = settings(&fleet.urls(), LONG).fleet("shop");
+    let by_address = settings(&fleet.urls(), LONG_TTL).fleet("shop");
     let by_address = Redlock::new(by_address.build().unwrap());
     assert_eq!(provision(&by_address).await, Provisioned::New);
     let _held = by_address.lock("order").await.unwrap();
     let by_name = fleet.iter().map(|server| format!("redis://localhost:{}", server.port()));
-    let by_name =
-        Config::servers(by_name).ttl(LONG).max_ttl(LONG).server_deadline(Duration::from_secs(2));
+    let by_name = Config::servers(by_name)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
+        .server_deadline(Duration::from_secs(2));
     let error = Redlock::new(by_name.fleet("shop").build().unwrap()).try_lock("order").await;
     assert!(error.as_ref().unwrap_err().is_contended(), "{error:?}");
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use redlock_core::{Redlock, ServerAnswer};
-use redlock_tests::{Fleet, Log, RedisServer, eventually, own_process};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Log, RedisServer, eventually, own_process};
 use tracing::Level;
 
-use super::{HANG, SHORT, facts, provisioned, redlock};
+use super::{SHORT, facts, provisioned, redlock};
 
-const OF_THE_JOB: Duration = Duration::from_secs(600);
+const OF_THE_JOB: Duration = LONG_TTL;
 
 fn set_ahead(fleet: &Fleet, time: Duration) {
     fleet.iter().for_each(|server| server.set_clock(time.as_millis().try_into().unwrap()));
@@ -89,7 +89,7 @@ async fn both_processes_and_the_facts_name_a_lock_that_is_longer_than_the_max_tt
     eventually(HANG, "a warning of each process", async || warnings().len() == 2).await;
     for warning in warnings() {
         assert!(
-            warning.contains("longest_lock_ms=606002 shortest_quarantine_ms=6062"),
+            warning.contains("longest_lock_ms=3030002 shortest_quarantine_ms=6062"),
             "{warning}"
         );
     }

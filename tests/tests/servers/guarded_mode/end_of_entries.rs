@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use redlock_core::{KeyReader, Redlock, Released};
-use redlock_tests::{RedisServer, ServerOptions, all_vote, eventually, keep_entries, provision};
+use redlock_tests::{
+    HANG, LONG_TTL, RedisServer, ServerOptions, all_vote, eventually, keep_entries, provision,
+};
 
-use super::{HANG, LONG, SHORT, quarantined, settings};
+use super::{SHORT, quarantined, settings};
 
 /// The permissions that version 0.2.3 documents.
 const WITHOUT_HDEL: &str = "+eval +evalsha +script|load +info +time +get +set +del +pexpire +pttl +hmget +hset +zadd \
@@ -68,14 +70,14 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
         let user = format!("user locker on >s3cret resetchannels ~* -@all {WITHOUT_HDEL}{more}");
         let server = RedisServer::options().acl(&user).start().await;
         let url = format!("redis://locker:s3cret@127.0.0.1:{}/", server.port());
-        let holder = with_entries(&server, process(&url, LONG)).await;
+        let holder = with_entries(&server, process(&url, LONG_TTL)).await;
         let _guard = holder.lock("lock").renew(false).wait(HANG).await.unwrap();
         server.run(&["EVAL", LEAVE_ENDED, "1", RECORD, "200"]).await;
         server.evict_all().await;
         // It only stays connected, and reads the state each second.
         let idle = process(&url, SHORT);
         all_vote(&idle).await;
-        eventually(2 * HANG, "a record without ended entries", async || {
+        eventually(HANG, "a record without ended entries", async || {
             ended_entries(&server).await == 0
         })
         .await;
@@ -97,8 +99,8 @@ async fn a_server_that_ended_entries_have_filled_grants_locks_again_even_after_a
         }
         assert!(server.try_run::<()>("SET page 1").await.is_err(), "the server has room");
         let redlock = process(&server.url(), SHORT);
-        let _guard = eventually(2 * HANG, "a lock", async || redlock.try_lock("lock").await).await;
-        eventually(2 * HANG, "a small record", async || ended_entries(&server).await == 0).await;
+        let _guard = eventually(HANG, "a lock", async || redlock.try_lock("lock").await).await;
+        eventually(HANG, "a small record", async || ended_entries(&server).await == 0).await;
     };
     tokio::join!(recovers(false), recovers(true));
 }
@@ -106,7 +108,7 @@ async fn a_server_that_ended_entries_have_filled_grants_locks_again_even_after_a
 #[tokio::test]
 async fn only_a_record_that_may_have_entries_is_swept() {
     let server = persistent().start().await;
-    let redlock = process(&server.url(), LONG);
+    let redlock = process(&server.url(), LONG_TTL);
     let is_swept = async || {
         let _reads_the_state = redlock.health().await;
         field(&server, "swept").await == format!("#{}", field(&server, "number").await)
@@ -132,7 +134,7 @@ async fn only_a_record_that_may_have_entries_is_swept() {
 #[tokio::test]
 async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
     let server = RedisServer::start().await;
-    let redlock = process(&server.url(), LONG);
+    let redlock = process(&server.url(), LONG_TTL);
     provision(&redlock).await;
     let entry = "9999999999999 finished:1 job\n";
     server.run(&["HSET", RECORD, "entries:0000", entry, "swept", "0 0 0"]).await;
@@ -168,18 +170,18 @@ async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_kee
 async fn a_job_whose_key_was_evicted_is_not_repeated_after_a_failover() {
     let options = RedisServer::options().config("repl-diskless-sync-delay", "0");
     let (primary, replica) = tokio::join!(options.clone().start(), options.start());
-    let first = with_entries(&primary, process(&primary.url(), LONG)).await;
+    let first = with_entries(&primary, process(&primary.url(), LONG_TTL)).await;
     let run = async |redlock: &Redlock, job: &str| {
-        redlock.lock(job).min_hold(LONG).server_wait(SHORT / 2).run(async |_| ()).await
+        redlock.lock(job).min_hold(LONG_TTL).server_wait(SHORT / 2).run(async |_| ()).await
     };
-    first.lock("job").min_hold(LONG).wait(HANG).run(async |_| ()).await.unwrap();
+    first.lock("job").min_hold(LONG_TTL).wait(HANG).run(async |_| ()).await.unwrap();
     let token = first.lock("order").wait(HANG).await.unwrap().into_token();
     first.close(HANG).await;
     primary.evict_all().await;
     replica.follow(primary.port()).await;
     replica.promote().await;
 
-    let second = process(&replica.url(), LONG);
+    let second = process(&replica.url(), LONG_TTL);
     quarantined(&second).await;
     let error = run(&second, "job").await.unwrap_err();
     assert!(error.is_contended(), "{error}");

@@ -6,11 +6,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_core::{CheckPolicy, Key, LockError, Redlock, Released, ServerCheck};
 use redlock_tests::{
-    Fleet, RedisCluster, RedisServer, all_vote, eventually, keep_entries, provision,
+    Fleet, HANG, LONG_TTL, RedisCluster, RedisServer, all_vote, eventually, keep_entries, provision,
 };
 use tokio::time::sleep;
 
-use super::{HANG, LONG, SHORT, settings};
+use super::{SHORT, settings};
 
 /// Two processes, and servers that keep entries.
 struct Cache<'s> {
@@ -59,7 +59,7 @@ impl<'s> Cache<'s> {
         let guard = holder.lock("order").wait(HANG).await.unwrap();
         self.keeps("order").await;
         self.evict().await;
-        guard.extend(LONG).await.unwrap();
+        guard.extend(LONG_TTL).await.unwrap();
         self.evict().await;
         assert_eq!(rival.inspect("order").await.unwrap().holder.as_deref(), Some("guarded"));
 
@@ -77,14 +77,14 @@ impl<'s> Cache<'s> {
         assert!(rival.is_held_by("order", &token).await.unwrap());
         let token = rival.adopt("order", &token).await.unwrap().into_token();
         self.evict().await;
-        rival.extend("order", &token, LONG).await.unwrap();
+        rival.extend("order", &token, LONG_TTL).await.unwrap();
         self.evict().await;
         assert_eq!(rival.unlock("order", &token).await.unwrap(), Released::Released);
         rival.lock("order").wait(HANG).await.unwrap().release().await;
 
         holder
             .lock("job")
-            .min_hold(LONG)
+            .min_hold(LONG_TTL)
             .wait(HANG)
             .run(async |_| self.evict().await)
             .await
@@ -108,7 +108,7 @@ impl<'s> Cache<'s> {
 #[tokio::test]
 async fn each_kind_of_lock_outlasts_its_eviction_on_one_server_and_on_three() {
     for servers in [1, 3] {
-        Cache::on(&Fleet::start(servers).await, LONG).await.follows_each_kind_of_lock().await;
+        Cache::on(&Fleet::start(servers).await, LONG_TTL).await.follows_each_kind_of_lock().await;
     }
 }
 
@@ -119,7 +119,12 @@ async fn each_kind_of_lock_outlasts_its_eviction_on_a_cluster() {
         let config =
             redlock_core::Config::servers([cluster.url()]).key_prefix("{app}:").label("guarded");
         Redlock::new(
-            config.ttl(LONG).max_ttl(LONG).server_deadline(super::SERVER_DEADLINE).build().unwrap(),
+            config
+                .ttl(LONG_TTL)
+                .max_ttl(LONG_TTL)
+                .server_deadline(super::SERVER_DEADLINE)
+                .build()
+                .unwrap(),
         )
     };
     let owner = cluster.iter().skip(cluster.owner("{app}:").await).take(1).collect();
@@ -145,7 +150,7 @@ async fn the_standby_renews_an_evicted_lock() {
 #[tokio::test]
 async fn an_idle_connection_releases_an_evicted_lock() {
     let fleet = Fleet::start(1).await;
-    let process = || Redlock::new(settings(&fleet.urls(), LONG).pool_size(4).build().unwrap());
+    let process = || Redlock::new(settings(&fleet.urls(), LONG_TTL).pool_size(4).build().unwrap());
     let (holder, idle) = (process(), process());
     let keys = (0..16).map(|key| format!("order:{key}"));
     provision(&holder).await;
@@ -163,8 +168,9 @@ async fn an_idle_connection_releases_an_evicted_lock() {
 #[tokio::test]
 async fn a_process_that_accepts_evictions_keeps_the_entries_that_others_have_begun() {
     let fleet = Fleet::start(1).await;
-    let mut cache = Cache::on(&fleet, LONG).await;
-    let accepting = settings(&fleet.urls(), LONG).check(ServerCheck::Eviction, CheckPolicy::Warn);
+    let mut cache = Cache::on(&fleet, LONG_TTL).await;
+    let accepting =
+        settings(&fleet.urls(), LONG_TTL).check(ServerCheck::Eviction, CheckPolicy::Warn);
     cache.rival = Redlock::new(accepting.build().unwrap());
     for key in ["of the first", "of the second"] {
         let _token = cache.holder.lock(key).wait(HANG).await.unwrap().into_token();
@@ -177,14 +183,14 @@ async fn a_process_that_accepts_evictions_keeps_the_entries_that_others_have_beg
 async fn a_server_that_is_out_of_memory_extends_and_releases_evicted_locks_and_needs_no_quarantine()
 {
     let fleet = Fleet::start(1).await;
-    let Cache { holder, rival, .. } = Cache::on(&fleet, LONG).await;
+    let Cache { holder, rival, .. } = Cache::on(&fleet, LONG_TTL).await;
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     fleet[0].config_set("maxmemory-policy", "volatile-lru").await;
     fleet[0].config_set("maxmemory", "1").await;
     let is_evicted = async || fleet[0].get("order").await.is_none();
     eventually(HANG, "the eviction", is_evicted).await;
     assert!(rival.try_lock("other").await.unwrap_err().to_string().contains("OOM"));
-    guard.extend(LONG).await.unwrap();
+    guard.extend(LONG_TTL).await.unwrap();
     eventually(HANG, "the eviction", is_evicted).await;
     assert_eq!(guard.release().await, Released::Released);
     fleet[0].config_set("maxmemory", "0").await;
@@ -195,7 +201,7 @@ async fn a_server_that_is_out_of_memory_extends_and_releases_evicted_locks_and_n
 #[tokio::test]
 async fn the_entries_of_crashed_holders_are_dropped_by_the_next_write_of_their_field() {
     let fleet = Fleet::start(1).await;
-    let Cache { holder, .. } = Cache::on(&fleet, LONG).await;
+    let Cache { holder, .. } = Cache::on(&fleet, LONG_TTL).await;
     let entries = async || {
         let record = format!("HVALS {}:node", Key::RESERVED);
         fleet[0]
@@ -221,10 +227,10 @@ async fn the_entries_of_crashed_holders_are_dropped_by_the_next_write_of_their_f
 #[tokio::test]
 async fn a_server_that_has_not_evicted_gets_no_entries() {
     let server = RedisServer::options().maxmemory(32 << 20, "volatile-lru").start().await;
-    let redlock = Redlock::new(settings(&[server.url()], LONG).build().unwrap());
+    let redlock = Redlock::new(settings(&[server.url()], LONG_TTL).build().unwrap());
     provision(&redlock).await;
     let guard = redlock.lock("order").wait(HANG).await.unwrap();
-    guard.extend(LONG).await.unwrap();
+    guard.extend(LONG_TTL).await.unwrap();
     let fields: Vec<String> = server.try_run("HKEYS {redlock}:node").await.unwrap();
     assert!(!fields.concat().contains("entries"), "{fields:?}");
 }

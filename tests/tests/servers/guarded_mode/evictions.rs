@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use redlock_core::{CheckPolicy, Guard, LockError, Redlock, Released, Safety, ServerCheck};
 use redlock_tests::{
-    FakeServer, Log, RedisServer, Reply, all_answer, eventually, own_process, provision,
+    FakeServer, HANG, LONG_TTL, Log, RedisServer, Reply, all_answer, eventually, own_process,
+    provision,
 };
 use tracing::Level;
 
-use super::{HANG, LONG, SHORT, settings};
+use super::{SHORT, settings};
 
 const LIMIT: u64 = 32 << 20;
 
@@ -46,7 +47,7 @@ async fn evict_all(server: &RedisServer) {
 /// Writes an entry of a quarter of a megabyte, as a cache would.
 async fn cache(server: &RedisServer) {
     let key = format!("cache:{}", fastrand::u64(..));
-    server.set_foreign(&key, &"x".repeat(1 << 18), 60 * LONG).await;
+    server.set_foreign(&key, &"x".repeat(1 << 18), 60 * LONG_TTL).await;
 }
 
 /// Tries to get the lock of another process until the error is the wanted one.
@@ -68,7 +69,7 @@ async fn a_server_with_an_eviction_policy_grants_locks_by_default_while_it_is_no
     for policy in ["volatile-lru", "allkeys-lru"] {
         let server = evicting(policy).await;
         let (holder, rival) =
-            (process(&server.url(), LONG).await, process(&server.url(), LONG).await);
+            (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
         let guard = lock(&holder, false).await;
         assert!(guard.fencing_token().is_some());
         denied(&rival, "order", LockError::is_contended).await;
@@ -107,7 +108,7 @@ async fn eviction_that_is_turned_on_while_processes_are_connected_gives_no_secon
     for limit in [LIMIT, 0] {
         let server = RedisServer::options().maxmemory(limit, "noeviction").start().await;
         let (holder, rival) =
-            (process(&server.url(), LONG).await, process(&server.url(), LONG).await);
+            (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
         let _guard = lock(&holder, false).await;
         // The rival's connection now relies on the answer that the server has no limit, if it has none.
         rival.lock("other").wait(HANG).await.unwrap().release().await;
@@ -147,7 +148,7 @@ async fn a_cache_that_stays_full_pauses_once_keeps_held_locks_and_is_logged_befo
     };
     evict().await;
     denied(&redlock, "other", names_eviction).await;
-    let _other = eventually(2 * HANG, "a lock during evictions", async || {
+    let _other = eventually(HANG, "a lock during evictions", async || {
         evict().await;
         rival.try_lock("order").await.expect_err("a second holder");
         rival.try_lock("other").await
@@ -167,7 +168,7 @@ async fn a_process_that_accepts_evictions_gets_an_evicted_lock_without_a_quarant
     for policy in [CheckPolicy::Warn, CheckPolicy::Ignore] {
         let server = evicting("volatile-lru").await;
         let [holder, rival] = [(); 2].map(|()| {
-            let settings = settings(&[server.url()], LONG).check(ServerCheck::Eviction, policy);
+            let settings = settings(&[server.url()], LONG_TTL).check(ServerCheck::Eviction, policy);
             Redlock::new(settings.build().unwrap())
         });
         provision(&holder).await;
@@ -182,9 +183,10 @@ async fn a_process_that_accepts_evictions_gets_an_evicted_lock_without_a_quarant
 #[tokio::test]
 async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictions() {
     let server = evicting("volatile-lru").await;
-    let accepting = settings(&[server.url()], LONG).check(ServerCheck::Eviction, CheckPolicy::Warn);
+    let accepting =
+        settings(&[server.url()], LONG_TTL).check(ServerCheck::Eviction, CheckPolicy::Warn);
     let accepting = Redlock::new(accepting.build().unwrap());
-    let watching = process(&server.url(), LONG).await;
+    let watching = process(&server.url(), LONG_TTL).await;
     for _ in 0..2 {
         let _evicted = lock(&accepting, false).await;
         evict_all(&server).await;
@@ -198,7 +200,8 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
 #[tokio::test]
 async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction() {
     let server = evicting("volatile-lru").await;
-    let (holder, rival) = (process(&server.url(), LONG).await, process(&server.url(), LONG).await);
+    let (holder, rival) =
+        (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
     let guard = lock(&holder, false).await;
     // As if keys without a time to live had filled the server.
     server.config_set("maxmemory", "1").await;
@@ -206,7 +209,7 @@ async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction
         eventually(HANG, "the lock to be evicted", async || server.get("order").await.is_none())
             .await;
         denied(&rival, "order", names_eviction).await;
-        eventually(HANG, "an extension", async || guard.extend(LONG).await).await;
+        eventually(HANG, "an extension", async || guard.extend(LONG_TTL).await).await;
     }
     assert!(!guard.is_lost(), "{:?}", guard.state());
 }
@@ -223,7 +226,7 @@ async fn a_server_whose_evictions_would_go_unnoticed_is_refused_with_the_setting
         (server.url(), Safety::Plain, "the plain mode"),
         (without_count.url(), Safety::Guarded, "no evicted_keys"),
     ] {
-        let settings = || settings(&[&url], LONG).safety(safety);
+        let settings = || settings(&[&url], LONG_TTL).safety(safety);
         let refusing = Redlock::new(settings().build().unwrap());
         let parts = [why, "allkeys-lru", "REDLOCK_CHECKS_EVICTION=warn", "second holder"];
         denied(&refusing, "order", |error| {
@@ -251,7 +254,7 @@ async fn only_a_server_with_a_memory_limit_is_asked_for_its_evictions_with_each_
             None
         }
     });
-    let redlock = process(&counting.url(), LONG).await;
+    let redlock = process(&counting.url(), LONG_TTL).await;
     let reads_of_locks = async || {
         let before = reads.load(Ordering::Relaxed);
         for _ in 0..LOCKS {

@@ -9,18 +9,15 @@ use futures_util::future::join_all;
 use redlock_core::{
     Clock, FenceBasis, Guard, Moment, Provisioned, Redlock, Released, ServerAnswer, SystemClock,
 };
-use redlock_tests::{Fleet, RedisServer, all_answer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually, provision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{LONG, held_everywhere, provisioned, redlock, settings};
+use super::{held_everywhere, provisioned, redlock, settings};
 
 const LEASE: Duration = Duration::from_secs(10);
-
-/// Long enough for several quarantines on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Three servers, of which the first two have a replica.
 struct Deployment {
@@ -44,7 +41,7 @@ impl Deployment {
     async fn promote_replicas(&self) {
         for (replica, primary) in self.replicas.iter().zip(&self.fleet) {
             let written = offset(primary, "master_repl_offset:").await;
-            eventually(PATIENCE, "the replica to have all data", async || {
+            eventually(HANG, "the replica to have all data", async || {
                 offset(replica, "slave_repl_offset:").await >= written
             })
             .await;
@@ -116,7 +113,7 @@ async fn while_in_use<T>(redlock: &Redlock, busy: bool, use_it: impl Future<Outp
 
 /// Retries until the rival has the lock. It must not get it while the lease of the holder is valid.
 async fn next_lock(rival: &Redlock, holder: &Guard) -> Guard {
-    eventually(PATIENCE, "the rival to have the lock", async || {
+    eventually(HANG, "the rival to have the lock", async || {
         let lock = rival.try_lock("order").await;
         assert!(lock.is_err() || holder.remaining().is_zero(), "a second lock was granted");
         lock
@@ -125,7 +122,7 @@ async fn next_lock(rival: &Redlock, holder: &Guard) -> Guard {
 }
 
 async fn both_are_in_quarantine(rival: &Redlock, holder: &Guard) {
-    eventually(PATIENCE, "both to be in quarantine", async || {
+    eventually(HANG, "both to be in quarantine", async || {
         let error = rival.try_lock("order").await.expect_err("a second lock was granted");
         assert!(!holder.remaining().is_zero(), "the machine is too slow for this lease");
         let is_quarantined = |server: usize| {
@@ -200,12 +197,12 @@ async fn a_renewed_lease_survives_consecutive_failbacks() {
     let guard = holder.lock("order").renew(true).await.unwrap();
     for server in [0, 1] {
         deployment.fail_back(server).await;
-        eventually(PATIENCE, "the loss to be noticed", async || {
+        eventually(HANG, "the loss to be noticed", async || {
             assert!(rival.try_lock("order").await.is_err(), "a second lock was granted");
             rival.health().await.unwrap()[0].voting() == 2
         })
         .await;
-        eventually(PATIENCE, "the server to vote again", async || {
+        eventually(HANG, "the server to vote again", async || {
             assert!(rival.try_lock("order").await.is_err(), "a second lock was granted");
             rival.health().await.unwrap()[0].voting() == 3
         })
@@ -235,12 +232,11 @@ async fn a_failback_without_a_full_synchronization_allows_no_second_lock() {
     replica.follow(primary.port()).await;
     // The first replica changes the replication id, which costs a quarantine.
     drop(
-        eventually(PATIENCE, "the primary to vote again", async || idle.try_lock("order").await)
-            .await,
+        eventually(HANG, "the primary to vote again", async || idle.try_lock("order").await).await,
     );
-    eventually(PATIENCE, "the release", async || primary.keys().await.is_empty()).await;
+    eventually(HANG, "the release", async || primary.keys().await.is_empty()).await;
     let written = offset(&primary, "master_repl_offset:").await;
-    eventually(PATIENCE, "the replica to have all data", async || {
+    eventually(HANG, "the replica to have all data", async || {
         offset(&replica, "slave_repl_offset:").await >= written
     })
     .await;
@@ -252,7 +248,7 @@ async fn a_failback_without_a_full_synchronization_allows_no_second_lock() {
     replica.run(&["ACL", "SETUSER", "default", "-psync"]).await;
     replica.run(&["CLIENT", "KILL", "TYPE", "replica"]).await;
 
-    let guard = redlock(&replica).lock("order").wait(PATIENCE).await.unwrap();
+    let guard = redlock(&replica).lock("order").wait(HANG).await.unwrap();
     drop(replica);
     primary.promote().await;
     let next = next_lock(&idle, &guard).await;
@@ -329,13 +325,12 @@ async fn acquisition_fails_after(loss: impl AsyncFnOnce(&Deployment)) {
     }
     let urls: Vec<String> = splitters.iter().map(Splitter::url).collect();
     // Both servers have to lose the key within the deadline.
-    let config =
-        settings(&urls, LONG).fleet("failback").server_deadline(LONG * 2 / 5).build().unwrap();
+    let config = settings(&urls, LONG_TTL).fleet("failback").server_deadline(HANG).build().unwrap();
     let redlock = Redlock::new(config);
     assert_eq!(provision(&redlock).await, Provisioned::New);
     let earlier = redlock.try_lock("order").await.unwrap();
     earlier.release().await;
-    deployment.fleet.eventually_empty(PATIENCE).await;
+    deployment.fleet.eventually_empty(HANG).await;
     deployment.promote_replicas().await;
 
     for splitter in &mut splitters[..2] {
@@ -346,7 +341,7 @@ async fn acquisition_fails_after(loss: impl AsyncFnOnce(&Deployment)) {
         splitter.keeps_a_raise().await;
     }
     for server in [0, 1] {
-        eventually(PATIENCE, "the key", async || deployment.fleet[server].get("order").await).await;
+        eventually(HANG, "the key", async || deployment.fleet[server].get("order").await).await;
     }
     loss(&deployment).await;
     for splitter in &splitters {
@@ -358,7 +353,7 @@ async fn acquisition_fails_after(loss: impl AsyncFnOnce(&Deployment)) {
         let is_late = matches!(error.servers()[server].answer, ServerAnswer::TimedOut);
         assert!(!is_late, "the machine is too slow: {error}");
     }
-    deployment.fleet.eventually_empty(PATIENCE).await;
+    deployment.fleet.eventually_empty(HANG).await;
 }
 
 #[tokio::test]

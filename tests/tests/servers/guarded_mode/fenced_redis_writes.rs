@@ -4,9 +4,9 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, RedisResult, Script};
 use redlock_core::FencingToken;
 use redlock_core::fencing::FENCED_HSET;
-use redlock_tests::{Fleet, RedisServer};
+use redlock_tests::{Fleet, LONG_TTL, RedisServer};
 
-use super::{LONG, provisioned};
+use super::provisioned;
 
 async fn write(
     store: &mut MultiplexedConnection,
@@ -29,7 +29,7 @@ async fn read(store: &mut MultiplexedConnection, field: &str) -> Option<String> 
 #[tokio::test]
 async fn a_fenced_write_to_redis_is_refused_after_the_lock_was_lost() {
     let (fleet, server) = (Fleet::start(3).await, RedisServer::start().await);
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     let mut store = server.connection().await;
 
     let earlier = redlock.lock("balance").await.unwrap();

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use futures_util::future::join_all;
 use redlock_core::{Clock, FenceBasis, Moment, Redlock, SystemClock};
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 
-use super::{HANG, LONG, SHORT, provisioned, redlock, settings};
+use super::{SHORT, provisioned, redlock, settings};
 
 async fn token(redlock: &Redlock, key: &str) -> u64 {
     let guard = redlock.lock(key).wait(HANG).await.unwrap();
@@ -31,14 +31,14 @@ impl Clock for Wrong {
 
 fn wrong_by(fleet: &Fleet, micros: i64) -> Redlock {
     let clock = Wrong(SystemClock::new(), micros);
-    Redlock::new(settings(&fleet.urls(), LONG).clock(clock).build().unwrap())
+    Redlock::new(settings(&fleet.urls(), LONG_TTL).clock(clock).build().unwrap())
 }
 
 #[tokio::test]
 async fn later_locks_have_larger_fencing_tokens_even_with_wrong_clocks() {
     const DAY: i64 = 24 * 60 * 60 * 1_000_000;
     let fleet = Fleet::start(3).await;
-    let right = provisioned(&fleet, LONG).await;
+    let right = provisioned(&fleet, LONG_TTL).await;
     let holders =
         [right, wrong_by(&fleet, DAY), wrong_by(&fleet, -DAY), wrong_by(&fleet, i64::MIN)];
     let mut last = 0;
@@ -56,8 +56,8 @@ async fn provisioned_servers_continue_above_the_tokens_of_the_servers_that_they_
     let mut last = 0;
     for servers in [1, 1, 3, 1] {
         let fleet = Fleet::start(servers).await;
-        provisioned(&fleet, LONG).await.close(HANG).await;
-        let job = redlock(&fleet, LONG);
+        provisioned(&fleet, LONG_TTL).await.close(HANG).await;
+        let job = redlock(&fleet, LONG_TTL);
         let first = token(&job, "order").await;
         assert!(first > last, "{first} after {last}");
         last = token(&job, "order").await;
@@ -70,7 +70,7 @@ async fn provisioned_servers_continue_above_the_tokens_of_the_servers_that_they_
 #[tokio::test]
 async fn a_lock_of_a_frequently_used_key_needs_one_round_trip() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     token(&redlock, "order").await;
     fleet.eventually_empty(HANG).await;
     fleet.reset_stats().await;
@@ -90,8 +90,8 @@ async fn a_lock_of_a_frequently_used_key_needs_one_round_trip() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_tasks_and_handles_never_get_the_same_fencing_token() {
     let fleet = Fleet::start(3).await;
-    let one = provisioned(&fleet, LONG).await;
-    let handles = [one, redlock(&fleet, LONG), wrong_by(&fleet, 5_000_000)];
+    let one = provisioned(&fleet, LONG_TTL).await;
+    let handles = [one, redlock(&fleet, LONG_TTL), wrong_by(&fleet, 5_000_000)];
     let one_after_another = |redlock: Redlock| async move {
         let mut tokens = Vec::new();
         for _ in 0..40 {
@@ -165,7 +165,7 @@ async fn no_lock_is_granted_while_neither_a_majority_has_its_counters_nor_a_majo
 #[tokio::test]
 async fn the_data_on_a_server_besides_locks_is_bounded() {
     let fleet = Fleet::start(1).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     let lock = |number: usize| {
         let redlock = redlock.clone();
         async move { token(&redlock, &format!("order:{number}")).await }

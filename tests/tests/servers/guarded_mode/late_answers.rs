@@ -4,14 +4,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redlock_core::testing::Cluster;
 use redlock_core::{ConfigBuilder, Redlock};
-use redlock_tests::{Proxy, RedisServer, eventually, provision};
+use redlock_tests::{HANG, LONG_TTL, Proxy, RedisServer, eventually, provision};
 use tokio::time::sleep;
 
-use super::{HANG, LONG, settings};
+use super::settings;
 
 /// Waits for late answers, and reads the state of the server rarely.
 async fn patient(proxy: &Proxy) -> Redlock {
-    let config = settings(&[proxy.url()], LONG).max_ttl(10 * LONG).server_deadline(HANG);
+    let config = settings(&[proxy.url()], LONG_TTL).max_ttl(10 * LONG_TTL).server_deadline(HANG);
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     redlock.lock("first").wait(HANG).await.unwrap().release().await;
@@ -26,7 +26,7 @@ async fn a_late_request_for_the_state_puts_no_token_ahead_of_the_clock() {
     let redlock = patient(&proxy).await;
     proxy.delay_requests(Duration::from_secs(3));
     // A longer time to live is announced by a request for the state.
-    let _late = redlock.lock("long").ttl(2 * LONG).wait(HANG).await.unwrap();
+    let _late = redlock.lock("long").ttl(2 * LONG_TTL).wait(HANG).await.unwrap();
     proxy.pass();
     let guard = redlock.lock("order").wait(HANG).await.unwrap();
     let token = Duration::from_micros(guard.fencing_token().unwrap().get());

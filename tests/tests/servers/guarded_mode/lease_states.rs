@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{ErrorKind, LeaseState, LostReason, Provisioned, Redlock};
-use redlock_tests::{Fleet, Proxy, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, eventually, provision};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
-use super::{HANG, LONG, provisioned, settings};
+use super::{provisioned, settings};
 
 /// So long that even a busy machine reports the jeopardy of a lease before its loss.
 const TTL: Duration = Duration::from_secs(15);
@@ -62,24 +62,24 @@ async fn a_loss_is_announced_before_the_keys_expire_when_packets_are_dropped() {
 #[tokio::test]
 async fn a_shorter_extension_shortens_the_lease_but_not_the_key() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     let guard = redlock.lock("order").await.unwrap();
-    let validity = guard.extend(LONG / 4).await.unwrap();
-    assert!(validity < LONG / 4 && guard.remaining() < LONG / 4);
+    let validity = guard.extend(LONG_TTL / 4).await.unwrap();
+    assert!(validity < LONG_TTL / 4 && guard.remaining() < LONG_TTL / 4);
     for server in &fleet {
         let left = eventually(HANG, "the key", async || server.pttl("order").await).await;
-        assert!(left > LONG / 2, "{left:?}");
+        assert!(left > LONG_TTL / 2, "{left:?}");
     }
-    assert!(guard.extend(LONG).await.unwrap() > LONG / 2);
+    assert!(guard.extend(LONG_TTL).await.unwrap() > LONG_TTL / 2);
 }
 
 #[tokio::test]
 async fn ensure_reports_the_remaining_and_the_required_time() {
     let fleet = Fleet::start(1).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     let guard = redlock.lock("order").await.unwrap();
-    guard.ensure(LONG / 2).unwrap();
-    let error = guard.ensure(2 * LONG).unwrap_err();
+    guard.ensure(LONG_TTL / 2).unwrap();
+    let error = guard.ensure(2 * LONG_TTL).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Expired);
     assert!(error.to_string().contains("and 120.0s are needed"), "{error}");
 }

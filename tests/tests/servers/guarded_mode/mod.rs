@@ -25,13 +25,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlock_core::{Config, ConfigBuilder, Guard, KeyReader, Provisioned, Redlock, ServerAnswer};
-use redlock_tests::{Fleet, eventually, lock_server, provision};
-
-/// Long enough for a slow machine.
-const HANG: Duration = Duration::from_secs(20);
-
-/// Longer than any test, so that a quarantine does not end.
-const LONG: Duration = Duration::from_secs(60);
+use redlock_tests::{Fleet, HANG, eventually, lock_server, provision};
 
 /// The same for every TTL, so that a short one makes no speed test of a lock.
 const SERVER_DEADLINE: Duration = Duration::from_secs(2);

@@ -1,10 +1,10 @@
 //! Quarantines that could begin earlier, or that follow no loss of data.
 
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, Log, RedisServer, eventually, own_process};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Log, RedisServer, eventually, own_process};
 use tracing::Level;
 
-use super::{HANG, LONG, SHORT, facts, provisioned, quarantined};
+use super::{SHORT, facts, provisioned, quarantined};
 
 async fn incarnation(server: &RedisServer) -> Option<String> {
     let id: Option<String> = server.try_run("HGET {redlock}:node id").await.unwrap();
@@ -41,7 +41,7 @@ async fn back_up(server: &RedisServer) {
 async fn in_use() -> (Fleet, Redlock) {
     let options = RedisServer::options().config("repl-diskless-sync-delay", "0");
     let fleet = Fleet::start_with(1, options).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     (fleet, redlock)
 }
 
@@ -67,8 +67,8 @@ async fn a_backup_costs_nothing_after_a_primary_was_told_to_be_one() {
     let (fleet, _service) = in_use().await;
     let before = incarnation(&fleet[0]).await;
     fleet[0].run(&["REPLICAOF", "NO", "ONE"]).await;
-    redlock_tests::all_vote(&super::redlock(&fleet, LONG)).await;
+    redlock_tests::all_vote(&super::redlock(&fleet, LONG_TTL)).await;
     back_up(&fleet[0]).await;
-    redlock_tests::all_vote(&super::redlock(&fleet, LONG)).await;
+    redlock_tests::all_vote(&super::redlock(&fleet, LONG_TTL)).await;
     assert_eq!(incarnation(&fleet[0]).await, before);
 }

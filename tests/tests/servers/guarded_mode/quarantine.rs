@@ -3,18 +3,18 @@
 use std::time::Instant;
 
 use redlock_core::{FenceBasis, Provisioned, Redlock, Released, ServerAnswer};
-use redlock_tests::{Fleet, RedisServer, all_answer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually, provision};
 
-use super::{HANG, LONG, SHORT, provisioned, quarantined, redlock, settings};
+use super::{SHORT, provisioned, quarantined, redlock, settings};
 
 #[tokio::test]
 async fn new_servers_do_not_vote_for_one_max_ttl() {
     let fleet = Fleet::start(3).await;
-    let redlock = redlock(&fleet, LONG);
+    let redlock = redlock(&fleet, LONG_TTL);
     let ready_in = quarantined(&redlock).await;
-    assert!(ready_in > LONG - HANG && ready_in <= LONG + LONG / 50, "{ready_in:?}");
+    assert!(ready_in > LONG_TTL - HANG && ready_in <= LONG_TTL + LONG_TTL / 50, "{ready_in:?}");
     let error = redlock.try_lock("order").await.unwrap_err();
-    assert!(error.retry_after().unwrap() > LONG - HANG, "{error}");
+    assert!(error.retry_after().unwrap() > LONG_TTL - HANG, "{error}");
     assert_eq!(fleet.total_keys().await, 0);
     assert!(redlock.ready().await.unwrap_err().is_unavailable());
 }
@@ -31,7 +31,7 @@ async fn connect_waits_for_the_end_of_the_quarantine() {
 #[tokio::test]
 async fn provision_opens_new_servers_immediately_and_leaves_used_ones_alone() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     redlock.try_lock("order").await.unwrap().release().await;
     assert_eq!(provision(&redlock).await, Provisioned::InUse);
 
@@ -49,12 +49,12 @@ async fn provision_opens_new_servers_immediately_and_leaves_used_ones_alone() {
 /// A rival gets no lock although a majority has lost the key.
 async fn allows_no_second_lock(loss: impl AsyncFnOnce(&Fleet)) {
     let fleet = Fleet::start(3).await;
-    let holder = provisioned(&fleet, LONG).await;
+    let holder = provisioned(&fleet, LONG_TTL).await;
     let guard = holder.lock("order").await.unwrap();
     eventually(HANG, "all three to have the key", async || fleet.total_keys().await == 3).await;
     loss(&fleet).await;
 
-    let rival = redlock(&fleet, LONG);
+    let rival = redlock(&fleet, LONG_TTL);
     let error = eventually(HANG, "both to be in quarantine", async || {
         let error = rival.try_lock("order").await.err().ok_or("a second lock was granted")?;
         let is_quarantined =
@@ -65,7 +65,7 @@ async fn allows_no_second_lock(loss: impl AsyncFnOnce(&Fleet)) {
     .await;
     assert!(error.is_unavailable(), "{error}");
     // A server in quarantine does not count for the holder either.
-    let extended = guard.extend(LONG).await.unwrap_err();
+    let extended = guard.extend(LONG_TTL).await.unwrap_err();
     assert!(extended.is_unavailable(), "{extended}");
     assert!(!guard.is_lost(), "the old validity remains");
 }
@@ -134,7 +134,7 @@ async fn durable_servers_are_quarantined_after_a_data_loss_but_not_after_a_resta
     let options =
         RedisServer::options().config("appendonly", "yes").config("appendfsync", "always");
     let fleet = Fleet::start_with(3, options).await;
-    let config = settings(&fleet.urls(), LONG).durable(true);
+    let config = settings(&fleet.urls(), LONG_TTL).durable(true);
     let redlock = Redlock::new(config.build().unwrap());
     assert_eq!(provision(&redlock).await, Provisioned::New);
     let guard = redlock.lock("order").await.unwrap();
@@ -156,7 +156,7 @@ async fn durable_servers_are_quarantined_after_a_data_loss_but_not_after_a_resta
 #[tokio::test]
 async fn full_servers_refuse_new_locks_but_extend_and_release_held_ones() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     let guard = redlock.lock("order").await.unwrap();
     eventually(HANG, "all three to have the key", async || fleet.total_keys().await == 3).await;
     for server in &fleet {
@@ -164,7 +164,7 @@ async fn full_servers_refuse_new_locks_but_extend_and_release_held_ones() {
     }
     let error = redlock.try_lock("other").await.unwrap_err();
     assert!(error.to_string().contains("OOM"), "{error}");
-    assert!(guard.extend(LONG).await.is_ok());
+    assert!(guard.extend(LONG_TTL).await.is_ok());
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
     for server in &fleet {
@@ -176,7 +176,7 @@ async fn full_servers_refuse_new_locks_but_extend_and_release_held_ones() {
 #[tokio::test]
 async fn locks_work_on_servers_that_forget_their_scripts() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     for round in 0..20 {
         for server in &fleet {
             server.flush_scripts().await;
@@ -194,7 +194,7 @@ async fn locks_work_on_servers_that_forget_their_scripts() {
 async fn unused() -> Fleet {
     let fleet = Fleet::start_with(3, RedisServer::options().own_clock()).await;
     for server in &fleet {
-        server.set_clock((2 * LONG).as_millis().try_into().unwrap());
+        server.set_clock((2 * LONG_TTL).as_millis().try_into().unwrap());
     }
     fleet
 }
@@ -203,7 +203,7 @@ async fn unused() -> Fleet {
 #[tokio::test]
 async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
     let fleet = unused().await;
-    let redlock = redlock(&fleet, LONG);
+    let redlock = redlock(&fleet, LONG_TTL);
     // A quarantine would outlast this wait.
     let guard = eventually(HANG, "a lock", async || redlock.try_lock("order").await).await;
     // Servers that replaced others under the same names would look the same.
@@ -236,7 +236,7 @@ async fn deleting_or_renaming_counters_or_records_causes_a_quarantine() {
     let commands = ["DEL {redlock}:node", "DEL {redlock}:fence", "RENAME {redlock}:fence mine"];
     for command in commands {
         let fleet = Fleet::start(3).await;
-        let redlock = provisioned(&fleet, LONG).await;
+        let redlock = provisioned(&fleet, LONG_TTL).await;
         let guard = redlock.lock("order").await.unwrap();
         for server in [&fleet[0], &fleet[1]] {
             let mut words = command.split(' ');
@@ -248,7 +248,7 @@ async fn deleting_or_renaming_counters_or_records_causes_a_quarantine() {
         }
         // Processes that know the incarnation continue only while its counters exist. For other processes a
         // server without a record does not vote.
-        let rival = self::redlock(&fleet, LONG);
+        let rival = self::redlock(&fleet, LONG_TTL);
         quarantined(&rival).await;
         quarantined(&redlock).await;
         assert!(!guard.is_lost(), "{command}");
@@ -259,7 +259,7 @@ async fn deleting_or_renaming_counters_or_records_causes_a_quarantine() {
 #[tokio::test]
 async fn a_grant_of_a_server_without_counters_does_not_count() {
     let fleet = Fleet::start(3).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    let redlock = provisioned(&fleet, LONG_TTL).await;
     all_answer(&redlock).await;
     fleet[0].run(&["DEL", "{redlock}:fence"]).await;
     fleet[2].run(&["SET", "order", "taken", "PX", "60000"]).await;
@@ -309,7 +309,7 @@ async fn a_durable_server_whose_default_user_has_no_rights_keeps_a_lock_that_was
     let options = options.config("appendonly", "yes").config("appendfsync", "always");
     let fleet = Fleet::start_with(1, options).await;
     let url = fleet.urls()[0].replace("redis://", "redis://locker:locker@");
-    let redlock = Redlock::new(settings(&[url], LONG).durable(true).build().unwrap());
+    let redlock = Redlock::new(settings(&[url], LONG_TTL).durable(true).build().unwrap());
     assert_eq!(provision(&redlock).await, Provisioned::New);
     let first = redlock.lock("order").await.unwrap();
     let waiting = tokio::spawn(redlock.lock("order").wait(HANG).into_future());

@@ -3,9 +3,9 @@
 use std::future::IntoFuture;
 
 use redlock_core::{Provisioned, Redlock, Released};
-use redlock_tests::{Fleet, RedisServer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, provision};
 
-use super::{HANG, LONG, settings};
+use super::settings;
 
 /// The ACL line in the documentation.
 const DOCUMENTED: &str = include_str!("../../../../crates/redlock-core/src/guide/servers.md");
@@ -40,7 +40,7 @@ async fn fleet(rights: &[&str]) -> Fleet {
 fn redlock(fleet: &Fleet) -> Redlock {
     let url = |server: &RedisServer| format!("redis://locker:s3cret@127.0.0.1:{}/", server.port());
     let urls: Vec<String> = fleet.iter().map(url).collect();
-    Redlock::new(settings(&urls, LONG).key_prefix("app:").build().unwrap())
+    Redlock::new(settings(&urls, LONG_TTL).key_prefix("app:").build().unwrap())
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn the_documented_rights_are_sufficient_in_the_guarded_mode() {
     assert_eq!(provision(&redlock).await, Provisioned::New);
     let guard = redlock.lock("order").await.unwrap();
     assert!(guard.fencing_token().is_some());
-    assert!(guard.extend(LONG).await.is_ok());
+    assert!(guard.extend(LONG_TTL).await.is_ok());
     assert!(redlock.inspect("order").await.unwrap().held);
     let rival = self::redlock(&fleet);
     assert!(rival.try_lock("order").await.unwrap_err().is_contended());

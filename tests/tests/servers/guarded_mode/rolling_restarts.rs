@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{FenceBasis, LeaseState, Redlock, Released};
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tokio::time::sleep;
 
-use super::{HANG, SHORT, held_everywhere, provisioned, redlock};
+use super::{SHORT, held_everywhere, provisioned, redlock};
 
 /// A server may fail this long after another one votes again.
 const PROMISED: Duration = Duration::from_secs(2);

@@ -1,9 +1,9 @@
 //! Server checks: the default policies, and the effect of a failed check.
 
 use redlock_core::{CheckPolicy, Redlock, ServerCheck};
-use redlock_tests::{Fleet, RedisServer, ServerOptions, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, ServerOptions, eventually};
 
-use super::{HANG, LONG, settings};
+use super::settings;
 
 /// Whether servers with these options can be used, or the reason reason not.
 async fn verdict(
@@ -11,7 +11,7 @@ async fn verdict(
     policies: &[(ServerCheck, CheckPolicy)],
 ) -> Result<(), String> {
     let fleet = Fleet::start_with(3, options).await;
-    let settings = settings(&fleet.urls(), LONG);
+    let settings = settings(&fleet.urls(), LONG_TTL);
     let settings =
         policies.iter().fold(settings, |all, (check, policy)| all.check(*check, *policy));
     let redlock = Redlock::new(settings.build().unwrap());
@@ -41,7 +41,7 @@ async fn one_server_under_two_names_has_one_vote_in_the_guarded_mode() {
     let fleet = Fleet::start(2).await;
     let duplicate = format!("redis://localhost:{}/", fleet[0].port());
     let urls = [fleet[0].url(), duplicate, fleet[1].url()];
-    let redlock = Redlock::new(settings(&urls, LONG).build().unwrap());
+    let redlock = Redlock::new(settings(&urls, LONG_TTL).build().unwrap());
     let refused = eventually(HANG, "the second name to be refused", async || {
         let error = redlock.provision().await.err()?.to_string();
         error.contains("it is the same server as").then_some(error)

@@ -2,9 +2,9 @@
 
 use futures_util::future::join_all;
 use redlock_core::{Redlock, Released};
-use redlock_tests::{RedisServer, all_vote, eventually, keep_entries, provision};
+use redlock_tests::{HANG, LONG_TTL, RedisServer, all_vote, eventually, keep_entries, provision};
 
-use super::{HANG, LONG, settings};
+use super::settings;
 
 /// The entries of the first two keys are in the same field, and the next two have characters that a line can't.
 fn keys() -> Vec<String> {
@@ -13,7 +13,7 @@ fn keys() -> Vec<String> {
 }
 
 async fn with_entries(server: &RedisServer, url: &str) -> Redlock {
-    let redlock = Redlock::new(settings(&[url], LONG).build().unwrap());
+    let redlock = Redlock::new(settings(&[url], LONG_TTL).build().unwrap());
     provision(&redlock).await;
     keep_entries([server], &redlock).await;
     // The server learns the script.
@@ -25,7 +25,7 @@ async fn with_entries(server: &RedisServer, url: &str) -> Redlock {
 async fn locks_that_are_taken_together_share_a_script_and_outlast_their_eviction() {
     let server = RedisServer::start().await;
     let (holder, keys) = (with_entries(&server, &server.url()).await, keys());
-    let rival = Redlock::new(settings(&[server.url()], LONG).build().unwrap());
+    let rival = Redlock::new(settings(&[server.url()], LONG_TTL).build().unwrap());
     all_vote(&rival).await;
     for evicts in [false, true] {
         server.run(&["CONFIG", "RESETSTAT"]).await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use redis::{InfoDict, cmd};
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, RedisServer, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, provision};
 
-use super::{HANG, LONG, provisioned, quarantined, settings};
+use super::{provisioned, quarantined, settings};
 
 /// A request without the script has about 500 bytes, and the script has 17,000.
 const MOST_BYTES_PER_CALL: u64 = 1_000;
@@ -30,7 +30,7 @@ async fn bytes_per_call(server: &RedisServer, calls: u64, work: impl AsyncFn()) 
         let handshakes = number("total_connections_received") + calls("script|load");
         (number("total_net_input_bytes"), calls("hmget"), handshakes)
     };
-    eventually(3 * HANG, "a measurement without a new connection", async || {
+    eventually(HANG, "a measurement without a new connection", async || {
         let (before, mut own_bytes) = (read().await, 0);
         work().await;
         let after = eventually(HANG, "calls of the script", async || {
@@ -65,7 +65,9 @@ async fn reads_of_the_state_extensions_and_reclaims_do_not_send_the_script() {
 #[tokio::test]
 async fn a_server_that_forgets_the_script_reports_its_state_and_keeps_the_holder() {
     let fleet = Fleet::start(1).await;
-    let redlock = provisioned(&fleet, LONG).await;
+    // An idle process reads the state after a tenth of this time.
+    let ttl = Duration::from_secs(60);
+    let redlock = provisioned(&fleet, ttl).await;
     let guard = redlock.lock("order").wait(HANG).await.unwrap();
     fleet[0].flush_scripts().await;
     redlock.health().await.unwrap();
@@ -73,7 +75,7 @@ async fn a_server_that_forgets_the_script_reports_its_state_and_keeps_the_holder
     fleet[0].run(&["FLUSHALL"]).await;
     quarantined(&redlock).await;
     fleet[0].flush_scripts().await;
-    guard.extend(LONG).await.unwrap();
+    guard.extend(ttl).await.unwrap();
     assert_eq!(fleet[0].get("order").await.as_deref(), Some(guard.token().as_str()));
     fleet[0].flush_scripts().await;
     eventually(HANG, "an idle connection to send the script again", async || {
@@ -87,10 +89,11 @@ async fn a_server_that_forgets_the_script_reports_its_state_and_keeps_the_holder
 #[tokio::test]
 async fn a_longer_lock_is_announced_to_a_server_that_has_forgotten_the_script() {
     let fleet = Fleet::start(1).await;
-    let redlock = Redlock::new(settings(&fleet.urls(), LONG).ttl(LONG / 6).build().unwrap());
+    let redlock =
+        Redlock::new(settings(&fleet.urls(), LONG_TTL).ttl(LONG_TTL / 6).build().unwrap());
     provision(&redlock).await;
     fleet[0].flush_scripts().await;
-    let _guard = redlock.try_lock("order").ttl(LONG).await.unwrap();
+    let _guard = redlock.try_lock("order").ttl(LONG_TTL).await.unwrap();
     let longest: u64 = fleet[0].try_run("HGET {redlock}:node longest").await.unwrap();
-    assert!(Duration::from_millis(longest) >= LONG, "{longest}");
+    assert!(Duration::from_millis(longest) >= LONG_TTL, "{longest}");
 }

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use redlock_core::{Config, Server};
-use redlock_tests::{RedisServer, eventually};
+use redlock_tests::{HANG, RedisServer, eventually};
 use tempfile::TempDir;
 
-use super::{HANG, check_reason, no_lock, redlock};
+use super::{check_reason, no_lock, redlock};
 
 const NEW_KEY: &str = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes";
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redlock_core::{Config, KeyReader, Redlock, Released};
 use redlock_tests::{
-    Command, FakeServer, Log, Proxy, RedisServer, Reply, all_answer, eventually, own_process,
+    Command, FakeServer, HANG, Log, Proxy, RedisServer, Reply, all_answer, eventually, own_process,
 };
 use tracing::Level;
 
-use super::{HANG, no_lock, redlock};
+use super::{no_lock, redlock};
 
 const RUN_ID: &str = "run_id:2b1f3a5c7e9d0b2f4a6c8e0d1f3b5a7c9e0d2f4a";
 

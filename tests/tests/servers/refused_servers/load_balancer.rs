@@ -5,12 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use redlock_core::{CheckPolicy, Config, ConfigBuilder, Redlock, Safety, ServerCheck};
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-
-use super::HANG;
 
 /// Forwards each connection to the next server.
 struct Balancer {

@@ -1,6 +1,6 @@
 //! Servers that refuse the login, or lack a right.
 
-use redlock_tests::{Fleet, RedisServer, ServerOptions};
+use redlock_tests::{Fleet, HANG, RedisServer, ServerOptions};
 
 use super::{SECRET, check_reason, never_votes, no_lock, redlock};
 
@@ -68,7 +68,7 @@ async fn a_missing_right_to_set_is_reported() {
         check_reason(report, "has no permissions to run the 'set' command").unwrap();
         check_reason(report, "; grant this permission to the user").unwrap();
     }
-    good.eventually_empty(super::HANG).await;
+    good.eventually_empty(HANG).await;
 }
 
 #[tokio::test]

@@ -15,19 +15,16 @@ use std::time::Duration;
 use redlock_core::{
     Config, ErrorKind, LockError, Redlock, Released, Safety, ServerAnswer, ServerReport,
 };
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 use tokio::time::timeout;
 
 /// A part of every password in these tests.
 const SECRET: &str = "s3cret";
 
-/// Shorter than the TTL, so that a key that is gone by then was released.
-const HANG: Duration = Duration::from_secs(20);
-
 /// Frequent retries make the tests short, and long deadlines tolerate a busy machine.
 fn redlock<S: AsRef<str>>(urls: &[S]) -> Redlock {
     let config = Config::servers(urls.iter().map(AsRef::as_ref))
-        .ttl(Duration::from_secs(30))
+        .ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))
         .retry_interval(Duration::from_millis(5), Duration::from_millis(20))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20))

@@ -1,7 +1,7 @@
 //! Listeners that are no Redis servers, and closed ports.
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{FakeServer, RedisServer, Reply};
+use redlock_tests::{FakeServer, HANG, RedisServer, Reply};
 use tokio::net::TcpSocket;
 
 use super::never_votes;
@@ -110,7 +110,7 @@ async fn a_server_with_unexpected_replies_does_not_vote() {
     for report in &error.servers()[..2] {
         super::check_reason(report, "unexpected reply").unwrap();
     }
-    good.eventually_empty(super::HANG).await;
+    good.eventually_empty(HANG).await;
 }
 
 #[tokio::test]

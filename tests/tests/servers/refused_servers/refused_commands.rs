@@ -1,11 +1,9 @@
 //! Servers that vote in general but refuse a certain command.
 
-use std::time::Duration;
-
 use redlock_core::{ErrorKind, Released};
-use redlock_tests::{Command, FakeServer, Fleet, RedisServer, Reply, eventually};
+use redlock_tests::{Command, FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply, eventually};
 
-use super::{HANG, check_reason, no_lock, redlock};
+use super::{check_reason, no_lock, redlock};
 
 /// A server that is out of memory from the start. Redis 6.2 may have memory again after a client that
 /// filled it disconnects.
@@ -46,7 +44,7 @@ async fn a_plain_lock_can_be_extended_and_released_on_full_servers() {
         server.config_set("maxmemory", "1").await;
     }
     assert_eq!(redlock.try_lock("other").await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(guard.extend(Duration::from_secs(60)).await.unwrap() > Duration::from_secs(45));
+    assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
 }
@@ -89,7 +87,7 @@ async fn forgotten_scripts_are_sent_again() {
     for server in &fleet {
         server.flush_scripts().await;
     }
-    assert!(guard.extend(Duration::from_secs(60)).await.unwrap() > Duration::from_secs(45));
+    assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);
     for server in &fleet {
         server.flush_scripts().await;
     }

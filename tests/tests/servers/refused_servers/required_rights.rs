@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Redlock, Released, Safety};
-use redlock_tests::{Fleet, RedisServer, eventually};
-
-use super::HANG;
+use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually};
 
 const RIGHTS: [&str; 13] = [
     "+set",
@@ -31,7 +29,7 @@ async fn servers(rights: &[&str]) -> Fleet {
 fn redlock(fleet: &Fleet) -> Redlock {
     let url = |server: &RedisServer| format!("redis://locker:s3cret@127.0.0.1:{}/", server.port());
     let config = Config::servers(fleet.iter().map(url))
-        .ttl(Duration::from_secs(30))
+        .ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))
         .key_prefix("app:")
         .label("least")
@@ -48,12 +46,12 @@ async fn the_documented_rights_are_sufficient_in_the_plain_mode() {
     let guard = redlock.lock("order").renew(true).await.unwrap();
     eventually(HANG, "all three to vote", async || fleet.total_keys().await == 3).await;
     assert_eq!(fleet[0].keys().await, ["app:order"]);
-    assert!(guard.extend(Duration::from_secs(60)).await.unwrap() > Duration::from_secs(45));
+    assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);
     let rival = self::redlock(&fleet);
     let error = rival.try_lock("order").await.unwrap_err();
     assert_eq!(error.holder(), Some("least"), "{error}");
     let inspection = rival.inspect("order").await.unwrap();
-    assert!(inspection.held && inspection.free_in > Some(Duration::from_secs(45)));
+    assert!(inspection.held && inspection.free_in > Some(LONG_TTL * 3 / 2));
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
 

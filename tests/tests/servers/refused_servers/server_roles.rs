@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use redlock_core::{ErrorKind, Released};
-use redlock_tests::{FakeServer, Fleet, Optional, RedisServer, Reply, eventually, needs};
+use redlock_tests::{FakeServer, Fleet, HANG, Optional, RedisServer, Reply, eventually, needs};
 
-use super::{HANG, check_reason, never_votes, no_lock, redlock};
+use super::{check_reason, never_votes, no_lock, redlock};
 
 async fn replica_of(primary: &RedisServer, read_only: &str) -> RedisServer {
     let replica = RedisServer::options()

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use redlock_core::{Group, Redlock};
-use redlock_tests::{Fleet, all_vote, eventually};
+use redlock_tests::{Fleet, HANG, all_vote, eventually};
 use tokio::time::timeout;
 
-use super::{
-    KEYS, LONG, PATIENCE, TTL, connected, finish_resharding, groups, long_settings, settings,
-};
+use super::{KEYS, LONG, TTL, connected, finish_resharding, groups, long_settings, settings};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_restart_during_a_resharding_accept_the_same_processes_as_before() {
@@ -22,11 +20,11 @@ async fn servers_that_restart_during_a_resharding_accept_the_same_processes_as_b
     let during = connected(settings(2, 1).previous(groups(&fleet, 1))).await;
     let new = Redlock::new(settings(2, 1).build().unwrap());
     restart_all(&fleet, &during, &new).await;
-    old.lock("account:1").wait(PATIENCE).await.expect("it is not locked out").release().await;
+    old.lock("account:1").wait(HANG).await.expect("it is not locked out").release().await;
 
     finish_resharding(&during).await;
     restart_all(&fleet, &during, &old).await;
-    new.lock("account:1").wait(PATIENCE).await.expect("it is accepted").release().await;
+    new.lock("account:1").wait(HANG).await.expect("it is accepted").release().await;
 }
 
 /// Restarts one server after the other. `refused` never gets a lock meanwhile.
@@ -54,7 +52,7 @@ async fn never_locks(refused: &Redlock) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_lost_all_data_after_a_resharding_accepts_the_next_configuration() {
     let fleet = Fleet::start(6).await;
-    connected(settings(groups(&fleet, 1), 0)).await.close(PATIENCE).await;
+    connected(settings(groups(&fleet, 1), 0)).await.close(HANG).await;
     let during = connected(settings(groups(&fleet, 2), 1).previous(groups(&fleet, 1))).await;
     finish_resharding(&during).await;
     for server in 3..6 {
@@ -73,12 +71,12 @@ async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
     let during = || long_settings(groups(&fleet, 2), 1).previous(groups(&fleet, 1));
     let operator = connected(during()).await;
     finish_resharding(&operator).await;
-    operator.close(PATIENCE).await;
+    operator.close(HANG).await;
 
     for server in 0..3 {
         fleet.restart(server).await;
     }
-    eventually(PATIENCE, "records by the old process", async || {
+    eventually(HANG, "records by the old process", async || {
         let mut epochs = Vec::new();
         for server in 0..3 {
             epochs.push(field(&fleet, server, "epoch").await);
@@ -87,7 +85,7 @@ async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
     })
     .await;
     let between = Redlock::new(during().build().unwrap());
-    eventually(PATIENCE, "a process with both groups at each server", async || {
+    eventually(HANG, "a process with both groups at each server", async || {
         let _ = between.health().await;
         let mut marks = Vec::new();
         for server in 0..3 {
@@ -96,7 +94,7 @@ async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
         if marks.iter().all(Option::is_some) { Ok(()) } else { Err(format!("{marks:?}")) }
     })
     .await;
-    between.close(PATIENCE).await;
+    between.close(HANG).await;
     // Longer than the quarantine.
     let _ = timeout(2 * LONG, never_locks(&old)).await;
     all_vote(&Redlock::new(during().build().unwrap())).await;
@@ -117,11 +115,11 @@ async fn a_server_that_lost_its_data_opens_after_the_last_process_with_both_grou
         }
         fleet.restart(0).await;
         // The operator has to be seen at the server within its quarantine.
-        eventually(PATIENCE, "the operator at the server", async || {
+        eventually(HANG, "the operator at the server", async || {
             field(&fleet, 0, "resharding").await == Some(1)
         })
         .await;
-        operator.close(PATIENCE).await;
+        operator.close(HANG).await;
         match is_finished {
             false => all_vote(&old).await,
             true => all_vote(&Redlock::new(settings(2, 1).build().unwrap())).await,
@@ -142,7 +140,7 @@ async fn servers_that_lose_their_data_while_a_resharding_ends_refuse_the_previou
 
     let losses = async {
         for server in 0..2 {
-            eventually(PATIENCE, "a changed server", async || {
+            eventually(HANG, "a changed server", async || {
                 field(&fleet, server, "epoch").await == Some(1)
             })
             .await;

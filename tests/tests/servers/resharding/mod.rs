@@ -8,13 +8,12 @@ use parking_lot::Mutex;
 use redlock_core::{
     Config, ConfigBuilder, ErrorKind, FencingToken, Group, LockError, Redlock, Safety,
 };
-use redlock_tests::{Fleet, eventually};
+use redlock_tests::{Fleet, HANG, eventually};
 use tokio::task::JoinSet;
 
 mod data_loss;
 mod snapshots;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 const KEYS: usize = 4;
 
 /// The same for every TTL, so that a short one makes no speed test of a lock.
@@ -48,8 +47,7 @@ fn long_settings(groups: Vec<Group>, epoch: u32) -> ConfigBuilder {
 
 /// Ends the resharding. A single call fails if one of many answers is late.
 async fn finish_resharding(redlock: &Redlock) {
-    eventually(PATIENCE, "the end of the resharding", async || redlock.finish_resharding().await)
-        .await;
+    eventually(HANG, "the end of the resharding", async || redlock.finish_resharding().await).await;
 }
 
 async fn connect(config: ConfigBuilder) -> Result<Redlock, LockError> {
@@ -58,7 +56,7 @@ async fn connect(config: ConfigBuilder) -> Result<Redlock, LockError> {
 
 /// Connects when the servers vote. A single call fails if one of many answers is late.
 async fn connected(config: ConfigBuilder) -> Redlock {
-    eventually(PATIENCE, "the servers to vote", async || connect(config.clone()).await).await
+    eventually(HANG, "the servers to vote", async || connect(config.clone()).await).await
 }
 
 /// The holders of each key, as they report themselves.
@@ -75,7 +73,7 @@ struct Record {
 
 impl Record {
     async fn lock(&self, redlock: &Redlock, key: usize) {
-        let guard = match redlock.lock(format!("account:{key}")).wait(PATIENCE).await {
+        let guard = match redlock.lock(format!("account:{key}")).wait(HANG).await {
             Ok(guard) => guard,
             Err(error) => return self.failures.lock().push(error.to_string()),
         };
@@ -124,14 +122,14 @@ impl Service {
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap();
         }
-        self.redlock.close(PATIENCE).await;
+        self.redlock.close(HANG).await;
     }
 }
 
 /// Waits until `more` further locks were acquired.
 async fn some_locks(record: &Record, more: usize) {
     let enough = record.locks.load(Ordering::SeqCst) + more;
-    eventually(PATIENCE, "further locks", async || {
+    eventually(HANG, "further locks", async || {
         let locks = record.locks.load(Ordering::SeqCst);
         if locks >= enough { Ok(()) } else { Err(format!("{locks} of {enough}")) }
     })
@@ -212,7 +210,7 @@ async fn the_test_detects_services_that_do_not_know_of_the_resharding() {
     let plain = |count| settings(groups(&fleet, count), 0).safety(Safety::Plain);
     let [old, new] = [connected(plain(1)).await, connected(plain(2)).await];
     let services = [Service::start(old, &record), Service::start(new, &record)];
-    eventually(PATIENCE, "an overlap", async || {
+    eventually(HANG, "an overlap", async || {
         if record.overlaps.load(Ordering::SeqCst) > 0 { Ok(()) } else { Err("none") }
     })
     .await;

@@ -13,12 +13,9 @@ use parking_lot::Mutex;
 use redlock_core::internals::resolve_by;
 use redlock_core::{Config, ErrorKind, Redlock, Released, Safety, Server};
 use redlock_tests::{
-    Certificates, Fleet, Proxy, RedisServer, Sentinels, ServerOptions, all_answer, eventually,
-    provision,
+    Certificates, Fleet, HANG, LONG_TTL, Proxy, RedisServer, Sentinels, ServerOptions, all_answer,
+    eventually, provision,
 };
-
-/// Shorter than the TTL, so that a key that is gone by then was released.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 fn redlock(servers: impl IntoIterator<Item: Into<Server>>) -> Redlock {
     redlock_with(Duration::from_secs(2), servers)
@@ -30,7 +27,7 @@ fn redlock_with(
 ) -> Redlock {
     let config = Config::servers(servers)
         .safety(Safety::Plain)
-        .ttl(Duration::from_secs(30))
+        .ttl(LONG_TTL)
         .server_deadline(server_deadline)
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20));
     Redlock::new(config.build().unwrap())
@@ -40,11 +37,11 @@ fn redlock_with(
 async fn works(redlock: &Redlock, fleet: &Fleet) {
     all_answer(redlock).await;
     let guard = redlock.lock("order").await.unwrap();
-    eventually(PATIENCE, "every vote", async || fleet.total_keys().await == fleet.len()).await;
-    guard.extend(Duration::from_secs(60)).await.unwrap();
+    eventually(HANG, "every vote", async || fleet.total_keys().await == fleet.len()).await;
+    guard.extend(2 * LONG_TTL).await.unwrap();
     assert!(redlock.inspect("order").await.unwrap().held);
     assert_eq!(guard.release().await, Released::Released);
-    fleet.eventually_empty(PATIENCE).await;
+    fleet.eventually_empty(HANG).await;
 }
 
 /// Checks that no lock is possible, and that the error contains all of `words`.
@@ -53,7 +50,7 @@ async fn is_refused(server: Server, words: &[&str]) {
 }
 
 async fn cannot_lock(redlock: &Redlock, words: &[&str]) {
-    eventually(PATIENCE, &format!("the reason {words:?}"), async || {
+    eventually(HANG, &format!("the reason {words:?}"), async || {
         let error = redlock.try_lock("order").await.expect_err("it is refused");
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         let shown = error.to_string();
@@ -66,7 +63,7 @@ async fn cannot_lock(redlock: &Redlock, words: &[&str]) {
 /// Checks that the same process can lock after a file was changed.
 async fn can_lock(redlock: &Redlock) {
     all_answer(redlock).await;
-    redlock.lock("order").wait(PATIENCE).await.unwrap().release().await;
+    redlock.lock("order").wait(HANG).await.unwrap().release().await;
 }
 
 /// A connection takes several round trips, and may take as long as `server_deadline`.
@@ -93,16 +90,11 @@ async fn locks_work_with_default_settings_on_servers_that_are_80_ms_away() {
     for safety in [Safety::Plain, Safety::Guarded] {
         let redlock = Redlock::new(Config::servers(urls.clone()).safety(safety).build().unwrap());
         provision(&redlock).await;
-        let mut locked = 0;
-        eventually(PATIENCE, "10 locks in a row", async || {
-            locked = match redlock.try_lock("order").await {
-                Ok(guard) => {
-                    guard.release().await;
-                    locked + 1
-                }
-                Err(_) => 0,
-            };
-            locked == 10
+        eventually(HANG, "10 locks in a row", async || {
+            for _ in 0..10 {
+                redlock.try_lock("order").await?.release().await;
+            }
+            Ok::<_, redlock_core::LockError>(())
         })
         .await;
     }

@@ -55,7 +55,7 @@ async fn signalled(signals_at_start: &str, signal: Signal, options: &[&str]) -> 
     shop.fleet[0].pause();
     send(&child, signal);
     shop.fleet[0].resume();
-    let output = timeout(3 * HANG, child.wait_with_output()).await.unwrap().unwrap();
+    let output = timeout(HANG, child.wait_with_output()).await.unwrap().unwrap();
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     let settled = REQUESTS - shop.store.unfinished(REQUESTS).await.unwrap().len();

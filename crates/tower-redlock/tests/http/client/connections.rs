@@ -14,6 +14,7 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use redlock_core::Redlock;
+use redlock_tests::HANG;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Notify;
 use tower::{Layer, ServiceBuilder, ServiceExt, service_fn};
@@ -91,7 +92,7 @@ async fn a_payment_with_reqwest_is_charged_once_if_its_connections_are_cut() {
         let client = client.clone();
         async move { client.execute(request.try_into()?).await.map(http::Response::from) }
     });
-    let client = RetryLayer::new().timeout(Duration::from_secs(90)).layer(execute);
+    let client = RetryLayer::new().timeout(HANG).layer(execute);
     let answer = send(client, Request::post(&url), "500 cents").await.unwrap();
     assert_charged_once(&answer, &charges);
     assert_eq!(answer.tries, 3);
@@ -101,7 +102,7 @@ async fn a_payment_with_reqwest_is_charged_once_if_its_connections_are_cut() {
 async fn a_payment_is_charged_once_if_its_responses_never_arrive() {
     let charges = Arc::default();
     let url = serve_with_losses(payments(&charges), Loss::Silence).await;
-    let layer = RetryLayer::new().timeout(Duration::from_secs(90));
+    let layer = RetryLayer::new().timeout(HANG);
     let client = layer.try_timeout(Duration::from_secs(1)).layer(hyper_client());
     let answer = send(client, Request::post(&url), "500 cents").await.unwrap();
     assert_charged_once(&answer, &charges);
@@ -117,7 +118,7 @@ async fn a_service_that_is_down_is_called_again_until_it_is_back() {
     let refused = Arc::new(Notify::new());
     let notify = Arc::clone(&refused);
     let client = ServiceBuilder::new()
-        .layer(RetryLayer::new().timeout(Duration::from_secs(90)))
+        .layer(RetryLayer::new().timeout(HANG))
         .map_err(move |error| {
             notify.notify_one();
             error

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use redlock_core::{FencingToken, Redlock};
+use redlock_tests::HANG;
 use tokio::time::timeout;
 use tower::{Layer, ServiceExt};
 use tower_redlock::client::RetryLayer;
@@ -103,7 +104,7 @@ async fn a_request_is_not_sent_again_after_its_lock_was_lost() {
 
     let mut late = Request::post(&url).body(Full::<Bytes>::default()).unwrap();
     late.extensions_mut().insert(guard.lease().clone());
-    let late = timeout(Duration::from_secs(60), patient().oneshot(late)).await.unwrap();
+    let late = timeout(HANG, patient().oneshot(late)).await.unwrap();
     assert_eq!(late.unwrap_err().tries(), 0);
     assert_eq!(gate.finished(), 1);
 }

@@ -6,7 +6,6 @@ mod locks;
 mod rules;
 
 use std::fmt::Debug;
-use std::time::Duration;
 
 use axum::Router;
 use bytes::Bytes;
@@ -15,6 +14,7 @@ use http_body::Body;
 use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
+use redlock_tests::HANG;
 use tokio::net::TcpListener;
 use tower::{Layer, Service, ServiceExt};
 use tower_redlock::client::{IdempotencyKey, RetryError, RetryLayer, RetryService, Tries};
@@ -27,7 +27,7 @@ fn hyper_client() -> HyperClient {
 
 /// A client with a long timeout, because a busy machine must not look like a service that is down.
 fn patient() -> RetryService<HyperClient> {
-    RetryLayer::new().timeout(Duration::from_secs(90)).layer(hyper_client())
+    RetryLayer::new().timeout(HANG).layer(hyper_client())
 }
 
 /// Serves the app on a free port, and returns its URL.
@@ -58,7 +58,7 @@ where
     ResBody: Body<Error: Debug>,
 {
     let request = request.body(Bytes::from(body).into()).unwrap();
-    let response = tokio::time::timeout(Duration::from_secs(120), client.oneshot(request)).await;
+    let response = tokio::time::timeout(HANG, client.oneshot(request)).await;
     let (parts, body) = response.expect("a response in time")?.into_parts();
     let tries = parts.extensions.get::<Tries>().unwrap().get();
     let key = parts.extensions.get().cloned();

@@ -8,12 +8,12 @@ use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Router, extract::State, routing::post};
 use http::StatusCode;
 use redlock_core::{LockError, Redlock};
-use redlock_tests::assert_printed;
+use redlock_tests::{HANG, assert_printed};
 use sqlx::{AnyConnection, AnyPool, any::AnyPoolOptions};
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
 
 use super::status_of;
-use crate::{TIMEOUT, keyed};
+use crate::keyed;
 
 // The recipe begins.
 async fn order(State(database): State<AnyPool>, record: PendingRecord) -> Response {
@@ -74,7 +74,7 @@ async fn a_transaction_that_fails_panics_or_hangs_is_repeated_and_commits_once()
     let records = SqlRecords::new(database.clone());
     records.create_table().await.unwrap();
     let once = IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers();
-    let once = once.lock(|lock| Ok(lock.wait(TIMEOUT)))?;
+    let once = once.lock(|lock| Ok(lock.wait(HANG)))?;
     // The recipe begins.
     let once = once
         .on_unfinished(Unfinished::Rerun) // a request without a stored response has done no work

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use axum::Router;
-use redlock_tests::{Proxy, RedisServer, eventually};
+use redlock_tests::{HANG, Proxy, RedisServer, eventually};
 use tower_redlock::idempotency::{RecordStore, RedisRecords, Unfinished};
 
 use super::{attempt, begin, id, key, layer, now, pay, skip};
-use crate::{TIMEOUT, Work};
+use crate::Work;
 
 const POLICIES: [Unfinished; 3] =
     [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
@@ -28,7 +28,7 @@ async fn a_busy_store_runs_no_info_for_a_new_request_and_no_script_for_a_replay(
     let server = RedisServer::start().await;
     let (app, _) = accepted(&server.url(), Unfinished::Refuse, &Work::ungated()).await;
     // Any request may be the one whose check is due.
-    eventually(TIMEOUT, "a request with two scripts", async || {
+    eventually(HANG, "a request with two scripts", async || {
         let key = fastrand::u64(..).to_string();
         server.run(&["CONFIG", "RESETSTAT"]).await;
         assert_eq!([pay(&app, &key).await, pay(&app, &key).await], [(201, false), (201, true)]);
@@ -57,7 +57,7 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
         address.lead_new_connections_to(&[next]);
         address.cut().await;
         // The store sees the end of its connection while it is idle, so no call fails.
-        eventually(TIMEOUT, "the end of the connection", async || address.connections() == 0).await;
+        eventually(HANG, "the end of the connection", async || address.connections() == 0).await;
         skip(SECOND / 10).await;
         assert_eq!((pay(&app, "new").await, work.times()), ((503, false), 0), "{policy:?}");
     }

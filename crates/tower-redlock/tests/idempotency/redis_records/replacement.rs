@@ -6,12 +6,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_core::Redlock;
 use redlock_core::internals::resolve_by;
-use redlock_tests::{Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config};
+use redlock_tests::{
+    HANG, Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config,
+};
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::{attempt, begin, id, layer, pay, pool, records, skip};
-use crate::{TIMEOUT, Work};
+use crate::Work;
 
 /// The age from which a connection of a pool is not used any more.
 const MAX_AGE: Duration = Duration::from_secs(3);
@@ -76,8 +78,7 @@ async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_th
     let store = RedisRecords::connect(&format!("redis://records.test:{port}")).await.unwrap();
     begin(&store, 1, attempt(1, u64::MAX)).await;
     resolve_by("records.test", move || Ok(vec![after.into()]));
-    eventually(TIMEOUT, "the new server", async || matches!(store.find(&id(1)).await, Ok(None)))
-        .await;
+    eventually(HANG, "the new server", async || matches!(store.find(&id(1)).await, Ok(None))).await;
 }
 
 /// No connection can be opened while the resolver is down, for example. The log then warns.
@@ -97,7 +98,7 @@ async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     skip(Duration::from_secs(2)).await;
     assert!(is_on_old().await);
     let warnings = || log.lines("keeps its old one").len();
-    eventually(TIMEOUT, "the attempt to fail without a call", async || warnings() == 1).await;
+    eventually(HANG, "the attempt to fail without a call", async || warnings() == 1).await;
     skip(MAX_AGE).await;
     assert!(is_on_old().await);
 
@@ -111,7 +112,7 @@ async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     skip(2 * MAX_AGE).await;
     assert!(!is_on_old().await);
     drop(records);
-    eventually(TIMEOUT, "all connections to close", async || name.connections() == 0).await;
+    eventually(HANG, "all connections to close", async || name.connections() == 0).await;
 }
 
 async fn connections(server: &RedisServer) -> u64 {
@@ -146,7 +147,7 @@ async fn a_store_outlives_the_runtime_of_its_first_request() {
             (!ends).then_some(runtime)
         });
         let stopped = first.await.unwrap();
-        eventually(TIMEOUT, "an answer", async || {
+        eventually(HANG, "an answer", async || {
             let found =
                 tokio::time::timeout(Duration::from_millis(500), records.find(&id(1))).await;
             skip(MAX_AGE).await;
@@ -164,7 +165,8 @@ async fn a_silent_connection_is_replaced() {
     let records = RedisRecords::connect(&address.url()).await.unwrap();
     begin(&records, 1, attempt(1, u64::MAX)).await;
     address.hold_open_connections();
-    eventually(TIMEOUT, "a new connection", async || {
+    // This deadline is the claim: sooner than the two minutes for which a call waits for its reply.
+    eventually(Duration::from_secs(60), "a new connection", async || {
         let found = tokio::time::timeout(Duration::from_secs(1), records.find(&id(1))).await;
         matches!(found, Ok(Ok(Some(_))))
     })

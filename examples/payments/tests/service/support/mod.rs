@@ -6,13 +6,12 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, Postgres, eventually, provision};
+use redlock_tests::{Fleet, HANG, Postgres, eventually, provision};
 use reqwest::{Client, Method, RequestBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -20,9 +19,6 @@ use sqlx::{AnyPool, AssertSqlSafe, raw_sql};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-
-/// The longest wait for a state that a test expects.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A new, empty database.
 pub struct Database {
@@ -61,7 +57,7 @@ impl Database {
     pub async fn pool(&self) -> AnyPool {
         sqlx::any::install_default_drivers();
         let connect = async || AnyPool::connect(&self.url).await;
-        eventually(TIMEOUT, "the database accepts connections", connect).await
+        eventually(HANG, "the database accepts connections", connect).await
     }
 }
 
@@ -111,7 +107,7 @@ impl Provider {
 
     /// Waits until the provider has received this number of requests, and returns their payment ids.
     pub async fn requests(&self, count: usize) -> Vec<String> {
-        eventually(TIMEOUT, "the provider has received the requests", async || {
+        eventually(HANG, "the provider has received the requests", async || {
             Some(self.payment_ids.lock().unwrap().clone()).filter(|ids| ids.len() >= count)
         })
         .await
@@ -162,7 +158,7 @@ impl Service {
     }
 
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        self.client.request(method, format!("{}{path}", self.url)).timeout(TIMEOUT)
+        self.client.request(method, format!("{}{path}", self.url)).timeout(HANG)
     }
 
     pub async fn get(&self, path: &str) -> Answer {
@@ -200,7 +196,7 @@ impl Service {
     }
 
     pub async fn ended(&self) -> ExitStatus {
-        eventually(TIMEOUT, "the process ends", async || {
+        eventually(HANG, "the process ends", async || {
             self.process.lock().unwrap().try_wait().unwrap()
         })
         .await
