@@ -43,8 +43,8 @@ pub use testkit::{
     Certificates, ClusterOptions, Command, FakeServer, Fleet, HANG, LONG_TTL, Log, Migration,
     Monitor, Optional, PgBouncer, Postgres, PostgresAddress, ProbeResult, Proxy, RedisCluster,
     RedisServer, Reply, Sentinels, ServerOptions, StartError, all_answer, all_vote, assert_printed,
-    crowd_out_locks, eventually, free_port, frozen, guarded_config, in_step_with, keep_entries,
-    lock_server, needs, plain_config, provision,
+    clean_command, crowd_out_locks, eventually, free_port, frozen, guarded_config, in_step_with,
+    keep_entries, lock_server, needs, plain_config, provision,
 };
 pub use verify::checker::{
     Acquisition, CounterResets, Event, Fence, History, Hold, Ledger, Overlap, Stamp, TokenConflict,

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod config;
+mod environment;
 mod eviction;
 mod fake;
 mod fleet;
@@ -23,6 +24,7 @@ mod wait;
 
 pub use cluster::{ClusterOptions, Migration, RedisCluster};
 pub use config::{guarded_config, plain_config};
+pub use environment::clean_command;
 pub use eviction::{crowd_out_locks, keep_entries};
 pub use fake::{Command, FakeServer, Reply};
 pub use fleet::Fleet;

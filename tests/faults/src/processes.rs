@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use redlock_tests::{Stamp, free_port};
+use redlock_tests::{Stamp, clean_command, free_port};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
@@ -256,7 +256,7 @@ impl Process {
     fn start(program: &Path, job: &Job) -> Self {
         let program = job.options.beside.as_deref().filter(|_| job.is_earlier).unwrap_or(program);
         let job = serde_json::to_string(job).expect("JSON");
-        let mut child = Command::new(program)
+        let mut child = Command::from(clean_command(program))
             .args([CLIENT, &job])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

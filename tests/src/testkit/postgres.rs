@@ -3,12 +3,12 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use tempfile::TempDir;
 
 use super::wait::eventually;
-use crate::HANG;
+use crate::{HANG, clean_command};
 
 /// Creates a cluster, runs it until standard input ends, and removes it, even if the test panics or is
 /// killed. PostgreSQL refuses to run as root. `$2` is a port for TLS, `$3` a certificate and `$4` its key;
@@ -80,7 +80,7 @@ impl Postgres {
 
     fn launch(tls: Option<(&Path, &Path)>, primary: Option<&Path>) -> Self {
         let directory = tempfile::Builder::new().prefix("redlock-pg-").tempdir().unwrap().keep();
-        let mut shell = Command::new("sh");
+        let mut shell = clean_command("sh");
         shell.args(["-c", LEASH]).arg(programs()).arg(&directory);
         shell.env("PRIMARY", primary.unwrap_or_else(|| Path::new("")));
         let mut tls_port = None;
@@ -116,7 +116,7 @@ impl Postgres {
     }
 
     fn try_run(&self, statement: &str) -> Result<String, String> {
-        let mut psql = Command::new(programs().join("psql"));
+        let mut psql = clean_command(programs().join("psql"));
         psql.args(["-XAtq", "-U", "redlock", "-h"]).arg(&self.directory);
         let output = psql.args(["-c", statement, "postgres"]).output().unwrap();
         match output.status.success() {
@@ -150,7 +150,11 @@ impl Postgres {
 
 /// The URL of a database through the Unix socket in this directory.
 pub(super) fn socket_url(directory: &Path, database: &str) -> String {
-    format!("postgres://redlock@localhost/{database}?host={}", directory.display())
+    // SQLx would take a missing port from `PGPORT`, and a missing mode from `PGSSLMODE`.
+    format!(
+        "postgres://redlock@localhost:5432/{database}?sslmode=prefer&host={}",
+        directory.display()
+    )
 }
 
 /// An address that leads to another server after a failover, like a host name.

@@ -1,13 +1,13 @@
 //! A child process has a copy of everything but the threads and connections of its parent.
 #![cfg(unix)]
 
-use redlock_tests::{Fleet, HANG};
+use redlock_tests::{Fleet, HANG, clean_command};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 /// Returns the lines of a process that forks.
 async fn fork(urls: &[String], runtime: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_fork_with_lock"));
+    let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_fork_with_lock")));
     command.arg(runtime).args(urls).kill_on_drop(true);
     let output = timeout(HANG, command.output()).await.expect("no process hangs").unwrap();
     assert!(output.status.success(), "{output:?}");

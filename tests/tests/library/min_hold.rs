@@ -5,11 +5,13 @@
 
 use std::future::IntoFuture;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use redlock_core::{Config, Guard, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, LONG_TTL, Log, all_answer, eventually, own_process, provision};
+use redlock_tests::{
+    Fleet, HANG, LONG_TTL, Log, all_answer, clean_command, eventually, own_process, provision,
+};
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -116,7 +118,7 @@ async fn a_closed_service_keeps_the_key_for_the_rest_of_min_hold_and_no_longer()
 
 /// A process that holds the key. It ends when its standard input does.
 fn run_job(fleet: &Fleet) -> Child {
-    let mut job = Command::new(env!("CARGO_BIN_EXE_run_job"));
+    let mut job = clean_command(env!("CARGO_BIN_EXE_run_job"));
     job.arg(MIN_HOLD.as_millis().to_string()).args(fleet.urls());
     let mut job = job.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();

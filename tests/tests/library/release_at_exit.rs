@@ -1,10 +1,10 @@
 //! The keys that are left on the servers by a process that ends right after it dropped a guard.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use redlock_tests::{Fleet, HANG, eventually};
+use redlock_tests::{Fleet, HANG, clean_command, eventually};
 use tokio::task::spawn_blocking;
 
 const ROUNDS: usize = 10;
@@ -24,7 +24,7 @@ async fn left_behind(
     for _ in 0..5 {
         let urls = fleet.urls();
         let ended = spawn_blocking(move || {
-            let mut main = Command::new(env!("CARGO_BIN_EXE_exit_with_lock"));
+            let mut main = clean_command(env!("CARGO_BIN_EXE_exit_with_lock"));
             main.args([flavor, end, safety]).args(urls).output().unwrap()
         });
         let ended = ended.await.unwrap();
@@ -110,7 +110,7 @@ struct Waiting(Child);
 
 impl Waiting {
     fn start(flavor: &str, fleet: &Fleet) -> Self {
-        let mut main = Command::new(env!("CARGO_BIN_EXE_exit_with_lock"));
+        let mut main = clean_command(env!("CARGO_BIN_EXE_exit_with_lock"));
         main.args([flavor, "wait", "guarded"]).args(fleet.urls());
         let mut main = main.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();

@@ -1,13 +1,14 @@
 //! The test kit leaves no process behind, and its errors name missing programs.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock, Safety};
 use redlock_tests::{
-    Fleet, HANG, History, Ledger, Monitor, RedisServer, Stamp, all_answer, check, eventually,
+    Fleet, HANG, History, Ledger, Monitor, RedisServer, Stamp, all_answer, check, clean_command,
+    eventually,
 };
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -52,7 +53,7 @@ async fn a_fleet_with_a_paused_server_ends_when_its_test_panics() {
 
 /// A process with a fleet, and the process ids of the servers.
 fn another_process(directory: &TempDir) -> (Child, Vec<u32>) {
-    let mut process = Command::new(env!("CARGO_BIN_EXE_contender"))
+    let mut process = clean_command(env!("CARGO_BIN_EXE_contender"))
         .arg("fleet")
         // A killed process cannot remove its temporary files.
         .env("TMPDIR", directory.path())

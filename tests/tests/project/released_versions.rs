@@ -4,10 +4,11 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use redlock_tests::{
-    CounterResets, Event, Fleet, HANG, History, RedisServer, check, check_tokens, eventually,
+    CounterResets, Event, Fleet, HANG, History, RedisServer, check, check_tokens, clean_command,
+    eventually,
 };
 use tempfile::TempDir;
 
@@ -35,7 +36,7 @@ struct Peer<'a> {
 impl<'a> Peer<'a> {
     fn start(name: &'static str, program: &Path, fleet: &Fleet, histories: &'a TempDir) -> Self {
         let history = File::create(histories.path().join(name)).unwrap();
-        let process = Command::new(program)
+        let process = clean_command(program)
             .arg(name)
             .args(fleet.urls())
             .stdin(Stdio::piped())

@@ -2,10 +2,10 @@
 //! detects a broken lock.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use redlock_tests::{Fleet, HANG, History, Ledger, Verdict, check};
+use redlock_tests::{Fleet, HANG, History, Ledger, Verdict, check, clean_command};
 use tempfile::TempDir;
 
 const PROCESSES: usize = 3;
@@ -24,7 +24,7 @@ async fn run(fleet: &Fleet, lock: &str, inject: impl AsyncFnOnce(&Fleet)) -> Run
     let directory = TempDir::new().unwrap();
     let contenders: Vec<_> = (0..PROCESSES)
         .map(|_| {
-            Command::new(env!("CARGO_BIN_EXE_contender"))
+            clean_command(env!("CARGO_BIN_EXE_contender"))
                 .arg(lock)
                 .arg(directory.path())
                 .arg(SECONDS.to_string())

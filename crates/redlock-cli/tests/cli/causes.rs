@@ -4,7 +4,8 @@ use std::process::Stdio;
 use std::time::UNIX_EPOCH;
 
 use redlock_tests::{
-    FakeServer, HANG, Proxy, RedisCluster, RedisServer, Reply, Sentinels, eventually, free_port,
+    FakeServer, HANG, Proxy, RedisCluster, RedisServer, Reply, Sentinels, clean_command,
+    eventually, free_port,
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -13,7 +14,7 @@ use tokio::time::timeout;
 use super::{SECRET, ended};
 
 fn redlock(servers: &str, fleet: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
+    let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
     command.args(["--server-deadline", "4s"]).args(arguments);
     command.env("REDLOCK_SERVERS", servers).env("REDLOCK_FLEET", fleet);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);

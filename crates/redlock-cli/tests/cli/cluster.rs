@@ -2,13 +2,13 @@
 
 use std::process::Stdio;
 
-use redlock_tests::{HANG, RedisCluster, eventually};
+use redlock_tests::{HANG, RedisCluster, clean_command, eventually};
 use tokio::process::Command;
 
 use super::{Ended, Running, SECRET, answered, ended};
 
 fn redlock(servers: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
+    let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
     command.args(["--server-deadline", "4s"]).args(arguments).env("REDLOCK_SERVERS", servers);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Provisioned, Redlock};
-use redlock_tests::{HANG, Optional, RedisServer, eventually, needs, provision};
+use redlock_tests::{HANG, Optional, RedisServer, clean_command, eventually, needs, provision};
 use serde_json::Value;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -75,7 +75,7 @@ async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
     assert_eq!(servers.len(), 3);
 
     let redlock = async |arguments: &[&str]| {
-        let mut redlock = Command::new(env!("CARGO_BIN_EXE_redlock"));
+        let mut redlock = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
         let environment = provision["environment"].as_object().unwrap();
         redlock.envs(environment.iter().map(|(name, value)| (name, value.as_str().unwrap())));
         redlock.args(["--server-deadline", "2s"]).args(arguments).env("REDLOCK_SERVERS", &urls);
@@ -136,7 +136,7 @@ impl<'c> Probe<'c> {
 
     async fn is_ready(&self) -> bool {
         let path = std::env::var("PATH").unwrap();
-        let mut probe = Command::new(self.command[0]);
+        let mut probe = Command::from(clean_command(self.command[0]));
         probe.args(&self.command[1..]).env("REDISCLI_AUTH", "change-me");
         probe.env("PATH", format!("{}:{path}", self.programs.path().display()));
         probe.status().await.unwrap().success()

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::Duration;
 
-use redlock_tests::{Fleet, HANG, eventually};
+use redlock_tests::{Fleet, HANG, clean_command, eventually};
 use tokio::process::Command;
 
 use super::{SECRET, answered, ended, eventually_released, redlock, started_by, with_servers};
@@ -263,7 +263,7 @@ async fn the_default_server_deadline_fits_a_short_ttl() {
     for (variable, time) in
         [("REDLOCK_TTL", "1s"), ("REDLOCK_TTL", "50ms"), ("REDLOCK_MAX_TTL", "500ms")]
     {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
+        let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
         // No server is contacted.
         command.args(["ring", "job"]).env("REDLOCK_SERVERS", "redis://a").env(variable, time);
         let ring = ended(command).await;
@@ -272,7 +272,7 @@ async fn the_default_server_deadline_fits_a_short_ttl() {
     let fleet = Fleet::start(1).await;
     for ttl in ["1s", "50ms"] {
         let run = answered(|| {
-            let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
+            let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
             command.args(["--safety", "plain", "run", "--ttl", ttl, "--server-wait", "0s"]);
             command.args(["job", "--", "true"]).env("REDLOCK_SERVERS", fleet[0].url());
             command

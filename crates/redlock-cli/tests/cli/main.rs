@@ -25,7 +25,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use redlock_tests::{Fleet, HANG, eventually};
+use redlock_tests::{Fleet, HANG, clean_command, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
@@ -56,7 +56,7 @@ fn with_servers(fleet: &Fleet, arguments: &[&str]) -> Command {
 
 /// `redlock` as another program starts it, without a terminal.
 fn started_by(starter: &[&str], fleet: &Fleet, arguments: &[&str]) -> Command {
-    let mut command = Command::new(starter[0]);
+    let mut command = Command::from(clean_command(starter[0]));
     command
         .args(&starter[1..])
         .args([env!("CARGO_BIN_EXE_redlock"), "--server-deadline", "4s"])
@@ -72,7 +72,7 @@ fn started_by(starter: &[&str], fleet: &Fleet, arguments: &[&str]) -> Command {
 /// A shell command in a terminal. `$PROGRAM` is `redlock`.
 fn in_terminal(fleet: &Fleet, shell: &str) -> Command {
     // A shell ignores signals for programs in the background, and the tests may be one.
-    let mut terminal = Command::new("env");
+    let mut terminal = Command::from(clean_command("env"));
     terminal
         .args([
             "--default-signal=INT,HUP",
@@ -83,6 +83,7 @@ fn in_terminal(fleet: &Fleet, shell: &str) -> Command {
             shell,
             "/dev/null",
         ])
+        .env("SHELL", "/bin/sh")
         .env("PROGRAM", env!("CARGO_BIN_EXE_redlock"))
         .env("REDLOCK_SERVERS", fleet.urls().join(","))
         .stdin(Stdio::piped())

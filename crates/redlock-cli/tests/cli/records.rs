@@ -20,7 +20,7 @@ use axum::response::IntoResponse;
 use axum::routing::post;
 use http::{HeaderMap, Request, StatusCode, request::Parts};
 use redlock_core::{Config, Redlock, Safety};
-use redlock_tests::{Fleet, HANG, Postgres, eventually, guarded_config, provision};
+use redlock_tests::{Fleet, HANG, Postgres, clean_command, eventually, guarded_config, provision};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::{Semaphore, mpsc};
@@ -132,7 +132,7 @@ async fn service_with_requests_in_flight() {
 
 async fn settles_a_crash(store: &str) {
     let fleet = Fleet::start(1).await;
-    let mut service = Command::new(current_exe().unwrap());
+    let mut service = Command::from(clean_command(current_exe().unwrap()));
     service.args([
         "records::service_with_requests_in_flight",
         "--exact",

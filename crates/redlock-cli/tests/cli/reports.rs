@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Redlock, Released, Safety};
-use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually};
+use redlock_tests::{
+    Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, clean_command, eventually,
+};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -287,7 +289,7 @@ async fn doctor_compares_the_distance_of_a_server_with_its_deadline() {
     proxy.delay_replies(Duration::from_millis(80));
     let doctor = async |deadline: &str, votes: &str| {
         eventually(HANG, "advice on the distance", async || {
-            let mut doctor = Command::new(env!("CARGO_BIN_EXE_redlock"));
+            let mut doctor = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
             doctor.args(["--safety", "plain", "--server-deadline", deadline, "doctor"]);
             let report = ended({
                 doctor.env("REDLOCK_SERVERS", proxy.url()).kill_on_drop(true);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use humantime::parse_duration;
-use redlock_tests::{Fleet, HANG, eventually};
+use redlock_tests::{Fleet, HANG, clean_command, eventually};
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -189,8 +189,12 @@ async fn all_files_start_the_job_at_the_same_time_in_any_time_zone() {
         r#"date() {{ command date -d "@$now" "$@"; }}
            for now in $(seq 0 900 86399); do {condition} || echo "$now"; done"#
     );
-    let starts =
-        Command::new("sh").args(["-c", &day]).env("TZ", "NPT-5:45").output().await.unwrap();
+    let starts = Command::from(clean_command("sh"))
+        .args(["-c", &day])
+        .env("TZ", "NPT-5:45")
+        .output()
+        .await
+        .unwrap();
     assert_eq!(String::from_utf8(starts.stdout).unwrap(), format!("{}\n", 3 * 60 * 60));
 }
 

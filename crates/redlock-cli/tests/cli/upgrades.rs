@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, ConfigBuilder, Redlock};
-use redlock_tests::{Fleet, HANG, all_vote, eventually, provision};
+use redlock_tests::{Fleet, HANG, all_vote, clean_command, eventually, provision};
 use tokio::process::Command;
 
 use super::{Ended, ended};
@@ -26,7 +26,7 @@ async fn used_with(settings: ConfigBuilder) {
 }
 
 async fn redlock(fleet: &Fleet, variables: &[(&str, &str)], arguments: &[&str]) -> Ended {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
+    let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_MAX_TTL", "2s");
     command.envs(variables.iter().copied()).args(arguments).kill_on_drop(true);
     ended(command).await

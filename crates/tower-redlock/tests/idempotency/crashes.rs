@@ -6,7 +6,7 @@
 use std::error::Error;
 use std::future::pending;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use axum::Router;
@@ -16,7 +16,7 @@ use axum::routing::post;
 use futures_util::{StreamExt, stream};
 use http::{Request, StatusCode};
 use redlock_core::{Config, FencingToken, Redlock};
-use redlock_tests::{Fleet, HANG, Postgres, eventually, provision};
+use redlock_tests::{Fleet, HANG, Postgres, clean_command, eventually, provision};
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::watch;
@@ -289,7 +289,7 @@ impl Drop for Process {
 
 /// Starts the test with this name as a new process, and kills it when all requests have reached their step.
 fn run_and_kill(test: &str, locks: &str, database: &str, keys: &[String]) {
-    let mut command = Command::new(std::env::current_exe().unwrap());
+    let mut command = clean_command(std::env::current_exe().unwrap());
     command.args([test, "--exact", "--nocapture"]).stdout(Stdio::piped());
     command.envs(VARIABLES.into_iter().zip([locks, database, &keys.join(",")]));
     let mut process = Process(command.spawn().unwrap());

@@ -1,7 +1,6 @@
 //! The statements with which released guides have operators settle a request by hand. Runbooks have copied them, so they must
 //! keep working as they are written here.
 
-use std::process::Command;
 use std::sync::Arc;
 
 use axum::Router;
@@ -10,7 +9,7 @@ use axum::routing::post;
 use http::StatusCode;
 use parking_lot::Mutex;
 use redlock_core::Redlock;
-use redlock_tests::{HANG, Postgres, RedisServer, eventually};
+use redlock_tests::{HANG, Postgres, RedisServer, clean_command, eventually};
 use sqlx::{AnyPool, AssertSqlSafe, Row};
 use tower_redlock::idempotency::{
     IdempotencyLayer, PendingRecord, RecordStore, RedisRecords, SqlRecords,
@@ -112,7 +111,7 @@ async fn the_commands_of_the_guide_recover_requests_in_redis() {
     let server = RedisServer::start().await;
     let records = RedisRecords::connect(&server.url()).await.unwrap();
     follow_the_runbook(records, SHELL, async |command, id| {
-        let mut shell = Command::new("sh");
+        let mut shell = clean_command("sh");
         let output = shell.args(["-c", command]).env("URL", server.url()).env("ID", id).output();
         let output = output.unwrap();
         assert!(output.status.success(), "{output:?}");

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::{env, fs};
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http::Request;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, HANG, assert_printed, eventually, provision};
+use redlock_tests::{Fleet, HANG, assert_printed, clean_command, eventually, provision};
 use tokio::net::TcpStream;
 
 use crate::support::Client;
@@ -79,7 +79,7 @@ struct Service(Child, SocketAddr);
 impl Service {
     async fn start(test: &str, folder: &Path, servers: &str) -> Self {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let mut command = Command::new(env::current_exe().unwrap());
+        let mut command = clean_command(env::current_exe().unwrap());
         command.args([test, "--exact"]).current_dir(folder).stdout(Stdio::null());
         command.env(ADDRESS, address.to_string()).env("REDLOCK_SERVERS", servers);
         let service = Self(command.env("REDLOCK_SERVER_DEADLINE", "4s").spawn().unwrap(), address);

@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use redlock_tests::{HANG, Optional, eventually, needs};
+use redlock_tests::{HANG, Optional, clean_command, eventually, needs};
 use serde_json::json;
 use tempfile::TempDir;
 use thirtyfour::ChromeCapabilities;
@@ -63,7 +63,7 @@ const INTERRUPT: &str = "Pay and lose the provider’s answers";
 /// Starts a browser, and returns it with its supervisor and the folder of its profile.
 async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
     let profile = tempfile::tempdir().unwrap();
-    let mut driver = Command::new("sh");
+    let mut driver = clean_command("sh");
     driver.args(["-c", SUPERVISOR]).env("TMPDIR", profile.path());
     let mut driver = driver.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(driver.stdout.take().unwrap()).lines().map(Result::unwrap);
@@ -81,7 +81,9 @@ async fn open(mut chromium: ChromeCapabilities) -> (WebDriver, Child, TempDir) {
     let driver_url = format!("http://127.0.0.1:{}", port.expect("chromedriver starts"));
     // chromedriver would fail to print if this end of the pipe were closed.
     std::thread::spawn(move || lines.count());
-    (WebDriver::new(driver_url, chromium).await.unwrap(), driver, profile)
+    let client = reqwest::Client::builder().no_proxy().timeout(HANG).build().unwrap();
+    let browser = WebDriver::builder(driver_url, chromium).client(client).connect();
+    (browser.await.unwrap(), driver, profile)
 }
 
 fn with_screen(width: u32) -> ChromeCapabilities {

@@ -1,13 +1,13 @@
 //! Several processes, their lock servers, their settings and their end.
 
-use std::process::Command;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{
-    HANG, LONG_TTL, RedisServer, crowd_out_locks, eventually, keep_entries, provision,
+    HANG, LONG_TTL, RedisServer, clean_command, crowd_out_locks, eventually, keep_entries,
+    provision,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ use crate::support::{Database, Provider, Service, answer, command, fleet};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_killed() {
     let (fleet, database) = (fleet().await, Database::postgres().await);
-    let mut provider = Command::new(env!("CARGO_BIN_EXE_payments"));
+    let mut provider = clean_command(env!("CARGO_BIN_EXE_payments"));
     provider.args(["provider", "--address", "127.0.0.1:0"]);
     let provider = Service::start(provider.args(["--fail-before", "0.1", "--fail-after", "0.1"]));
     let mut command = command(&database);
@@ -211,7 +211,7 @@ fn an_invalid_setting_is_reported_with_an_example_and_without_passwords() {
 
 #[tokio::test]
 async fn the_simulated_provider_can_be_told_to_fail() {
-    let mut provider = Command::new(env!("CARGO_BIN_EXE_payments"));
+    let mut provider = clean_command(env!("CARGO_BIN_EXE_payments"));
     let provider = Service::start(provider.args(["provider", "--address", "127.0.0.1:0"]));
     let charge = json!({ "account": "alice", "amount_cents": 5 });
     let set = async |behavior: Value| {

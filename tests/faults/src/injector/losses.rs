@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use redis::RedisResult;
-use redlock_tests::RedisServer;
+use redlock_tests::{RedisServer, clean_command};
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -216,7 +216,7 @@ async fn has_no_backlog(server: &RedisServer) -> RedisResult<bool> {
 /// Copies the data of a server to a file, as administrators do.
 async fn copy(server: &RedisServer) -> RedisResult<()> {
     let folder = TempDir::new()?;
-    let mut copy = Command::new("redis-cli");
+    let mut copy = Command::from(clean_command("redis-cli"));
     copy.arg("-p").arg(server.port().to_string()).arg("--rdb").arg(folder.path().join("dump.rdb"));
     let copied = copy.stdin(Stdio::null()).kill_on_drop(true).output();
     match timeout(SYNC, copied).await {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep};
 
 use super::{Address, Admin, RedisServer, State, admin, clock};
@@ -361,6 +362,9 @@ pub(super) fn remove_append_only(dir: &Path) -> io::Result<()> {
 pub fn free_port() -> io::Result<u16> {
     // A UDP socket with the number of a port reserves it among all processes that call this function.
     static USED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    // Under `cargo test`, one process reserves more ports than the usual limit of 1,024 open files.
+    let files = getrlimit(Resource::Nofile);
+    let _raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
     for _ in 0..1000 {
         let port = fastrand::u16(10_000..32_000);
         if let Ok(reserved) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))

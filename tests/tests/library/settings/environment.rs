@@ -1,18 +1,14 @@
 //! Configuration by environment variables. A process cannot change its own safely, so the tests start
 //! another one.
 
-use std::process::{Command, Output};
+use std::process::Output;
 
-use redlock_tests::{Fleet, RedisServer};
+use redlock_tests::{Fleet, RedisServer, clean_command};
 
 /// The output of a process that reads its servers from this environment variable.
 async fn with_servers(servers: Option<String>) -> String {
-    let mut process = Command::new(env!("CARGO_BIN_EXE_contender"));
-    process.arg("environment");
-    match servers {
-        Some(servers) => process.env("REDLOCK_SERVERS", servers),
-        None => process.env_remove("REDLOCK_SERVERS"),
-    };
+    let mut process = clean_command(env!("CARGO_BIN_EXE_contender"));
+    process.arg("environment").envs(servers.map(|servers| ("REDLOCK_SERVERS", servers)));
     let ended = tokio::task::spawn_blocking(move || process.output());
     let Output { status, stdout, stderr } = ended.await.unwrap().unwrap();
     let output = String::from_utf8(stdout).unwrap();

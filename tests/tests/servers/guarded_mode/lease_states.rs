@@ -1,12 +1,12 @@
 //! The state of a lease is reported in time, despite failures of servers, network and process.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{ErrorKind, LeaseState, LostReason, Provisioned, Redlock};
-use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, clean_command, eventually, provision};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;
 
@@ -89,7 +89,7 @@ async fn ensure_reports_the_remaining_and_the_required_time() {
 #[tokio::test]
 async fn a_suspended_process_notices_the_loss_at_its_first_poll() {
     let fleet = Fleet::start(3).await;
-    let mut holder = Command::new(env!("CARGO_BIN_EXE_contender"))
+    let mut holder = clean_command(env!("CARGO_BIN_EXE_contender"))
         .arg("stopped")
         .args(fleet.urls())
         .stdin(Stdio::piped())

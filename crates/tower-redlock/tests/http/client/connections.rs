@@ -87,7 +87,7 @@ async fn a_payment_is_charged_once_if_its_connections_are_cut() {
 async fn a_payment_with_reqwest_is_charged_once_if_its_connections_are_cut() {
     let charges = Arc::default();
     let url = serve_with_losses(payments(&charges), Loss::Cut).await;
-    let client = reqwest::Client::new();
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let execute = service_fn(move |request: Request<reqwest::Body>| {
         let client = client.clone();
         async move { client.execute(request.try_into()?).await.map(http::Response::from) }

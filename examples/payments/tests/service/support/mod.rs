@@ -153,7 +153,7 @@ impl Service {
         // The process would fail to print if this end of the pipe were closed.
         std::thread::spawn(move || lines.count());
         // The service closes a connection whose request is too large, and the next request would fail.
-        let client = Client::builder().pool_max_idle_per_host(0).build().unwrap();
+        let client = Client::builder().no_proxy().pool_max_idle_per_host(0).build().unwrap();
         Self { process: process.into(), url: url.into(), locks, client }
     }
 
