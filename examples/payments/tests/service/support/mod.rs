@@ -4,8 +4,7 @@
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
@@ -15,7 +14,7 @@ use redlock_tests::{Fleet, HANG, Postgres, eventually, provision};
 use reqwest::{Client, Method, RequestBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use sqlx::{AnyPool, AssertSqlSafe, raw_sql};
+use sqlx::AnyPool;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -24,29 +23,26 @@ use tokio::sync::watch;
 pub struct Database {
     pub url: String,
     _directory: Option<TempDir>,
+    _server: Option<Postgres>,
 }
 
 impl Database {
     pub fn sqlite() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let url = format!("sqlite://{}", directory.path().join("payments.db").display());
-        Self { url, _directory: Some(directory) }
+        Self { _directory: Some(directory), ..Self::at(url) }
     }
 
-    /// Creates a database in one server, which stops with the test process.
+    /// Starts a server, which stops when the database is dropped.
     pub async fn postgres() -> Self {
-        static SERVER: OnceLock<Postgres> = OnceLock::new();
-        static DATABASES: AtomicU32 = AtomicU32::new(0);
-        let server = SERVER.get_or_init(Postgres::start);
-        let admin = Self::at(server.url("postgres")).pool().await;
-        let name = format!("payments_{}", DATABASES.fetch_add(1, Ordering::Relaxed));
-        let create = AssertSqlSafe(format!("CREATE DATABASE {name}"));
-        raw_sql(create).execute(&admin).await.unwrap();
-        Self::at(server.url(&name))
+        let server = Postgres::start();
+        let database = Self::at(server.url("postgres"));
+        database.pool().await.close().await;
+        Self { _server: Some(server), ..database }
     }
 
     pub fn at(url: String) -> Self {
-        Self { url, _directory: None }
+        Self { url, _directory: None, _server: None }
     }
 
     pub async fn both() -> [Self; 2] {
