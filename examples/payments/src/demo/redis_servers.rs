@@ -86,7 +86,10 @@ impl RedisServer {
             // Redis would load a `dump.rdb` that another program left in that folder.
             shell.arg("--dbfilename").arg(format!("none-{:x}.rdb", fastrand::u64(..)));
             // The shell reports killed servers to its standard error.
-            shell.stdin(Stdio::piped()).stderr(Stdio::null()).process_group(0);
+            shell.stdin(Stdio::piped()).stderr(Stdio::null());
+            // Ctrl-C must not reach the servers, which the service needs to release its locks.
+            #[cfg(unix)]
+            shell.process_group(0);
             *supervisor = Some(shell.spawn()?);
         }
         Ok(())
