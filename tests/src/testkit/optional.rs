@@ -2,6 +2,9 @@
 
 use std::env;
 use std::path::PathBuf;
+use std::process::Command;
+
+use super::server::default_binary;
 
 /// A program that a machine may lack. `scripts/test-groups` has the same list.
 #[derive(Clone, Copy, Debug)]
@@ -10,6 +13,9 @@ pub enum Optional {
     Chromium,
     /// The pooler for PostgreSQL.
     PgBouncer,
+    /// Redis 7.0 or later, or Valkey, as the server of the tests. [`RedisCluster`](crate::RedisCluster)
+    /// uses settings and commands that Redis 6.2 lacks, such as `cluster-port`.
+    Redis7,
     /// The server and its client.
     Valkey,
 }
@@ -20,6 +26,7 @@ impl Optional {
         match self {
             Self::Chromium => &[("chromium", "chromium"), ("chromedriver", "chromium-driver")],
             Self::PgBouncer => &[("pgbouncer", "pgbouncer")],
+            Self::Redis7 => &[],
             Self::Valkey => &[("valkey-server", "valkey-server"), ("valkey-cli", "valkey-tools")],
         }
     }
@@ -31,6 +38,15 @@ impl Optional {
 /// report itself as skipped, so `scripts/test` searches the sources for that line, and does not start the test.
 #[track_caller]
 pub fn needs(program: Optional) {
+    if matches!(program, Optional::Redis7) {
+        let server = default_binary();
+        let version = Command::new(&server).arg("--version").output();
+        let version = version.unwrap_or_else(|_| panic!("{}", not_found(&server))).stdout;
+        assert!(
+            !String::from_utf8_lossy(&version).contains(" v=6."),
+            "this test needs Redis 7.0 or Valkey; scripts/test skips it on Redis 6.2"
+        );
+    }
     for (executable, _) in program.executables() {
         assert!(find(executable).is_some(), "{}", not_found(executable));
     }

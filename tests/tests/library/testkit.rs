@@ -133,8 +133,11 @@ async fn a_monitor_counts_commands_from_the_network_but_not_from_scripts() {
     let monitor = Monitor::start(&fleet).await;
     redlock.lock("order").await.unwrap().release().await;
     redlock.close(HANG).await;
+    fleet[0].run(&["EVAL", "return redis.call('GET', 'order')", "0"]).await;
     let commands = monitor.commands(&fleet).await;
-    assert_eq!(commands, [("evalsha".to_owned(), 3), ("set".to_owned(), 3)].into());
+    let release = fleet[0].release_command().await;
+    let sent = [("set", 3), (release, 3), ("eval", 1)];
+    assert_eq!(commands, sent.map(|(name, calls)| (name.to_owned(), calls)).into());
 }
 
 #[tokio::test]

@@ -79,8 +79,10 @@ async fn queued_waiters_send_no_failed_attempts() {
     let locks = 3 * locked.len() as u64;
     assert_eq!(commands["set"], locks, "{commands:?}");
     // Each release deletes the key or passes it on.
-    assert_eq!(commands["del"] + commands["eval"], locks + 3, "{commands:?}");
-    assert!(commands["evalsha"] <= locks + 3, "{commands:?}");
+    let calls = |name: &str| commands.get(name).copied().unwrap_or_default();
+    let deleted = calls("del") + calls("delex") + calls("delifeq");
+    assert_eq!(deleted + calls("eval"), locks + 3, "{commands:?}");
+    assert!(calls("evalsha") <= locks + 3, "{commands:?}");
 }
 
 /// The release and the next acquisition are one message, so a hand-off costs one round trip.

@@ -8,8 +8,8 @@ use redlock_core::{
     Released, Safety, Server, ServerCheck,
 };
 use redlock_tests::{
-    HANG, Log, RedisCluster, RedisServer, all_answer, all_vote, eventually, guarded_config,
-    own_process, plain_config, provision,
+    HANG, Log, Optional, RedisCluster, RedisServer, all_answer, all_vote, eventually,
+    guarded_config, needs, own_process, plain_config, provision,
 };
 use tracing::Level;
 
@@ -53,6 +53,7 @@ async fn connections_after(server: &RedisServer, command: &str) -> usize {
 
 #[tokio::test]
 async fn locks_of_both_modes_are_on_the_owner_of_the_slot_of_their_prefix() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     for (safety, set, prefix) in
         [(Safety::Guarded, "", DEFAULT), (Safety::Plain, "eu:{app}:", "eu:{app}:")]
@@ -77,6 +78,7 @@ async fn locks_of_both_modes_are_on_the_owner_of_the_slot_of_their_prefix() {
 /// While no majority of the primaries answers, no lock is granted or renewed.
 #[tokio::test]
 async fn a_seed_may_be_down_or_a_replica_and_the_primaries_may_change() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).start().await;
     let owner = cluster.owner(DEFAULT).await;
     let (other, third) = ((owner + 1) % 3, (owner + 2) % 3);
@@ -108,6 +110,7 @@ async fn a_seed_may_be_down_or_a_replica_and_the_primaries_may_change() {
 
 #[tokio::test]
 async fn the_documented_user_locks_over_tls_on_the_announced_host_names() {
+    needs(Optional::Redis7);
     let locker = USERS.lines().find_map(|line| line.strip_prefix("user locker on >change-me "));
     let options = RedisCluster::options().tls().user("locker", "s3cret", locker.unwrap());
     let named = options.server(|node| node.config("cluster-announce-hostname", "localhost"));
@@ -141,6 +144,7 @@ async fn the_documented_user_locks_over_tls_on_the_announced_host_names() {
 
 #[tokio::test]
 async fn a_node_that_announces_only_an_ip_address_may_have_the_certificate_of_a_seed() {
+    needs(Optional::Redis7);
     let options = RedisCluster::options().tls().shards(1);
     let cluster = options.server(|node| node.config("bind", "127.0.0.1 127.0.0.2")).start().await;
     // The certificate has `localhost` and 127.0.0.1.
@@ -155,6 +159,7 @@ async fn a_node_that_announces_only_an_ip_address_may_have_the_certificate_of_a_
 
 #[tokio::test]
 async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_name_the_setting() {
+    needs(Optional::Redis7);
     const SETTING: &str = "cluster-require-full-coverage";
     let cluster = RedisCluster::options().full_coverage().start().await;
     let other = (cluster.owner(DEFAULT).await + 1) % 3;
@@ -182,6 +187,7 @@ async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_na
 /// A node of a cluster is refused under a `redis://` URL.
 #[tokio::test]
 async fn the_error_for_the_wrong_kind_of_url_has_the_right_one() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().shards(1).replicas(1).password("s3cret").start().await;
     for (node, database) in [(0, ""), (1, ""), (0, "1")] {
         let single = redlock(guarded_config([cluster.node_url(node) + database]));
@@ -200,6 +206,7 @@ async fn the_error_for_the_wrong_kind_of_url_has_the_right_one() {
 
 #[tokio::test]
 async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let owner = &cluster[cluster.owner(DEFAULT).await];
     let config = plain_config([cluster.url()]).pool_size(4).build().unwrap();
@@ -235,6 +242,7 @@ async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
 
 #[tokio::test]
 async fn a_lock_on_a_cluster_is_renewed_while_the_runtime_is_blocked() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let ttl = Duration::from_secs(5);
     let redlock = redlock(Config::servers([cluster.url()]).max_ttl(ttl));
@@ -255,6 +263,7 @@ async fn a_lock_on_a_cluster_is_renewed_while_the_runtime_is_blocked() {
 #[tokio::test]
 async fn a_cluster_of_one_shard_with_a_replica_logs_one_warning() {
     own_process!();
+    needs(Optional::Redis7);
     let log = Log::listen(Level::WARN);
     let one_shard = || RedisCluster::options().shards(1);
     let (alone, replicated) = tokio::join!(one_shard().start(), one_shard().replicas(1).start());
@@ -269,6 +278,7 @@ async fn a_cluster_of_one_shard_with_a_replica_logs_one_warning() {
 
 #[tokio::test]
 async fn clusters_are_the_groups_of_a_ring_and_refuse_a_process_that_confuses_them() {
+    needs(Optional::Redis7);
     let one_shard = || RedisCluster::options().shards(1).start();
     let (eu, us) = tokio::join!(one_shard(), one_shard());
     let ring = |eu: &RedisCluster, us: &RedisCluster| {

@@ -4,8 +4,8 @@ use std::process::Stdio;
 use std::time::UNIX_EPOCH;
 
 use redlock_tests::{
-    FakeServer, HANG, Proxy, RedisCluster, RedisServer, Reply, Sentinels, clean_command,
-    eventually, free_port,
+    FakeServer, HANG, Optional, Proxy, RedisCluster, RedisServer, Reply, Sentinels, clean_command,
+    eventually, free_port, needs,
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -67,6 +67,7 @@ async fn doctor_tells_sentinels_that_need_a_password_from_sentinels_that_are_dow
 
 #[tokio::test]
 async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
+    needs(Optional::Redis7);
     let (cluster, server) = tokio::join!(
         RedisCluster::options().shards(1).start(),
         RedisServer::options().password(SECRET).start()
@@ -184,6 +185,7 @@ async fn doctor_says_for_what_it_waits() {
 
 #[tokio::test]
 async fn doctor_names_announced_addresses_that_it_can_not_reach() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().shards(1).replicas(0).password(SECRET).start().await;
     let (url, closed) = (cluster.url(), free_port().unwrap().to_string());
     let text = says(&url.replace(SECRET, "wrong"), &["doctor"], 69, "WRONGPASS").await;

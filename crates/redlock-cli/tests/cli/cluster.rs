@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use redlock_tests::{HANG, RedisCluster, clean_command, eventually};
+use redlock_tests::{HANG, Optional, RedisCluster, clean_command, eventually, needs};
 use tokio::process::Command;
 
 use super::{Ended, Running, SECRET, answered, ended};
@@ -22,6 +22,7 @@ async fn succeeds(command: impl Fn() -> Command) -> Ended {
 
 #[tokio::test]
 async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().password(SECRET).start().await;
     let (url, owner) = (cluster.url(), cluster.owner("{locks}:").await);
     let output = async |arguments: &[&str]| succeeds(|| redlock(&url, arguments)).await.stdout;
@@ -62,6 +63,7 @@ async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
 
 #[tokio::test]
 async fn keys_move_from_one_cluster_to_a_ring_of_two() {
+    needs(Optional::Redis7);
     let one_shard = || RedisCluster::options().shards(1);
     let (eu, us) = tokio::join!(one_shard().replicas(1).start(), one_shard().start());
     let (old, ring) = (eu.url(), format!("eu={};us={}", eu.url(), us.url()));

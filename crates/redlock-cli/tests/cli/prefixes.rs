@@ -1,7 +1,7 @@
 //! Answers name their key prefix, and standard error names the other prefixes of the servers.
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, HANG, RedisCluster, eventually, provision};
+use redlock_tests::{Fleet, HANG, Optional, RedisCluster, eventually, needs, provision};
 
 use super::{DEADLINE, answered, ended, with_servers};
 
@@ -37,6 +37,7 @@ async fn a_command_with_an_unused_prefix_names_the_others_on_standard_error() {
 
 #[tokio::test]
 async fn prefixes_are_found_on_other_shards() {
+    needs(Optional::Redis7);
     let (cluster, fleet) =
         tokio::join!(RedisCluster::options().replicas(0).start(), Fleet::start(1));
     let url = cluster.url();

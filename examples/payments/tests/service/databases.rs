@@ -65,8 +65,7 @@ async fn pay_together(service: &Service, name: &str) {
 #[tokio::test]
 async fn payments_of_one_account_do_not_fail_with_serializable_as_the_default() {
     let database = Database::postgres().await;
-    let url = &database.url;
-    let url = url + "&options=-c%20default_transaction_isolation%3Dserializable";
+    let url = database.url.clone() + "&options=-c%20default_transaction_isolation%3Dserializable";
     pay_together(&Service::start(&mut command(&Database::at(url))), "all").await;
 }
 

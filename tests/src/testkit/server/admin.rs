@@ -150,6 +150,18 @@ impl RedisServer {
         self.ask::<()>(cmd("SCRIPT").arg("FLUSH")).await;
     }
 
+    /// The command that releases a single lock on this server, in lower case: its own command to
+    /// compare and delete if it has one, and otherwise `evalsha`.
+    pub async fn release_command(&self) -> &'static str {
+        for name in ["delex", "delifeq"] {
+            let (known,): (redis::Value,) = self.ask(cmd("COMMAND").arg("INFO").arg(name)).await;
+            if known != redis::Value::Nil {
+                return name;
+            }
+        }
+        "evalsha"
+    }
+
     async fn ask<T: FromRedisValue>(&self, command: &Cmd) -> T {
         let answer = self.try_ask(command).await;
         answer.unwrap_or_else(|error| panic!("the Redis server on port {}: {error}", self.port()))

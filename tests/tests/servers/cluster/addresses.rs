@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use redlock_core::internals::resolve_by;
 use redlock_core::{Redlock, Released};
 use redlock_tests::{
-    HANG, Log, Proxy, RedisCluster, RedisServer, eventually, free_port, own_process, plain_config,
+    HANG, Log, Optional, Proxy, RedisCluster, RedisServer, eventually, free_port, needs,
+    own_process, plain_config,
 };
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -70,6 +71,7 @@ async fn questions(node: &RedisServer) -> u128 {
 /// The processes find each node by its id.
 #[tokio::test]
 async fn old_and_new_processes_lock_after_each_primary_has_come_back_at_another_address() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().relays().full_coverage().start().await;
     let running = process(&cluster.url());
     locks(&running).await;
@@ -88,6 +90,7 @@ async fn old_and_new_processes_lock_after_each_primary_has_come_back_at_another_
 
 #[tokio::test]
 async fn nodes_with_published_ports_are_reached_at_the_seeds_also_after_a_restart() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let redlock = process(&with_published_ports(&cluster).await);
     locks(&redlock).await;
@@ -101,6 +104,7 @@ async fn nodes_with_published_ports_are_reached_at_the_seeds_also_after_a_restar
 
 #[tokio::test]
 async fn a_forwarded_port_that_leads_to_another_node_is_refused_while_the_owner_answers() {
+    needs(Optional::Redis7);
     let one_shard = || RedisCluster::options().shards(1).start();
     let (cluster, another) = tokio::join!(one_shard(), one_shard());
     cluster[0].config_set("cluster-announce-ip", "127.0.0.1").await;
@@ -123,6 +127,7 @@ async fn a_forwarded_port_that_leads_to_another_node_is_refused_while_the_owner_
 #[tokio::test]
 async fn a_rebuilt_cluster_is_used_with_a_warning_and_a_restarted_one_without() {
     own_process!();
+    needs(Optional::Redis7);
     const WARNING: &str = "lead to another cluster";
     let log = Log::listen(Level::WARN);
     // The check logs on a thread of the library.
@@ -148,6 +153,7 @@ async fn a_rebuilt_cluster_is_used_with_a_warning_and_a_restarted_one_without() 
 
 #[tokio::test]
 async fn nodes_whose_addresses_are_of_no_use_are_reached_at_the_host_of_the_seed() {
+    needs(Optional::Redis7);
     let options = RedisCluster::options().tls().server(|node| {
         // The certificate lacks the announced address.
         node.config("bind", "127.0.0.1 127.0.0.2").config("cluster-announce-ip", "127.0.0.2")
@@ -159,6 +165,7 @@ async fn nodes_whose_addresses_are_of_no_use_are_reached_at_the_host_of_the_seed
 
 #[tokio::test]
 async fn a_seed_whose_first_address_hangs_is_asked_at_its_other_addresses() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let _hanging = TcpListener::bind((STRANGER, cluster[0].port())).await.unwrap();
     resolve_by("hanging.cluster.test", || Ok(vec![STRANGER.into(), Ipv4Addr::LOCALHOST.into()]));
@@ -167,6 +174,7 @@ async fn a_seed_whose_first_address_hangs_is_asked_at_its_other_addresses() {
 
 #[tokio::test]
 async fn a_seed_that_leads_to_a_node_outside_of_the_cluster_is_asked_anew_with_pauses() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let empty = RedisServer::options().config("cluster-enabled", "yes");
     let empty = empty.config("cluster-port", &free_port().unwrap().to_string()).start().await;

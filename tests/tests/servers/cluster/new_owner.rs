@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use redlock_tests::{HANG, RedisCluster, eventually};
+use redlock_tests::{HANG, Optional, RedisCluster, eventually, needs};
 
 use super::contest::{Contest, PREFIX, TTL};
 
@@ -26,6 +26,7 @@ async fn without_replicas() -> (RedisCluster, usize, usize) {
 
 #[tokio::test]
 async fn a_crash_gives_no_second_holder_although_the_replica_lacks_the_lock() {
+    needs(Optional::Redis7);
     let (cluster, owner, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
     cluster.hold_replication();
@@ -42,6 +43,7 @@ async fn a_crash_gives_no_second_holder_although_the_replica_lacks_the_lock() {
 
 #[tokio::test]
 async fn a_planned_failover_gives_no_second_holder_in_either_mode() {
+    needs(Optional::Redis7);
     let (cluster, _, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
     let failover = async {
@@ -58,6 +60,7 @@ async fn a_planned_failover_gives_no_second_holder_in_either_mode() {
 /// The previous owner accepts writes during the whole test, and the holder can still reach it.
 #[tokio::test]
 async fn a_takeover_from_a_primary_that_is_cut_off_gives_no_second_holder() {
+    needs(Optional::Redis7);
     let (cluster, owner, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
     cluster.partition(&[owner]);
@@ -69,6 +72,7 @@ async fn a_takeover_from_a_primary_that_is_cut_off_gives_no_second_holder() {
 #[tokio::test]
 async fn a_holder_that_reaches_only_the_previous_owner_loses_its_lock_before_the_new_owner_grants_it()
  {
+    needs(Optional::Redis7);
     let (cluster, owner, replica) = with_replicas().await;
     let contest = Contest::with_holder_at(&cluster, &cluster.url_on_cut_off_side()).await;
     cluster.hold_replication();
@@ -86,6 +90,7 @@ async fn a_holder_that_reaches_only_the_previous_owner_loses_its_lock_before_the
 /// epoch shows that another node has granted locks in between.
 #[tokio::test]
 async fn a_former_owner_that_is_promoted_before_it_has_copied_anything_gives_no_second_holder() {
+    needs(Optional::Redis7);
     let (cluster, first, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
     contest.continues_on(&cluster, first).await;
@@ -102,6 +107,7 @@ async fn a_former_owner_that_is_promoted_before_it_has_copied_anything_gives_no_
 /// The new owner waits for a whole quarantine.
 #[tokio::test]
 async fn a_slot_that_goes_to_another_primary_without_its_keys_gives_no_second_holder() {
+    needs(Optional::Redis7);
     let (cluster, owner, other) = without_replicas().await;
     let contest = Contest::on(&cluster).await;
     eventually(HANG, "the other primary to have run for long", async || {
@@ -121,6 +127,7 @@ async fn a_slot_that_goes_to_another_primary_without_its_keys_gives_no_second_ho
 
 #[tokio::test]
 async fn an_owner_that_restarts_empty_gives_no_second_holder() {
+    needs(Optional::Redis7);
     let (cluster, owner, _) = without_replicas().await;
     let contest = Contest::on(&cluster).await;
     let outcome = contest.survive(contest.hold().await, cluster.restart(owner)).await;
@@ -130,6 +137,7 @@ async fn an_owner_that_restarts_empty_gives_no_second_holder() {
 
 #[tokio::test]
 async fn a_slot_that_migrates_key_by_key_gives_no_second_holder_in_either_mode() {
+    needs(Optional::Redis7);
     let (cluster, _, target) = without_replicas().await;
     let contest = Contest::on(&cluster).await;
     let migration = async {

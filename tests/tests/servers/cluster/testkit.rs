@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use redlock_tests::{HANG, RedisCluster, eventually};
+use redlock_tests::{HANG, Optional, RedisCluster, eventually, needs};
 
 const KEY: &str = "{app}:key";
 
@@ -15,6 +15,7 @@ async fn value(cluster: &RedisCluster, node: usize) -> Option<String> {
 
 #[tokio::test]
 async fn a_key_survives_a_failover_and_a_migration_with_tls_but_no_restart() {
+    needs(Optional::Redis7);
     let options = RedisCluster::options().replicas(1).tls().user("app", "secret", "~* +@all");
     let cluster = options.start().await;
     let first = cluster.owner(KEY).await;
@@ -33,6 +34,7 @@ async fn a_key_survives_a_failover_and_a_migration_with_tls_but_no_restart() {
 
 #[tokio::test]
 async fn a_takeover_during_a_partition_gives_a_slot_two_owners() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).relays().password("secret").start().await;
     let first = cluster.owner(KEY).await;
     let replica = cluster.replica_of(first).await;
@@ -48,6 +50,7 @@ async fn a_takeover_during_a_partition_gives_a_slot_two_owners() {
 
 #[tokio::test]
 async fn a_cluster_has_not_settled_while_a_running_node_has_the_flag_fail() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let has_flag = async || {
         let nodes: String = cluster[0].try_run("CLUSTER NODES").await.unwrap();

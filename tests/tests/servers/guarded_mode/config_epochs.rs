@@ -1,7 +1,7 @@
 //! The owner of the slot in a cluster gets a larger config epoch when it imports another slot, and loses nothing.
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, LONG_TTL, RedisCluster, eventually, provision};
+use redlock_tests::{HANG, LONG_TTL, Optional, RedisCluster, eventually, needs, provision};
 use tokio::runtime::Builder;
 use tokio::task::spawn_blocking;
 
@@ -38,6 +38,7 @@ async fn raise_epoch(cluster: &RedisCluster, owner: usize) {
 /// Other slots move to the owner, one after the other. New locks wait for a quarantine, and renewed locks go on.
 #[tokio::test]
 async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epoch() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let (owner, holder) = (cluster.owner(PREFIX).await, Redlock::new(config(&cluster)));
     provision(&holder).await;
@@ -52,6 +53,7 @@ async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epo
 
 #[tokio::test]
 async fn a_process_that_continues_with_an_old_config_epoch_begins_no_quarantine() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let (owner, healthy) = (cluster.owner(PREFIX).await, Redlock::new(config(&cluster)));
     provision(&healthy).await;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_core::{CheckPolicy, Key, LockError, Redlock, Released, ServerCheck};
 use redlock_tests::{
-    Fleet, HANG, LONG_TTL, RedisCluster, RedisServer, all_vote, eventually, keep_entries, provision,
+    Fleet, HANG, LONG_TTL, Optional, RedisCluster, RedisServer, all_vote, eventually, keep_entries,
+    needs, provision,
 };
 use tokio::time::sleep;
 
@@ -114,6 +115,7 @@ async fn each_kind_of_lock_outlasts_its_eviction_on_one_server_and_on_three() {
 
 #[tokio::test]
 async fn each_kind_of_lock_outlasts_its_eviction_on_a_cluster() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let process = || {
         let config =

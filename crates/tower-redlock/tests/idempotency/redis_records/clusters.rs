@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, RedisCluster, eventually, provision};
+use redlock_tests::{HANG, Optional, RedisCluster, eventually, needs, provision};
 use tower_redlock::idempotency::{Existing, IdempotencyLayer, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, key, layer, pay, pool, refusal};
@@ -20,6 +20,7 @@ pub(super) async fn replicate(cluster: &RedisCluster, primary: usize, replica: u
 
 #[tokio::test]
 async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_connect() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).password("secret").start().await;
     let owner = cluster.owner(&key(0)).await;
     let (other, replica) = ((owner + 1) % 3, cluster.replica_of(owner).await);
@@ -51,6 +52,7 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
 
 #[tokio::test]
 async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let (of_locks, of_records) = (cluster.owner("{locks}").await, cluster.owner("{records}").await);
     let config = Config::servers([cluster.url()]).server_deadline(Duration::from_secs(4));
@@ -67,6 +69,7 @@ async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks()
 
 #[tokio::test]
 async fn records_follow_a_planned_failover_and_a_crash_in_a_cluster() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).start().await;
     let first = cluster.owner(&key(0)).await;
     let second = cluster.replica_of(first).await;
@@ -92,6 +95,7 @@ async fn records_follow_a_planned_failover_and_a_crash_in_a_cluster() {
 
 #[tokio::test]
 async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cluster_nodes() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).relays().start().await;
     let old = cluster.owner(&key(0)).await;
     let new = cluster.replica_of(old).await;
@@ -118,6 +122,7 @@ async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cl
 /// Requests get a 503 while the slot of the records is half migrated.
 #[tokio::test]
 async fn a_half_migrated_slot_does_not_look_like_a_missing_record() {
+    needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let target = (cluster.owner(&key(0)).await + 1) % 3;
     let records = RedisRecords::connect(&cluster.url()).await.unwrap();

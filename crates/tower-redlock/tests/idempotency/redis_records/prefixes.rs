@@ -2,7 +2,9 @@
 
 use axum::Router;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Log, RedisCluster, RedisServer, guarded_config, own_process, provision};
+use redlock_tests::{
+    Log, Optional, RedisCluster, RedisServer, guarded_config, needs, own_process, provision,
+};
 use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
 use tracing::Level;
 
@@ -80,6 +82,7 @@ async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are
 /// The procedure of the guide's section "When the locks move".
 #[tokio::test]
 async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
+    needs(Optional::Redis7);
     let (server, cluster) =
         tokio::join!(RedisServer::start(), RedisCluster::options().shards(1).replicas(0).start());
     let locks = async |url: &str, prefix: &str| {

@@ -6,7 +6,8 @@ use axum::Router;
 use futures_util::future::{FutureExt, join_all};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{
-    HANG, Log, RedisCluster, RedisServer, Sentinels, eventually, own_process, plain_config,
+    HANG, Log, Optional, RedisCluster, RedisServer, Sentinels, eventually, needs, own_process,
+    plain_config,
 };
 use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
 use tracing::Level;
@@ -148,6 +149,7 @@ async fn cluster_whose_only_seed_crashes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_work_with_every_url_that_locks_take() {
+    needs(Optional::Redis7);
     join_all([
         database().boxed_local(),
         password_file_that_rotates().boxed_local(),
@@ -204,6 +206,7 @@ async fn a_record_that_the_released_version_left_in_database_0_prevents_a_second
 #[tokio::test]
 async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
     own_process!();
+    needs(Optional::Redis7);
     let log = Log::listen(Level::WARN);
     let server = RedisServer::options().unix_socket().start().await;
     let cluster = RedisCluster::options().start().await;
