@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use redlock_core::{Config, ConfigBuilder, Safety, Server};
 
-use HANG;
-
 use crate::LONG_TTL;
 
 /// Settings of the guarded mode with times that a busy machine can meet. Servers have five seconds to answer. Locks and

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use redlock_tests::{HANG, Optional, RedisCluster, clean_command, eventually, needs};
 use tokio::process::Command;
 
-use super::{Ended, Running, SECRET, answered, ended};
+use super::{Ended, Running, SECRET, WAIT, answered, ended};
 
 fn redlock(servers: &str, arguments: &[&str]) -> Command {
     let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));

@@ -9,7 +9,7 @@ use redlock_tests::{Fleet, HANG, eventually};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
-use super::{Ended, Running, answered, ended, redlock};
+use super::{Ended, Running, WAIT, answered, ended, redlock};
 
 fn ran() -> Ended {
     Ended { code: Some(0), stdout: "ran\n".into(), stderr: String::new() }

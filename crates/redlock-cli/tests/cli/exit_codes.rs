@@ -10,7 +10,9 @@ use std::time::Duration;
 use redlock_tests::{Fleet, HANG, clean_command, eventually};
 use tokio::process::Command;
 
-use super::{SECRET, answered, ended, eventually_released, redlock, started_by, with_servers};
+use super::{
+    SECRET, WAIT, answered, ended, eventually_released, redlock, started_by, with_servers,
+};
 
 #[tokio::test]
 async fn the_exit_code_is_the_status_of_the_command() {

@@ -11,7 +11,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use super::{
-    DEADLINE, Running, SECRET, answered, ended, eventually_released, in_terminal, redlock,
+    DEADLINE, Running, SECRET, WAIT, answered, ended, eventually_released, in_terminal, redlock,
     with_servers,
 };
 

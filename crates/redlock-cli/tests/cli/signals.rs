@@ -9,8 +9,8 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::{
-    RELEASED, Running, answered, ended, eventually_released, in_terminal, redlock, started_by,
-    with_servers,
+    RELEASED, Running, WAIT, answered, ended, eventually_released, in_terminal, redlock,
+    started_by, with_servers,
 };
 
 /// Prints the signals that it gets, and ends at TERM. It also ends after two minutes, because a test that fails

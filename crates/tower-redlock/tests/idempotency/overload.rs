@@ -15,7 +15,7 @@ use http::request::Parts;
 use parking_lot::Mutex;
 use redlock_core::testing::Cluster;
 use redlock_core::{FencingToken, Redlock};
-use redlock_tests::{HANG, Log, eventually, own_process};
+use redlock_tests::{HANG, Log, own_process};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower::limit::GlobalConcurrencyLimitLayer;

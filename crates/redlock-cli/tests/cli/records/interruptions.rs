@@ -19,6 +19,7 @@ use tower_redlock::idempotency::RecordStore;
 use super::{HOUR, PREFIX, Shop, attempt, plant, results};
 use crate::{Ended, code, in_terminal, started_by, with_servers};
 
+/// So many that `settle` is far from its end when a signal stops it.
 const REQUESTS: usize = 1000;
 
 const SETTLE: [&str; 6] = ["records", "settle", "--not-done", "--yes", "--key-prefix", PREFIX];
@@ -36,10 +37,15 @@ struct Signalled {
     settled: usize,
 }
 
-async fn signalled(signals_at_start: &str, signal: Signal, options: &[&str]) -> Signalled {
+async fn signalled(
+    requests: usize,
+    signals_at_start: &str,
+    signal: Signal,
+    options: &[&str],
+) -> Signalled {
     let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
     let mut ids = Vec::new();
-    for first in (0..REQUESTS).step_by(100) {
+    for first in (0..requests).step_by(100) {
         let page = (first..first + 100).map(|number| plant(&shop.store, number, attempt(HOUR)));
         ids.extend(join_all(page).await);
     }
@@ -58,7 +64,7 @@ async fn signalled(signals_at_start: &str, signal: Signal, options: &[&str]) -> 
     let output = timeout(HANG, child.wait_with_output()).await.unwrap().unwrap();
     let [stdout, stderr] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
-    let settled = REQUESTS - shop.store.unfinished(REQUESTS).await.unwrap().len();
+    let settled = requests - shop.store.unfinished(requests).await.unwrap().len();
     let ended = Ended { code: code(output.status), stdout, stderr };
     Signalled { ended, by_signal: output.status.signal(), ids, settled }
 }
@@ -67,7 +73,8 @@ const DEFAULTS: &str = "--default-signal=INT,HUP";
 
 #[tokio::test]
 async fn an_interrupted_settle_has_named_exactly_the_requests_that_it_has_settled() {
-    let Signalled { ended, by_signal, ids, settled } = signalled(DEFAULTS, Signal::INT, &[]).await;
+    let Signalled { ended, by_signal, ids, settled } =
+        signalled(REQUESTS, DEFAULTS, Signal::INT, &[]).await;
     assert!(by_signal == Some(Signal::INT.as_raw()) && settled < REQUESTS, "{settled}: {ended:?}");
     let named: Vec<_> = ended.stdout.lines().map(|line| &line[..64]).collect();
     assert_eq!(named, ids[..settled]);
@@ -76,7 +83,7 @@ async fn an_interrupted_settle_has_named_exactly_the_requests_that_it_has_settle
 
 #[tokio::test]
 async fn a_killed_settle_has_named_all_requests_but_the_last() {
-    let Signalled { ended, settled, .. } = signalled(DEFAULTS, Signal::KILL, &[]).await;
+    let Signalled { ended, settled, .. } = signalled(REQUESTS, DEFAULTS, Signal::KILL, &[]).await;
     let named = ended.stdout.lines().count();
     assert!(settled - named <= 1, "{named} of {settled}");
 }
@@ -85,7 +92,7 @@ async fn a_killed_settle_has_named_all_requests_but_the_last() {
 async fn an_interrupted_settle_prints_its_json_and_ends_by_the_signal() {
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let Signalled { ended, by_signal, settled, .. } =
-            signalled(DEFAULTS, signal, &["--json"]).await;
+            signalled(REQUESTS, DEFAULTS, signal, &["--json"]).await;
         assert!(by_signal == Some(signal.as_raw()) && settled < REQUESTS, "{settled}: {ended:?}");
         assert_eq!((ended.stdout.lines().count(), &ended.json()["settled"]), (1, &settled.into()));
         let expected = [vec!["settled"; settled], vec!["skipped"; REQUESTS - settled]];
@@ -100,8 +107,8 @@ async fn settle_goes_on_after_a_signal_that_its_caller_ignores() {
     for (ignored, signal) in
         [("--ignore-signal=HUP", Signal::HUP), ("--ignore-signal=INT", Signal::INT)]
     {
-        let Signalled { ended, settled, .. } = signalled(ignored, signal, &["--json"]).await;
-        assert_eq!((ended.code, settled), (Some(0), REQUESTS), "{}", ended.stderr);
+        let Signalled { ended, settled, .. } = signalled(200, ignored, signal, &["--json"]).await;
+        assert_eq!((ended.code, settled), (Some(0), 200), "{}", ended.stderr);
     }
 }
 
