@@ -27,6 +27,7 @@ impl Redis {
         let certificates = Certificates::create_in(folder.path());
         let (port, tls_port) = (free_port().unwrap(), free_port().unwrap());
         let process = Command::new("redis-server")
+            .env("LC_ALL", "C")
             .args(["--bind", "127.0.0.1", "--save", "", "--tls-auth-clients", "no"])
             .args(["--port", &port.to_string(), "--tls-port", &tls_port.to_string()])
             .args(["--dir".as_ref(), folder.path().as_os_str()])

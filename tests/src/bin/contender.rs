@@ -19,7 +19,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use redlock_core::{Config, LockError, Redlock, Safety};
-use redlock_tests::{Fleet, History, Ledger, Stamp, lock_server, provision};
+use redlock_tests::{Fleet, HANG, History, Ledger, Stamp, lock_server, provision};
 use tokio::runtime::{self, Runtime};
 use tokio::task::spawn_blocking;
 
@@ -70,10 +70,10 @@ async fn lock_on_servers_from_the_environment() {
     let redlock = Redlock::new(config);
     provision(&redlock).await;
     for order in 0..20 {
-        let lock = redlock.lock(format!("order:{order}")).wait(Duration::from_secs(30));
+        let lock = redlock.lock(format!("order:{order}")).wait(HANG);
         println!("{:?}", lock.await.unwrap().into_token());
     }
-    redlock.close(Duration::from_secs(30)).await;
+    redlock.close(HANG).await;
     println!("locked");
 }
 
@@ -129,7 +129,7 @@ async fn contend(redlocks: Vec<Redlock>, directory: &Path, seconds: u64) {
         task.await.unwrap();
     }
     for redlock in &*redlocks {
-        assert_eq!(redlock.close(Duration::from_secs(10)).await.unreleased, 0);
+        assert_eq!(redlock.close(HANG).await.unreleased, 0);
     }
     println!("{}", counted.load(Ordering::Relaxed));
 }

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use redlock_core::{Config, Guard, Redlock, Safety};
-use redlock_tests::provision;
+use redlock_tests::{HANG, provision};
 
 /// The moment at which `main` had only its return left.
 static EXIT_BEGAN: OnceLock<Instant> = OnceLock::new();
@@ -56,7 +56,7 @@ fn after_the_runtime() -> Result<(), Box<dyn Error>> {
     let locked = runtime.block_on(lock())?;
     if env::args().nth(2).as_deref() == Some("min_hold") {
         let other = locked.0.lock("other").min_hold(Duration::from_secs(300));
-        let other = runtime.block_on(other.wait(Duration::from_secs(20)).into_future())?;
+        let other = runtime.block_on(other.wait(HANG).into_future())?;
         drop(runtime);
         // Its release is put off, so the lock service keeps it.
         drop(other);
@@ -108,7 +108,7 @@ async fn lock() -> Result<(Redlock, Guard), Box<dyn Error>> {
         .server_deadline(Duration::from_secs(20));
     let redlock = Redlock::new(config.build()?);
     provision(&redlock).await;
-    let guard = redlock.lock("k").wait(Duration::from_secs(20)).await?;
+    let guard = redlock.lock("k").wait(HANG).await?;
     if env::args().nth(2).as_deref() == Some("wait") {
         println!("locked");
         io::stdin().read_line(&mut String::new())?;

@@ -17,6 +17,8 @@ pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
     for name in inherited_settings() {
         command.env_remove(name);
     }
+    // Tests read the messages of shells and other tools.
+    command.env("LC_ALL", "C");
     command
 }
 

@@ -152,7 +152,7 @@ impl Postgres {
 pub(super) fn socket_url(directory: &Path, database: &str) -> String {
     // SQLx would take a missing port from `PGPORT`, and a missing mode from `PGSSLMODE`.
     format!(
-        "postgres://redlock@localhost:5432/{database}?sslmode=prefer&host={}",
+        "postgres://redlock@localhost/{database}?host={}&port=5432&sslmode=prefer",
         directory.display()
     )
 }

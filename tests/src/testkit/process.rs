@@ -44,6 +44,8 @@ impl Process {
         let mut shell = Command::new("sh")
             .args(["-c", LEASH, binary])
             .args(arguments)
+            // Valkey and current versions of Redis do not start if the shell's locale is not installed.
+            .env("LC_ALL", "C")
             .envs(environment.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -26,7 +26,7 @@ async fn time_without_locks(redlock: &Redlock) -> Duration {
             guard.release().await;
             return time;
         }
-        assert!(began.elapsed() < HANG, "no lock");
+        assert!(began.elapsed() < 10 * MAX_TTL, "no lock");
         // Every attempt costs real time.
         sleep(MOMENT / 10).await;
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, ErrorKind, Redlock, Released, Safety, Token};
-use redlock_tests::{Fleet, all_vote, eventually, provision};
+use redlock_tests::{Fleet, HANG, all_vote, eventually, provision};
 
 /// Long enough for a busy machine, and short enough to wait for its end.
 const TTL: Duration = Duration::from_secs(9);
@@ -44,7 +44,7 @@ async fn a_token_that_is_sent_twice_is_adopted_once() {
             let key = format!("order:{number}");
             let token = sender.lock(&*key).await.unwrap().into_token();
             // A majority grants the lock. If the third server has no token yet, each of the two may get one vote.
-            eventually(10 * TTL, "the token on every server", async || {
+            eventually(HANG, "the token on every server", async || {
                 for server in &fleet {
                     if server.get(&key).await.as_deref() != Some(token.as_str()) {
                         return false;

@@ -18,6 +18,9 @@ use tokio::time::{sleep, timeout};
 /// The retry interval. Without a notification no waiter sends another attempt during a test.
 const NEVER: Duration = Duration::from_secs(36_000);
 
+/// This deadline is a claim: after a minute, an idle watcher ends and a refused one tries again.
+const WITHIN_A_MINUTE: Duration = Duration::from_secs(55);
+
 const FOREIGN: &str = "foreign:00112233445566778899aabbccddeeff";
 
 fn settings(urls: Vec<String>) -> ConfigBuilder {
@@ -173,7 +176,7 @@ async fn a_broken_notification_connection_is_opened_again() {
     let killed: i64 =
         cmd("CLIENT").arg("KILL").arg("ID").arg(id).query_async(&mut redis).await.unwrap();
     assert_eq!(killed, 1);
-    eventually(HANG, "another connection", async || {
+    eventually(WITHIN_A_MINUTE, "another connection", async || {
         let clients: String = cmd("CLIENT").arg("LIST").query_async(&mut redis).await.unwrap();
         clients.lines().any(|c| c.contains(" flags=t") && !c.starts_with(&format!("id={id} ")))
     })
@@ -199,7 +202,7 @@ async fn a_release_without_a_notification_connection_is_noticed_after_the_reconn
         }
     }
     fleet.restart(i).await;
-    drop(acquired(waiting).await);
+    drop(timeout(WITHIN_A_MINUTE, acquired(waiting)).await.unwrap());
 }
 
 #[tokio::test]
@@ -337,12 +340,10 @@ async fn close_and_drop_end_all_key_notifications() {
     eventually(HANG, "both to watch", async || watching(&fleet).await == 2).await;
     closed.close(HANG).await;
     assert_eq!(one.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
-    // This deadline is the claim: after a minute, an idle watcher would end by itself.
-    let before_idle = Duration::from_secs(50);
-    eventually(before_idle, "one to be gone", async || watching(&fleet).await == 1).await;
+    eventually(WITHIN_A_MINUTE, "one to be gone", async || watching(&fleet).await == 1).await;
     other.abort();
     drop(dropped);
-    eventually(before_idle, "all to be gone", async || watching(&fleet).await == 0).await;
+    eventually(WITHIN_A_MINUTE, "all to be gone", async || watching(&fleet).await == 0).await;
 }
 
 #[tokio::test]

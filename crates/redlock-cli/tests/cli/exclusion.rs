@@ -62,7 +62,7 @@ async fn commands_that_wait_for_one_key_run_one_after_the_other() {
 #[tokio::test]
 async fn a_job_with_min_hold_runs_once_although_three_machines_start_it() {
     let fleet = Fleet::start(3).await;
-    let options = ["run", "--quiet", "--min-hold", "60s", "--wait", "10m"];
+    let options = ["run", "--quiet", "--min-hold", "1h", "--wait", "10m"];
     let arguments = [&options[..], &["report", "--", "echo", "ran"]].concat();
     assert_eq!(ended(redlock(&fleet, &arguments)).await, ran());
     for _ in 0..2 {

@@ -116,7 +116,7 @@ async fn options_replace_the_variables_of_the_services() {
         assert_eq!(run.code, Some(0), "{run:?}");
         fleet[0].keys().await
     };
-    let run = ["run", "--wait", WAIT, "--min-hold", "60s", "job", "--", "true"];
+    let run = ["run", "--wait", WAIT, "--min-hold", "1h", "job", "--", "true"];
     assert_eq!(key(&run).await, ["app:job"]);
     assert_eq!(key(&[&["--key-prefix", ""], &run[..]].concat()).await, ["app:job", "job"]);
     let mut misspelled = redlock(&fleet, &["doctor"]);
@@ -129,7 +129,7 @@ async fn options_replace_the_variables_of_the_services() {
 #[tokio::test]
 async fn a_command_runs_only_if_a_majority_of_the_servers_votes() {
     let fleet = Fleet::start(3).await;
-    for (running, wait, code, stdout) in [(2, "60s", 0, "ran\n"), (1, "0s", 69, "")] {
+    for (running, wait, code, stdout) in [(2, WAIT, 0, "ran\n"), (1, "0s", 69, "")] {
         fleet.kill(running);
         let arguments = ["run", "--server-wait", wait, "job", "--", "echo", "ran"];
         let run = ended(redlock(&fleet, &arguments)).await;
@@ -177,7 +177,7 @@ async fn the_exit_code_is_kept_if_the_caller_ignores_the_end_of_children() {
 async fn a_command_that_does_not_start_leaves_no_lock_although_min_hold_is_set() {
     let fleet = Fleet::start(3).await;
     let run = async |permits: &[&str], program: &str| {
-        let options = ["run", "--wait", WAIT, "--min-hold", "60s"];
+        let options = ["run", "--wait", WAIT, "--min-hold", "1h"];
         let arguments = [&options[..], permits, &["job", "--", program]].concat();
         ended(redlock(&fleet, &arguments)).await
     };

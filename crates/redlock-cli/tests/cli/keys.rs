@@ -41,11 +41,11 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     eventually(HANG, "all votes", async || fleet.total_keys().await == 9).await;
     let token = fleet[0].get("app:job").await.unwrap();
     for server in &fleet {
-        server.set_foreign("app:cache", "a value of another program", HANG).await;
-        server.set_foreign("other:job", &token, HANG).await;
+        server.set_foreign("app:cache", "a value of another program", LONG_TTL).await;
+        server.set_foreign("other:job", &token, LONG_TTL).await;
         server.run(&["RPUSH", "app:list", "a value of another type"]).await;
     }
-    fleet[0].set_foreign("app:left-on-one-server", &token, HANG).await;
+    fleet[0].set_foreign("app:left-on-one-server", &token, LONG_TTL).await;
 
     fleet.reset_stats().await;
     let listed = list(&fleet, &["--json"]).await;

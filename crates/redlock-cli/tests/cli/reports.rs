@@ -353,7 +353,7 @@ async fn completions_and_manual_pages_list_the_commands_and_options() {
 async fn a_release_by_force_keeps_the_values_of_other_programs() {
     let fleet = Fleet::start(3).await;
     for server in &fleet {
-        server.set_foreign("job", "a-value", HANG).await;
+        server.set_foreign("job", "a-value", LONG_TTL).await;
     }
     let refused = ended(redlock(&fleet, &["release", "job", "--force", "--yes"])).await;
     assert_eq!(refused.code, Some(69), "{refused:?}");

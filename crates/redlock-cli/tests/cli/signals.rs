@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use redlock_tests::{Fleet, HANG, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -13,10 +13,10 @@ use super::{
     started_by, with_servers,
 };
 
-/// Prints the signals that it gets, and ends at TERM. It also ends after two minutes, because a test that fails
+/// Prints the signals that it gets, and ends at TERM. It also ends after 15 minutes, because a test that fails
 /// leaves it behind.
 const PRINTS_SIGNALS: &str = "trap 'echo INT' INT; trap 'echo HUP' HUP; trap 'echo TERM; exit 7' TERM; \
-                              echo ready; i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done";
+                              echo ready; i=0; while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done";
 
 #[tokio::test]
 async fn signals_are_passed_on_and_the_command_decides_about_its_end() {
@@ -35,7 +35,7 @@ async fn signals_are_passed_on_and_the_command_decides_about_its_end() {
 /// A script whose program outlives it. The program prints the ids of the script and of `redlock`, and works until the
 /// file `$WORK` is deleted.
 const OUTLIVED: &str = r#"sh -c 'trap "" INT TERM HUP USR1; echo $0 $1; i=0
-    while [ -e "$WORK" ] && [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done' $$ $PPID & wait"#;
+    while [ -e "$WORK" ] && [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done' $$ $PPID & wait"#;
 
 /// Sends a signal that ends the script of a command with [`OUTLIVED`], and returns the exit code of `redlock`.
 async fn exit_code_after_the_rest_of_the_work(
@@ -124,7 +124,7 @@ fn with_worker(fleet: &Fleet, run: &[&str], starter: &str, worker: &str) -> Runn
 async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
     let fleet = Fleet::start(1).await;
     let worker = "trap 'trap \"\" TERM; sleep 0.2; echo finished; exit' TERM; echo $0 $$; \
-                  i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done";
+                  i=0; while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done";
     for starter in ["", "timeout 1h", "setsid"] {
         for is_killed in [false, true] {
             let mut running = with_worker(&fleet, &["job"], starter, worker);
@@ -158,7 +158,8 @@ async fn a_program_that_ignores_term_is_named_in_one_line_and_then_killed() {
     let ids = running.line().await;
     let (script, worker) = ids.split_once(' ').unwrap();
     send(script, Signal::KILL);
-    let ended = running.ended().await;
+    // This deadline is the claim: sooner than the default of `--kill-after`.
+    let ended = timeout(std::time::Duration::from_secs(60), running.ended()).await.unwrap();
     assert_eq!((ended.code, ended.stderr.lines().count()), (Some(137), 1), "{ended:?}");
     assert!(ended.stderr.contains(&format!("(sleep {worker})")), "{ended:?}");
     fleet.eventually_empty(RELEASED).await;
@@ -167,7 +168,8 @@ async fn a_program_that_ignores_term_is_named_in_one_line_and_then_killed() {
 #[tokio::test]
 async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
     let fleet = Fleet::start(1).await;
-    let mut running = with_worker(&fleet, &["--max-hold", "5s", "job"], "setsid", STUBBORN);
+    let mut running =
+        with_worker(&fleet, &["--max-hold", "5s", "--kill-after", "1h", "job"], "setsid", STUBBORN);
     let ids = running.line().await;
     let (ended, worker) = (running.ended().await, ids.split_once(' ').unwrap().1);
     assert_eq!((ended.code, ended.stderr.lines().count()), (Some(70), 1), "{ended:?}");
@@ -232,7 +234,7 @@ async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term(
 async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named() {
     let fleet = Fleet::start(1).await;
     let script = "trap 'setsid sleep 900 >/dev/null 2>&1 & echo $!; exit 0' HUP; echo ready; \
-                  i=0; while [ $((i+=1)) -lt 2400 ]; do sleep 0.05; done 2>/dev/null";
+                  i=0; while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done 2>/dev/null";
     let mut running =
         Running::start(redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]));
     assert_eq!(running.line().await, "ready");
@@ -260,7 +262,7 @@ async fn a_daemon_of_a_command_that_got_no_signal_is_kept_in_silence() {
 #[tokio::test]
 async fn ctrl_c_ends_the_command_and_the_script_that_called_redlock() {
     let fleet = Fleet::start(3).await;
-    let options = "--server-deadline 4s --safety plain run --wait 60s";
+    let options = "--server-deadline 4s --safety plain run --wait 5m";
     let script = format!("bash -c '\"$PROGRAM\" {options} job -- sh -c \"$SCRIPT\"; echo next'");
     let mut terminal = in_terminal(&fleet, &script);
     terminal.env("SCRIPT", "echo ready; exec sleep 900");
@@ -293,7 +295,7 @@ async fn a_signal_that_is_ignored_as_by_nohup_is_not_passed_on() {
 async fn a_signal_ends_redlock_while_it_waits_for_the_key() {
     let fleet = Fleet::start(3).await;
     for server in &fleet {
-        server.set_foreign("job", "of another program", HANG).await;
+        server.set_foreign("job", "of another program", LONG_TTL).await;
     }
     let arguments = ["run", "--wait", "600s", "job", "--", "true"];
     let running = Running::start(redlock(&fleet, &arguments));
@@ -413,7 +415,8 @@ async fn goes_on_after_ctrl_z(pipeline: &str, script: &str) {
     assert!(ended.stdout.contains("got done"), "{ended:?}");
 }
 
-const RUN_JOB: &str = r#""$PROGRAM" --server-deadline 4s --safety plain run --wait 60s job --"#;
+const RUN_JOB: &str =
+    r#""$PROGRAM" --server-deadline 4s --safety plain run --wait 5m --kill-after 1h job --"#;
 
 #[tokio::test]
 async fn ctrl_z_suspends_neither_redlock_nor_its_command() {

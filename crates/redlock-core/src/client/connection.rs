@@ -332,7 +332,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_blocked_flush_continues_when_the_server_reads_again() {
         // Like rustls, the writer accepts bytes that it can't send yet.
         let (client, mut server) = duplex(64);

@@ -96,13 +96,13 @@ async fn a_handler_finishes_although_the_only_server_loses_all_keys() {
     assert_eq!(finish(response.await.unwrap().unwrap()).await, StatusCode::OK);
 }
 
-/// The recipe of the guide, with its settings.
+/// The recipe of the guide, with its settings. That its `wait` is long enough is the claim.
 async fn rides_out(url: String, event: impl Future<Output = ()>) {
     let config = Config::servers([url]).max_ttl(Duration::from_secs(10));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     let (gate, hasty) = (Gate::default(), locking(redlock));
-    let patient = hasty.clone().wait(HANG);
+    let patient = hasty.clone().wait(Duration::from_secs(20));
     let app = Router::new()
         .route("/running", post(gate.handler()).layer(patient.clone()))
         .route("/patient", post(|| async {}).layer(patient))

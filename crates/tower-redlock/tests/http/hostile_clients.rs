@@ -126,7 +126,8 @@ async fn an_unread_response_body_holds_its_lock_until_max_hold() {
     let address = endless(keyed(&redlock).hold(Hold::Body).max_hold(max_hold).unwrap()).await;
     let began = Instant::now();
     let mut stalled = begins_to_read(address).await;
-    let next = redlock.lock("header:x-order:k").wait(HANG).await.unwrap();
+    // This deadline is the claim: `max_hold` frees the key, and no later limit.
+    let next = redlock.lock("header:x-order:k").wait(12 * max_hold).await.unwrap();
     assert!(began.elapsed() >= max_hold, "{:?}", began.elapsed());
     next.release().await;
 

@@ -91,7 +91,7 @@ async fn a_detached_handler_is_dropped_when_a_lock_around_it_is_lost() {
     let (redlock, gate) = (Redlock::in_memory(), Gate::default());
     let outer = locking(&redlock).max_hold(Duration::from_secs(5)).unwrap();
     detached_below(outer, &redlock, &gate).await;
-    gate.dropped().await;
+    tokio::time::timeout(Duration::from_secs(6), gate.dropped()).await.expect("a drop at max_hold");
     assert!(!redlock.inspect("inner").await.unwrap().held);
 }
 

@@ -137,7 +137,8 @@ async fn a_writer_that_loses_the_lock_of_one_reader_is_stopped() {
     let gate = Gate::default();
     let handler = gate.handler();
     let write = async move |_: Locked<Path<CatalogId>, Write>| handler().await;
-    let layer = RedlockLayer::scope_only(redlock_on(&fleet));
+    // A renewal notices the loss.
+    let layer = RedlockLayer::scope_only(redlock_on(&fleet)).ttl(Duration::from_secs(10)).unwrap();
     let app = Router::new().route("/{id}", post(write)).layer(layer);
     let writer = request(serve(app).await, Method::POST, "/7");
     gate.entered().await;

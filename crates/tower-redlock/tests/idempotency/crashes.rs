@@ -125,7 +125,7 @@ impl<T: Records> Service<T> {
         let store = StoppingStore { records: self.records.clone(), stop: self.stop.clone() };
         let layer = IdempotencyLayer::new(self.redlock.clone(), store).on_unfinished(policy);
         // A request that has stopped stays there, even if a busy machine renews its lock too late.
-        layer.lock(|lock| Ok(lock.wait(2 * HANG).on_lost(Lost::Continue))).unwrap()
+        layer.lock(|lock| Ok(lock.wait(HANG).on_lost(Lost::Continue))).unwrap()
     }
 
     fn app(&self) -> Router {

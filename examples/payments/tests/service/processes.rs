@@ -140,6 +140,7 @@ async fn a_stopped_service_finishes_a_charge_and_leaves_no_lock() {
     service.terminate();
     provider.answer(201);
     assert!(service.ended().await.success());
+    // This deadline is the claim: sooner than the TTL.
     fleet.eventually_empty(Duration::from_secs(5)).await;
     let next = Service::start(&mut command);
     assert_eq!(next.balance().await, (98_001, 1));

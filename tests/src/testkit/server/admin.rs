@@ -20,7 +20,7 @@ const CREDENTIALS: &str = "redlock-harness:redlock-harness";
 
 /// Commands that run as a user with all rights.
 impl RedisServer {
-    /// Opens a connection with all rights and a timeout of 30 s.
+    /// Opens a connection with all rights.
     pub async fn connection(&self) -> MultiplexedConnection {
         connect(&self.options, &self.address).await.expect("the server accepts the harness")
     }

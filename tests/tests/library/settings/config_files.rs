@@ -15,8 +15,8 @@ async fn a_deserialized_configuration_is_applied() {
             fleet[1].url(),
             { "host": "127.0.0.1", "port": fleet[2].port() },
         ],
-        "ttl": "40s",
-        "max_ttl": "40s",
+        "ttl": "4000s",
+        "max_ttl": "4000s",
         "server_deadline": "5s",
         "key_prefix": "shop:",
         "label": "reader",
@@ -27,10 +27,10 @@ async fn a_deserialized_configuration_is_applied() {
     assert_eq!(provision(&redlock).await, Provisioned::New);
     let guard = redlock.lock("order").await.unwrap();
     assert_eq!(guard.token().label(), "reader");
-    assert!(guard.remaining() < millis(30_000));
+    assert!(guard.remaining() < millis(3_000_000));
     for server in &fleet {
         let left = eventually(HANG, "the key", async || server.pttl("shop:order").await).await;
-        assert!(left > millis(30_000) && left <= millis(40_000), "{left:?}");
+        assert!(left > millis(3_000_000) && left <= millis(4_000_000), "{left:?}");
     }
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
@@ -45,8 +45,8 @@ async fn a_deserialized_cluster_uses_its_ring() {
             { "name": "us", "servers": [fleet[1].url()] },
         ],
         "ring": "ketama",
-        "ttl": "1m",
-        "max_ttl": "1m",
+        "ttl": "1h",
+        "max_ttl": "1h",
         "server_deadline": "5s",
     }))
     .unwrap();

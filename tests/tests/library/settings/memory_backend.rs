@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use redlock_core::{Config, ConfigBuilder, LockError, Provisioned, Redlock, Token};
-use redlock_tests::{Fleet, HANG, eventually, provision};
+use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 
 use super::millis;
 
@@ -34,9 +34,8 @@ async fn locks(redlock: &Redlock) -> Outcomes {
     outcomes.push(("held", inspected(redlock, "order").await));
     outcomes.push(("again", outcome(redlock.try_lock("order").await.map(drop))));
     outcomes.push(("waiting", outcome(redlock.lock("order").wait(millis(20)).await.map(drop))));
-    let validity = guard.extend(Duration::from_secs(90)).await;
-    outcomes
-        .push(("extended", outcome(validity.map(|validity| validity > Duration::from_secs(60)))));
+    let validity = guard.extend(LONG_TTL * 3 / 2).await;
+    outcomes.push(("extended", outcome(validity.map(|validity| validity > LONG_TTL))));
     outcomes
         .push(("other key", outcome(redlock.try_lock("other").await.map(|guard| guard.is_lost()))));
     outcomes.push(("released", format!("{:?}", guard.release().await)));
@@ -68,7 +67,7 @@ async fn ends(redlock: &Redlock) -> Outcomes {
     outcomes.push(("renewed", format!("{:?}", long.lost().await)));
     let stolen = redlock.lock("stolen").await.unwrap();
     outcomes.push(("unlock", outcome(redlock.unlock("stolen", stolen.token()).await)));
-    outcomes.push(("extend after unlock", outcome(stolen.extend(Duration::from_secs(60)).await)));
+    outcomes.push(("extend after unlock", outcome(stolen.extend(LONG_TTL).await)));
     outcomes.push(("reason", format!("{:?}", stolen.lease().state())));
     outcomes
 }
@@ -82,8 +81,8 @@ async fn tokens(redlock: &Redlock) -> Outcomes {
     outcomes
         .push(("extend with another token", outcome(redlock.extend("order", &other, HANG).await)));
     outcomes.push(("still held", inspected(redlock, "order").await));
-    let validity = redlock.extend("order", &mine, Duration::from_secs(90)).await;
-    outcomes.push(("mine", outcome(validity.map(|validity| validity > Duration::from_secs(60)))));
+    let validity = redlock.extend("order", &mine, LONG_TTL * 3 / 2).await;
+    outcomes.push(("mine", outcome(validity.map(|validity| validity > LONG_TTL))));
     outcomes.push(("contended", outcome(redlock.try_lock("order").await.map(drop))));
     outcomes.push(("unlocked", outcome(redlock.unlock("order", &mine).await)));
     outcomes.push(("only once", outcome(redlock.unlock("order", &mine).await)));
@@ -123,11 +122,8 @@ async fn several(redlock: &Redlock) -> Outcomes {
 }
 
 fn build(settings: ConfigBuilder) -> Redlock {
-    let settings = settings
-        .ttl(Duration::from_secs(60))
-        .max_ttl(Duration::from_secs(60))
-        .server_deadline(millis(2_000))
-        .label("contract");
+    let settings =
+        settings.ttl(LONG_TTL).max_ttl(LONG_TTL).server_deadline(millis(2_000)).label("contract");
     Redlock::new(settings.retry_interval(millis(5), millis(20)).build().unwrap())
 }
 

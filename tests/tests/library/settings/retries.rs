@@ -58,7 +58,7 @@ async fn the_cap_of_retry_interval_limits_the_pauses() {
 async fn the_pauses_of_a_request_that_gets_notifications_grow_while_it_waits() {
     let fleet = fleet_with_held_key().await;
     // A busy machine only makes fewer tries.
-    let growing = settings(&fleet).retry_interval(millis(1), millis(3_600_000));
+    let growing = settings(&fleet).retry_interval(millis(1), millis(60_000));
     let growing = rounds(&fleet, growing, Some(millis(3_000))).await;
     assert!(growing < 40, "{growing} tries in 3 seconds with growing pauses");
 }
@@ -68,9 +68,7 @@ async fn simulated_rounds(base: Duration, wait: Option<Duration>) -> u32 {
     let cluster = Cluster::new(3);
     let process = || {
         let plain = |config: ConfigBuilder| config.safety(Safety::Plain).max_retry(100);
-        cluster
-            .redlock_with(|config| plain(config).retry_interval(base, millis(3_600_000)))
-            .unwrap()
+        cluster.redlock_with(|config| plain(config).retry_interval(base, millis(60_000))).unwrap()
     };
     let (holder, redlock) = (process(), process());
     let _held = holder.lock("order").await.unwrap();

@@ -8,8 +8,6 @@ use tracing::Level;
 
 use super::{SHORT, facts, provisioned, redlock};
 
-const OF_THE_JOB: Duration = LONG_TTL;
-
 fn set_ahead(fleet: &Fleet, time: Duration) {
     fleet.iter().for_each(|server| server.set_clock(time.as_millis().try_into().unwrap()));
 }
@@ -17,22 +15,22 @@ fn set_ahead(fleet: &Fleet, time: Duration) {
 /// The first job has ended and left its key locked, so only the second job knows of long locks.
 async fn allows_no_second_job(servers: usize, loss: impl AsyncFn(&RedisServer)) {
     let fleet = Fleet::start_with(servers, RedisServer::options().own_clock()).await;
-    let first = provisioned(&fleet, OF_THE_JOB).await;
+    let first = provisioned(&fleet, LONG_TTL).await;
     let _token = first.lock("report").wait(HANG).await.unwrap().into_token();
     eventually(HANG, "every vote", async || fleet.total_keys().await == servers).await;
     first.close(HANG).await;
     for server in &fleet {
         loss(server).await;
     }
-    let service = redlock(&fleet, OF_THE_JOB / 10);
+    let service = redlock(&fleet, LONG_TTL / 10);
     for server in &fleet {
         let begun = async || server.try_run::<u64>("HGET {redlock}:node begun").await;
         eventually(HANG, "a quarantine", begun).await;
     }
-    set_ahead(&fleet, OF_THE_JOB / 5);
+    set_ahead(&fleet, LONG_TTL / 5);
     redlock_tests::all_vote(&service).await;
 
-    let second = redlock(&fleet, OF_THE_JOB);
+    let second = redlock(&fleet, LONG_TTL);
     let short_lock = async || second.try_lock("order").ttl(SHORT).await;
     eventually(HANG, "a short lock", short_lock).await.release().await;
     let ready_in = eventually(HANG, "a refusal", async || {
@@ -43,12 +41,12 @@ async fn allows_no_second_job(servers: usize, loss: impl AsyncFn(&RedisServer)) 
         })
     })
     .await;
-    assert!(ready_in > OF_THE_JOB / 2 && ready_in < OF_THE_JOB, "{ready_in:?}");
+    assert!(ready_in > LONG_TTL / 2 && ready_in < LONG_TTL, "{ready_in:?}");
     let _lock =
         eventually(HANG, "a lock of the service", async || service.try_lock("order").await).await;
 
-    set_ahead(&fleet, 2 * OF_THE_JOB);
-    let third = redlock(&fleet, OF_THE_JOB);
+    set_ahead(&fleet, 2 * LONG_TTL);
+    let third = redlock(&fleet, LONG_TTL);
     let _lock =
         eventually(HANG, "a lock of the job", async || third.try_lock("report").await).await;
 }
@@ -78,14 +76,14 @@ async fn both_processes_and_the_facts_name_a_lock_that_is_longer_than_the_max_tt
         eventually(HANG, "a lock", lock).await.release().await;
     };
     let service = provisioned(&fleet, SHORT).await;
-    let job = super::settings(&fleet.urls(), SHORT).max_ttl(OF_THE_JOB);
+    let job = super::settings(&fleet.urls(), SHORT).max_ttl(LONG_TTL);
     let job = Redlock::new(job.build().unwrap());
     lock(&service, SHORT).await;
     lock(&job, SHORT).await;
     assert!(warnings().is_empty(), "short locks are safe: {}", log.text());
     assert!(!facts(&service).await.contains_key("different max_ttl"));
 
-    lock(&job, OF_THE_JOB).await;
+    lock(&job, LONG_TTL).await;
     eventually(HANG, "a warning of each process", async || warnings().len() == 2).await;
     for warning in warnings() {
         assert!(
@@ -94,5 +92,5 @@ async fn both_processes_and_the_facts_name_a_lock_that_is_longer_than_the_max_tt
         );
     }
     let fact = &facts(&service).await["different max_ttl"];
-    assert!(fact.contains("606.0 s") && fact.contains("6.1 s"), "{fact}");
+    assert!(fact.contains("3030.0 s") && fact.contains("6.1 s"), "{fact}");
 }

@@ -81,7 +81,7 @@ async fn ensure_reports_the_remaining_and_the_required_time() {
     guard.ensure(LONG_TTL / 2).unwrap();
     let error = guard.ensure(2 * LONG_TTL).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Expired);
-    assert!(error.to_string().contains("and 120.0s are needed"), "{error}");
+    assert!(error.to_string().contains("and 6000.0s are needed"), "{error}");
 }
 
 /// The process is suspended between two polls for longer than the lease lasts, so no timer and no task of

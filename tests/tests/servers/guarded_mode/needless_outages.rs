@@ -1,7 +1,7 @@
 //! Quarantines that could begin earlier, or that follow no loss of data.
 
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, HANG, LONG_TTL, Log, RedisServer, eventually, own_process};
+use redlock_tests::{Fleet, LONG_TTL, Log, RedisServer, eventually, own_process};
 use tracing::Level;
 
 use super::{SHORT, facts, provisioned, quarantined};
@@ -19,7 +19,8 @@ async fn an_idle_process_begins_and_ends_the_quarantine_after_a_loss_that_closes
         let _idle = provisioned(&fleet, SHORT).await;
         let before = incarnation(&fleet[0]).await;
         fleet[0].run(loss).await;
-        eventually(HANG, "the server to vote again", async || {
+        // This deadline is the claim: the outage lasts about one quarantine.
+        eventually(4 * SHORT, "the server to vote again", async || {
             incarnation(&fleet[0]).await.is_some_and(|now| Some(now) != before)
         })
         .await;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redlock_core::{Config, KeyReader, Redlock, Released};
 use redlock_tests::{
-    Command, FakeServer, HANG, Log, Proxy, RedisServer, Reply, all_answer, eventually, own_process,
+    Command, FakeServer, HANG, LONG_TTL, Log, Proxy, RedisServer, Reply, all_answer, eventually,
+    own_process,
 };
 use tracing::Level;
 
@@ -62,7 +63,7 @@ async fn locks_work(variables: &Variables) {
     let (first, second) = (first.unwrap(), second.unwrap());
     all_answer(&rival).await;
     assert!(rival.try_lock("a").await.unwrap_err().is_contended());
-    first.extend(HANG).await.unwrap();
+    first.extend(LONG_TTL).await.unwrap();
     let released = tokio::join!(first.release(), second.release());
     assert_eq!(released, (Released::Released, Released::Released));
     rival.lock("a").wait(HANG).await.unwrap().release().await;
