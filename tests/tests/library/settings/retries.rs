@@ -103,7 +103,7 @@ async fn retry_interval_grows_from_the_base_to_the_cap() {
     let growing = simulated_rounds(millis(1), None).await;
     assert!((2..40).contains(&growing), "{growing} tries in 3 seconds with growing pauses");
     // A pause of up to a minute is shortened to the remaining wait.
-    let slow = simulated_rounds(millis(3_600_000), Some(millis(2_000))).await;
+    let slow = simulated_rounds(millis(60_000), Some(millis(2_000))).await;
     assert!((2..=4).contains(&slow), "{slow} tries with pauses of a minute");
 }
 

@@ -134,12 +134,12 @@ async fn only_a_record_that_may_have_entries_is_swept() {
 #[tokio::test]
 async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
     let server = RedisServer::start().await;
-    let redlock = process(&server.url(), LONG_TTL);
+    // With this `max_ttl`, it reads the state each second, which sweeps the record.
+    let redlock = process(&server.url(), SHORT);
     provision(&redlock).await;
     let entry = "9999999999999 finished:1 job\n";
     server.run(&["HSET", RECORD, "entries:0000", entry, "swept", "0 0 0"]).await;
     eventually(HANG, "a record without the entry", async || {
-        let _reads_the_state = redlock.health().await;
         !server.try_run::<bool>(&format!("HEXISTS {RECORD} entries:0000")).await.unwrap()
     })
     .await;
