@@ -1,5 +1,9 @@
 //! Guides to locks in a web service, in reading order.
 //!
+//! **Start**
+//!
+//! - [The README](#tower-redlock): a payment service that charges once.
+//!
 //! **Use**
 //!
 //! - [Choosing a key](crate::guide::keys): which requests exclude each other, and what the lock
@@ -36,6 +40,27 @@
 //! | `examples/orders` | a service that pays each order once |
 //! | `crates/tower-redlock/examples` | short programs, including one for tonic |
 //! | `README.md`, `SAFETY.md` | the tutorial and the index of the manual; the guarantees and their limits |
+//!
+//! The rest of this page is the README of this crate.
+//!
+//! [crash-test]: crate::guide#in-the-repository
+//! [default-mode]: redlock_core::guide::default_mode
+//! [interrupted-requests]: crate::guide::interrupted_requests
+//! [keys]: crate::guide::keys
+//! [manual]: crate::guide#in-the-repository
+//! [orders]: crate::guide#in-the-repository
+//! [pending-charges]: crate::guide::interrupted_requests#pending-charges
+//! [placement]: crate::guide::placement
+//! [redis-records]: crate::guide::redis_records
+//! [refused-locks]: crate::guide::interrupted_requests#refused-locks
+//! [safety]: crate::guide#in-the-repository
+//! [tonic]: crate::guide#in-the-repository
+//! [tutorial]: crate::guide#in-the-repository
+//! [webhooks]: crate::guide::webhooks
+//! [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
+//! [without-caller]: crate::guide::without_caller
+// `lib.rs` tests the examples of the README, with the features that they need.
+#![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
 
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a repository
 // browser. The first definition of a link applies.
@@ -84,6 +109,7 @@ pub mod keys {}
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller
+/// [readme]: crate::guide#a-complete-payment-service
 #[doc = include_str!("interrupted_requests.md")]
 ///
 /// ## In the API

@@ -37,7 +37,7 @@ const FIRST_LIMIT: usize = 10_000;
 ///
 /// # A recovery task
 ///
-/// This task belongs to the payment service in the README of this crate, and uses its `provider` and its `Decision`. It needs a
+/// This task belongs to the payment service in the [README](crate::guide#a-complete-payment-service) of this crate, and uses its `provider` and its `Decision`. It needs a
 /// table of payments, which the README's handler does not have. So add two lines to that handler:
 ///
 /// ```
