@@ -13,8 +13,8 @@ use parking_lot::{Condvar, Mutex};
 use redlock_core::internals::resolve_by;
 use redlock_core::{ConfigBuilder, KeyReader, Redlock, Safety};
 use redlock_tests::{
-    HANG, LONG_TTL, Log, RedisServer, all_answer, all_vote, eventually, free_port, guarded_config,
-    own_process, plain_config, provision,
+    HANG, LONG_TTL, Log, Optional, RedisServer, all_answer, all_vote, eventually, free_port,
+    guarded_config, needs, own_process, plain_config, provision,
 };
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -395,6 +395,7 @@ async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_wa
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_replica_a_resolver_that_is_down_and_rotating_addresses_interrupt_no_lock() {
+    needs(Optional::Redis7); // Redis 6.2 names no subcommands
     let goes_on = async |host: &str, reply| {
         let (pair, resolver) = (Pair::start().await, Resolver::of(host));
         let redlock = connected(guarded_config(pair.url(host))).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlock_core::{Config, Provisioned, Redlock, Released, Safety};
 use redlock_tests::{
-    Fleet, HANG, LONG_TTL, Proxy, RedisServer, eventually, lock_server, provision,
+    Fleet, HANG, LONG_TTL, Optional, Proxy, RedisServer, eventually, lock_server, needs, provision,
 };
 use tokio::time::{Instant, sleep};
 
@@ -121,6 +121,7 @@ async fn cut_off_primary_has_two_holders(settings: &[(&str, &str)]) -> bool {
 
 #[tokio::test]
 async fn a_primary_without_replicas_loses_its_locks_with_min_replicas_to_write() {
+    needs(Optional::Redis7); // Redis 6.2 ignores this setting in scripts before 6.2.7
     let lag = LAG.as_secs().to_string();
     let limits = [("min-replicas-to-write", "1"), ("min-replicas-max-lag", &lag)];
     assert!(!cut_off_primary_has_two_holders(&limits).await);

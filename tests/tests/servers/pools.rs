@@ -8,7 +8,7 @@ use bb8_redis::bb8::Pool;
 use futures_util::future::{join_all, try_join_all};
 use redis::{Value, cmd};
 use redlock_core::{Config, ConfigBuilder, Guard, Redlock, Server};
-use redlock_tests::{Fleet, HANG, RedisServer, eventually, provision};
+use redlock_tests::{Fleet, HANG, Optional, RedisServer, eventually, needs, provision};
 
 async fn pool(url: &str) -> Pool<RedisConnectionManager> {
     let manager = RedisConnectionManager::new(url).unwrap();
@@ -71,6 +71,7 @@ async fn a_lock_takes_no_connection_out_of_the_pool() {
 /// Each refusal fills the `ACL LOG` of the server.
 #[tokio::test]
 async fn many_releases_use_only_the_rights_of_the_pools_user() {
+    needs(Optional::Redis7); // Redis 6.2 names no subcommands
     const KEYS: usize = 40;
     let users = include_str!("../../../deploy/redis/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use redis::cmd;
 use redlock_core::{ConfigBuilder, ErrorKind, Guard, LockError, Redlock, Safety, WakeUp};
 use redlock_tests::{
-    Command, FakeServer, Fleet, HANG, RedisServer, Reply, ServerOptions, all_answer, all_vote,
-    eventually, in_step_with, plain_config, provision,
+    Command, FakeServer, Fleet, HANG, Optional, RedisServer, Reply, ServerOptions, all_answer,
+    all_vote, eventually, in_step_with, needs, plain_config, provision,
 };
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -238,6 +238,7 @@ async fn a_waiter_polls_servers_without_key_notifications() {
 
 #[tokio::test]
 async fn a_waiter_polls_servers_if_the_user_may_not_use_key_notifications() {
+    needs(Optional::Redis7); // Redis 6.2 names no subcommands
     let rights = "+eval +evalsha +script|load +info +time +get +set +del +exists +pexpire +pttl \
                   +hmget +hset +zadd +zscore +zrevrange +hello +auth +ping +select +client|id +client|kill";
     let user = format!("user locker on >s3cret resetchannels ~* -@all {rights}");

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use redlock_core::{Config, Key, Redlock, Released, Token};
-use redlock_tests::{HANG, RedisServer, eventually};
+use redlock_tests::{HANG, Optional, RedisServer, eventually, needs};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/released-0.2.0");
 
@@ -85,11 +85,13 @@ async fn finds_all_locks(name: &str, fleet: &str, files: &[&str]) {
 
 #[tokio::test]
 async fn one_server_keeps_the_locks_of_the_released_version() {
+    needs(Optional::Redis7); // Redis 6.2 can't load the snapshot
     finds_all_locks("one-server", "released-1", &["one-server.rdb"]).await;
 }
 
 #[tokio::test]
 async fn three_servers_keep_the_locks_of_the_released_version() {
+    needs(Optional::Redis7); // Redis 6.2 can't load the snapshots
     let files = ["three-servers-1.rdb", "three-servers-2.rdb", "three-servers-3.rdb"];
     finds_all_locks("three-servers", "released-3", &files).await;
 }

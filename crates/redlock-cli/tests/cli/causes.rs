@@ -227,6 +227,7 @@ async fn doctor_has_a_line_for_unfinished_requests_and_counts_no_alias() {
 
 #[tokio::test]
 async fn doctor_warns_of_a_missing_append_only_file_only_if_the_server_has_records() {
+    needs(Optional::Redis7); // Redis 6.2 can't tell CONFIG SET from CONFIG RESETSTAT
     let server = RedisServer::start().await;
     says(&server.url(), &["provision"], 0, "the servers").await;
     let text = says(&server.url(), &["doctor"], 0, "votes").await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Config, ConfigBuilder, Redlock};
-use redlock_tests::{Fleet, HANG, all_vote, clean_command, eventually, provision};
+use redlock_tests::{Fleet, HANG, Optional, all_vote, clean_command, eventually, needs, provision};
 use tokio::process::Command;
 
 use super::{Ended, ended};
@@ -58,6 +58,7 @@ async fn first_contact(fleet: &Fleet, variables: &[(&str, &str)]) {
 
 #[tokio::test]
 async fn doctor_fails_before_a_move_until_the_new_servers_refuse_a_process_without_previous() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let (old, new) = (Fleet::start(1).await, Fleet::start(3).await);
     used_with(settings(&old)).await;
     // The new servers are old enough to vote for the first process that connects.

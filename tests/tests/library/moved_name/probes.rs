@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use redlock_tests::{HANG, eventually, guarded_config, plain_config};
+use redlock_tests::{HANG, LONG_TTL, eventually, guarded_config, plain_config};
 
 use super::{Pair, REPLICA, Reply, Resolver, connected};
 
@@ -17,7 +17,7 @@ async fn a_process_leaves_the_previous_primary_even_if_one_of_the_servers_does_n
     let leaves = async |host: &str, is_previous: bool| {
         let (pair, resolver) = (Pair::without_replication().await, Resolver::of(host));
         let redlock = connected(plain_config(pair.url(host))).await;
-        pair.replica.set_foreign("seat", "another process", 10 * HANG).await;
+        pair.replica.set_foreign("seat", "another process", LONG_TTL).await;
         let silent = if is_previous { &pair.primary } else { &pair.replica };
         silent.run(&["ACL", "SETUSER", "default", "-info"]).await;
         move_name(&resolver, &pair).await;
@@ -29,7 +29,7 @@ async fn a_process_leaves_the_previous_primary_even_if_one_of_the_servers_does_n
 #[tokio::test]
 async fn a_lock_is_set_again_on_the_new_primary_once_the_previous_one_answers_as_a_replica() {
     let (pair, resolver) = (Pair::start().await, Resolver::of("demoted.test"));
-    let ttl = 10 * HANG;
+    let ttl = LONG_TTL;
     let holder = connected(guarded_config(pair.url("demoted.test")).max_ttl(2 * ttl)).await;
     pair.replica.promote().await;
     let held = holder.lock("seat").wait(HANG).await.unwrap();

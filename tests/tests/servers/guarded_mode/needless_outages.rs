@@ -1,7 +1,7 @@
 //! Quarantines that could begin earlier, or that follow no loss of data.
 
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, LONG_TTL, Log, RedisServer, eventually, own_process};
+use redlock_tests::{Fleet, LONG_TTL, Log, Optional, RedisServer, eventually, needs, own_process};
 use tracing::Level;
 
 use super::{SHORT, facts, provisioned, quarantined};
@@ -50,6 +50,7 @@ async fn in_use() -> (Fleet, Redlock) {
 #[tokio::test]
 async fn a_reset_of_the_statistics_is_named_before_a_backup_and_as_the_reason_of_its_quarantine() {
     own_process!();
+    needs(Optional::Redis7); // Redis 6.2 names no subcommands
     let log = Log::listen(Level::INFO);
     let (fleet, redlock) = in_use().await;
     assert!(!facts(&redlock).await.contains_key("backups"));

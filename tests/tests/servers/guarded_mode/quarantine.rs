@@ -3,7 +3,9 @@
 use std::time::Instant;
 
 use redlock_core::{FenceBasis, Provisioned, Redlock, Released, ServerAnswer};
-use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually, provision};
+use redlock_tests::{
+    Fleet, HANG, LONG_TTL, Optional, RedisServer, all_answer, eventually, needs, provision,
+};
 
 use super::{SHORT, provisioned, quarantined, redlock, settings};
 
@@ -202,6 +204,7 @@ async fn unused() -> Fleet {
 /// With a replica, Redis 6.2 or `max_clock_skew`, new servers vote only one `max_ttl` after their first use.
 #[tokio::test]
 async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = unused().await;
     let redlock = redlock(&fleet, LONG_TTL);
     // A quarantine would outlast this wait.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use redlock_core::{Redlock, ServerAnswer};
-use redlock_tests::{HANG, RedisServer, eventually, guarded_config, provision};
+use redlock_tests::{HANG, Optional, RedisServer, eventually, guarded_config, needs, provision};
 
 /// The handshakes, the logins and the bytes that a server has received.
 async fn received(server: &RedisServer) -> [u64; 3] {
@@ -15,6 +15,7 @@ async fn received(server: &RedisServer) -> [u64; 3] {
 
 #[tokio::test]
 async fn a_refused_server_gets_one_small_connection_per_attempt_and_votes_when_it_is_mended() {
+    needs(Optional::Redis7); // Redis 6.2 names no subcommands
     let primary = RedisServer::start().await;
     let port = primary.port().to_string();
     for (spoil, mend) in [
