@@ -7,7 +7,8 @@ use std::time::Duration;
 use redis::cmd;
 use redlock_core::{Config, Guard, Redlock, Released, Safety};
 use redlock_tests::{
-    FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply, all_answer, eventually, provision,
+    FakeServer, Fleet, HANG, LONG_TTL, Optional, RedisServer, Reply, all_answer, eventually, needs,
+    provision,
 };
 
 async fn connected<S: AsRef<str>>(urls: &[S], safety: Safety) -> Redlock {
@@ -63,6 +64,7 @@ async fn a_release_is_sent_again_after_a_server_forbade_its_command() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_is_sent_again_after_a_server_lacked_replicas() {
+    needs(Optional::Redis7); // Redis 6.2 ignores this setting in scripts before 6.2.7
     let replicas = |count| ["CONFIG", "SET", "min-replicas-to-write", count];
     released_while(&replicas("1"), &replicas("0")).await;
 }

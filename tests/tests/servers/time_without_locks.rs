@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use redlock_core::{
     Clock, Config, ConfigBuilder, Guard, LockRequest, Moment, Redlock, ServerAnswer, SystemClock,
 };
-use redlock_tests::{Fleet, HANG, Proxy, RedisServer, eventually};
+use redlock_tests::{Fleet, HANG, Optional, Proxy, RedisServer, eventually, needs};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
@@ -118,6 +118,7 @@ async fn replication_id(server: &RedisServer) -> String {
 
 #[tokio::test]
 async fn the_first_use_of_servers_of_other_programs_costs_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     for count in [1, 3] {
         let fleet = servers_in_use(count).await;
         gets_a_lock(&format!("first use, {count} servers"), &redlock(&fleet.urls())).await;
@@ -130,6 +131,7 @@ async fn the_first_use_of_servers_of_other_programs_costs_nothing() {
 
 #[tokio::test]
 async fn a_restart_that_nobody_noticed_costs_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     for count in [1, 3] {
         let fleet = servers_in_use(count).await;
         let job = redlock(&fleet.urls());
@@ -155,6 +157,7 @@ async fn promote(server: &RedisServer) {
 /// A backup attaches as a replica, which gives the dataset another id. So does the end of the backlog.
 #[tokio::test]
 async fn backups_cost_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     for (count, were_replicas) in [(1, false), (3, false), (1, true)] {
         let options = RedisServer::options().own_clock().config("repl-backlog-ttl", "1");
         let fleet = Fleet::start_with(count, options.config("repl-diskless-sync-delay", "0")).await;
@@ -203,6 +206,7 @@ async fn backups_cost_nothing() {
 
 #[tokio::test]
 async fn no_lock_fails_while_a_backup_attaches() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     let redlock = redlock(&fleet.urls());
     gets_a_lock("before a backup", &redlock).await;
@@ -223,6 +227,7 @@ async fn no_lock_fails_while_a_backup_attaches() {
 /// The first command after that finds another replication id, and needs a new connection.
 #[tokio::test]
 async fn an_extension_a_hand_off_and_a_check_work_after_a_backup_has_attached() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(3).await;
     let backups =
         [RedisServer::start().await, RedisServer::start().await, RedisServer::start().await];
@@ -266,6 +271,7 @@ impl Clock for Sleeper {
 /// The name of the server leads to another run of it, which is much older than the last answer but not than the sleep.
 #[tokio::test]
 async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(2).await;
     let urls = fleet.urls();
     gets_a_lock("first use", &redlock(&urls[1..])).await;
@@ -283,6 +289,7 @@ async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
 /// only reads there before it notices that.
 #[tokio::test]
 async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     // A server with a replica can't prove that it has granted no lock.
     gets_a_lock("first use", &redlock(&fleet.urls())).await;
@@ -318,6 +325,7 @@ async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later(
 
 #[tokio::test]
 async fn the_first_use_of_several_groups_costs_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(2).await;
     let groups = fleet.urls().into_iter().map(|url| [url]);
     let config = Config::cluster(groups).ttl(MAX_TTL).max_ttl(MAX_TTL).build().unwrap();
@@ -362,6 +370,7 @@ async fn a_refused_process_takes_no_server_from_a_service_after_an_empty_restart
 
 #[tokio::test]
 async fn a_restart_under_running_services_costs_one_max_ttl_from_its_start_on() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     let redlock = redlock(&fleet.urls());
     gets_a_lock("before a restart", &redlock).await;
@@ -373,6 +382,7 @@ async fn a_restart_under_running_services_costs_one_max_ttl_from_its_start_on() 
 
 #[tokio::test]
 async fn one_server_has_any_name_and_commands_that_look_change_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     let tunnel = Proxy::in_front_of(&fleet[0]).await;
     let looks = settings(&[tunnel.url()]).epoch(7).build().unwrap().only_looks();
@@ -406,6 +416,7 @@ async fn one_server_has_any_name_and_commands_that_look_change_nothing() {
 /// The refusal is the only trace that the locks of these processes leave.
 #[tokio::test]
 async fn a_flush_begins_a_quarantine_although_no_process_may_load_scripts() {
+    needs(Optional::Redis7); // Redis 6.2 can't forbid a subcommand
     let fleet = servers_in_use(1).await;
     fleet[0].run(&["ACL", "SETUSER", "default", "-script|load"]).await;
     let [holder, rival] = [(); 2].map(|()| Redlock::new(short(&fleet.urls()).build().unwrap()));
@@ -432,6 +443,7 @@ async fn a_new_server_and_its_service_need_one_short_max_ttl() {
 /// Only locks that were asked for count.
 #[tokio::test]
 async fn a_long_max_ttl_of_a_process_without_long_locks_costs_nothing() {
+    needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     gets_a_lock("before a long max_ttl", &redlock(&fleet.urls())).await;
     let hour = Duration::from_secs(3_600);

@@ -20,8 +20,8 @@ use bb8_redis::redis::cmd;
 use http::{HeaderMap, HeaderValue, StatusCode};
 use redlock_core::{CheckPolicy, FencingToken, Redlock, Safety, ServerCheck};
 use redlock_tests::{
-    Fleet, HANG, LONG_TTL, Log, Monitor, Proxy, RedisServer, crowd_out_locks, eventually,
-    guarded_config, own_process,
+    Fleet, HANG, LONG_TTL, Log, Monitor, Optional, Proxy, RedisServer, crowd_out_locks, eventually,
+    guarded_config, needs, own_process,
 };
 use tower_redlock::idempotency::{
     Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Record, RecordId,
@@ -631,6 +631,7 @@ async fn errors_and_debug_output_contain_no_password() {
 /// The server has `appendfsync always`.
 #[tokio::test]
 async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
+    needs(Optional::Redis7); // Redis 6.2 has another layout of append-only files
     let options = RedisServer::options().config("appendonly", "yes");
     let server = options.config("appendfsync", "always").start().await;
     let handler = async || fastrand::u64(..).to_string();

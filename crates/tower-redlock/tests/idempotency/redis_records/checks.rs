@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::Router;
-use redlock_tests::{HANG, Proxy, RedisServer, eventually};
+use redlock_tests::{HANG, Optional, Proxy, RedisServer, eventually, needs};
 use tower_redlock::idempotency::{RecordStore, RedisRecords, Unfinished};
 
 use super::{attempt, begin, id, key, layer, now, pay, skip};
@@ -116,6 +116,7 @@ async fn a_read_only_replica_is_not_trusted_about_an_attempt_even_right_after_a_
 
 #[tokio::test]
 async fn a_permission_that_is_taken_away_stops_the_next_handler() {
+    needs(Optional::Redis7); // Redis 6.2 lets no script check its permissions
     let server = RedisServer::start().await;
     let url = format!("redis://app:pw@127.0.0.1:{}", server.port());
     for policy in POLICIES {

@@ -6,7 +6,7 @@ use axum::routing::post;
 use http::request::Parts;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::{Config, Redlock};
-use redlock_tests::{RedisServer, plain_config};
+use redlock_tests::{Optional, RedisServer, needs, plain_config};
 use tower_redlock::idempotency::{EventId, IdempotencyLayer, RedisRecords};
 
 use super::records;
@@ -27,6 +27,7 @@ async fn handle() -> StatusCode {
 
 #[tokio::test]
 async fn each_constructor_replays_the_records_that_the_released_version_stored() {
+    needs(Optional::Redis7); // Redis 6.2 can't load the snapshot
     for (file, prefix) in [("records.rdb", ""), ("records-shop.rdb", "shop:")] {
         for constructor in ["from_redlock", "connect", "new"] {
             let server = RedisServer::options().data(format!("{DATA}/{file}")).start().await;
