@@ -29,9 +29,7 @@ impl KeyFormat {
             }
             Self::Longest => (
                 format!("{key:0255}"),
-                format!(
-                    "{key}, padded to 255 digits after requests with shorter keys were refused"
-                ),
+                format!("{key}, padded to 255 digits after earlier runs got a 400"),
             ),
         }
     }

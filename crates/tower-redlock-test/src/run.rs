@@ -14,7 +14,7 @@ pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 pub(crate) const TWO_DAYS: Duration = HOUR.saturating_mul(48);
 
 pub(crate) const NOT_REPEATABLE: &str = "The service makes other calls than in an earlier run. \
-    Give each run new fakes, or reset its database, and let no pause have a random length.";
+    Give each run new fakes, or reset its database, and avoid random pauses and random orders.";
 
 /// What has gone wrong in a run.
 pub(crate) type Problem = String;
