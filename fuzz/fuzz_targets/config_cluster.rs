@@ -1,4 +1,5 @@
-//! Any text as the URL of a cluster gives a configuration or an error, and neither shows a password.
+//! Any text as the URL of a cluster gives a configuration or an error, and neither shows a
+//! password.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Any text as `REDLOCK_SERVERS`, as other variables or as a configuration file gives a configuration or an
-//! error.
+//! Any text as `REDLOCK_SERVERS`, as other variables or as a configuration file gives a
+//! configuration or an error.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

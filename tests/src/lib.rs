@@ -4,8 +4,8 @@
 //! - [`verify`] checks histories of locks, searches models and simulates runs.
 //! - `tests/` holds the claims, one module for each subject.
 //!
-//! Functions of this crate panic with the cause when they fail, because a test has no caller that could
-//! handle an error.
+//! Functions of this crate panic with the cause when they fail, because a test has no caller that
+//! could handle an error.
 //!
 //! The tests of each part of the code are in these programs and modules:
 //!

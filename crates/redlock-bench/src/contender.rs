@@ -47,7 +47,8 @@ pub(crate) enum Contender {
     Rslock(LockManager),
     /// One connection for each task.
     Service(Arc<Vec<Mutex<SendRequest<Empty<Bytes>>>>>),
-    /// A service that is called without a connection. With `replays`, each task repeats one request.
+    /// A service that is called without a connection. With `replays`, each task repeats one
+    /// request.
     Payments {
         app: Router,
         replays: bool,
@@ -115,7 +116,8 @@ pub(crate) fn rslock(urls: &[String]) -> Result<LockManager> {
     Ok(LockManager::new(urls.iter().map(|url| without_nagle(url)).collect::<Result<_>>()?))
 }
 
-/// Sets `TCP_NODELAY`. By default, the crate `redis` holds a command back until the previous one was acknowledged.
+/// Sets `TCP_NODELAY`. By default, the crate `redis` holds a command back until the previous one
+/// was acknowledged.
 pub(crate) fn without_nagle(url: &str) -> Result<ConnectionInfo> {
     Ok(url.into_connection_info()?.set_tcp_settings(TcpSettings::default().set_nodelay(true)))
 }
@@ -128,7 +130,8 @@ pub(crate) async fn connect(settings: ConfigBuilder) -> Result<Redlock> {
     Ok(redlock)
 }
 
-/// Connects with a long deadline for servers. No command is repeated because of a slow machine, so counters are exact.
+/// Connects with a long deadline for servers. No command is repeated because of a slow machine, so
+/// counters are exact.
 pub(crate) async fn connect_patiently(urls: &[String], library: Library) -> Result<Redlock> {
     connect(settings(urls, library)?.server_deadline(TTL * 9 / 20)).await
 }

@@ -1,5 +1,5 @@
-//! Figures that hardly depend on the machine: commands and socket reads per lock, keys left behind, and commands per
-//! idempotent request.
+//! Figures that hardly depend on the machine: commands and socket reads per lock, keys left behind,
+//! and commands per idempotent request.
 
 use std::future::IntoFuture;
 use std::task::{Context, Waker};
@@ -28,8 +28,8 @@ const SERVERS: usize = 3;
 const TASKS: usize = 64;
 const CYCLES: usize = 50_000;
 
-/// Cycles between two pauses in which all servers catch up. A server without a processor falls behind the
-/// majority, and the client drops commands if more than 8,192 wait for it.
+/// Cycles between two pauses in which all servers catch up. A server without a processor falls
+/// behind the majority, and the client drops commands if more than 8,192 wait for it.
 const CYCLES_PER_BATCH: usize = 2_500;
 
 const DROPPED: usize = 1_000;
@@ -64,8 +64,8 @@ pub(crate) async fn measure() -> Result<Section> {
                 ("left by dropped futures", fleet.total_keys().await as f64),
             ],
         );
-        // SET for each key. Keys that are released together share one DEL, and one MGET if there are many. The pauses add a
-        // cycle to 2,500.
+        // SET for each key. Keys that are released together share one DEL, and one MGET if there
+        // are many. The pauses add a cycle to 2,500.
         let servers = SERVERS as f64;
         section.expect_exactly("key commands", AtLeast(servers));
         section.expect_exactly("key commands", AtMost(3.0 * servers + 0.005));
@@ -79,8 +79,8 @@ pub(crate) async fn measure() -> Result<Section> {
     Ok(section)
 }
 
-/// Counts all commands, including those that scripts call. The locks and the records have a server each, to tell their
-/// commands apart. The tests of `tower-redlock` count the round trips.
+/// Counts all commands, including those that scripts call. The locks and the records have a server
+/// each, to tell their commands apart. The tests of `tower-redlock` count the round trips.
 async fn count_requests(section: &mut Section) -> Result<()> {
     let fleet = Fleet::start(2).await;
     let urls = fleet.urls();
@@ -114,7 +114,8 @@ async fn count_requests(section: &mut Section) -> Result<()> {
             section.expect_exactly("commands", AtMost(1.1));
         } else {
             section.expect_exactly("for the record", AtMost(16.1));
-            // The machine decides how many locks share a batch, and how many requests share the `INFO` of each second.
+            // The machine decides how many locks share a batch, and how many requests share the
+            // `INFO` of each second.
             section.expect_exactly("for the lock", AtMost(4.0));
             section.expect("commands", AtMost(18.0));
         }
@@ -139,7 +140,8 @@ async fn pay_all(app: &Router, replays: bool) -> Result<()> {
     Ok(())
 }
 
-/// All commands of the server with the locks, those of the server with the records except `INFO`, and its `INFO`.
+/// All commands of the server with the locks, those of the server with the records except `INFO`,
+/// and its `INFO`.
 async fn request_totals(fleet: &Fleet) -> [u64; 3] {
     let (locks, mut records) = (fleet[0].command_stats().await, fleet[1].command_stats().await);
     let info = records.remove("info").unwrap_or(0);

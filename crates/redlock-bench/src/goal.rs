@@ -26,7 +26,8 @@ impl Goal {
         Self { name: name.into(), bound, measured, exact: false }
     }
 
-    /// The same goal for a figure that does not depend on the machine, such as a number of commands.
+    /// The same goal for a figure that does not depend on the machine, such as a number of
+    /// commands.
     pub(crate) fn exact(self) -> Self {
         Self { exact: true, ..self }
     }
@@ -35,8 +36,8 @@ impl Goal {
         self.bound.allows(self.measured, 1.0)
     }
 
-    /// Returns whether noise can't explain the result. That is a factor of two, or any difference if the
-    /// figure is exact.
+    /// Returns whether noise can't explain the result. That is a factor of two, or any difference
+    /// if the figure is exact.
     pub(crate) fn is_failed(&self) -> bool {
         !self.bound.allows(self.measured, if self.exact { 1.0 } else { 2.0 })
     }

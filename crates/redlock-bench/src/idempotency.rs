@@ -1,4 +1,5 @@
-//! The cost of `IdempotencyLayer` with its servers at a distance, beside a claim and a save that are written by hand.
+//! The cost of `IdempotencyLayer` with its servers at a distance, beside a claim and a save that
+//! are written by hand.
 
 use std::time::Duration;
 
@@ -120,7 +121,8 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
             ],
         );
         if (store, name) == ("Redis", "layer") {
-            // The ratio for new requests depends too much on the machine, so `counters` limits their commands instead.
+            // The ratio for new requests depends too much on the machine, so `counters` limits
+            // their commands instead.
             section.expect(REPLAY_RATIO, AtLeast(0.6));
         }
     }

@@ -1,6 +1,7 @@
 //! Runs all contenders in each round, in random order.
 //!
-//! Changes in the load of the machine affect all contenders alike, so ratios within a round are comparable.
+//! Changes in the load of the machine affect all contenders alike, so ratios within a round are
+//! comparable.
 
 use crate::Result;
 

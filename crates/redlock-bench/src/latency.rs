@@ -1,7 +1,8 @@
 //! The time that a lock and its release add to a request, on one server at a distance.
 //!
-//! Requests arrive at random times, whether or not the earlier ones are finished (an open loop). rslock needs two round
-//! trips and nothing else, so the ratio to its time shows how long commands wait in this library.
+//! Requests arrive at random times, whether or not the earlier ones are finished (an open loop).
+//! rslock needs two round trips and nothing else, so the ratio to its time shows how long commands
+//! wait in this library.
 
 use std::time::{Duration, Instant};
 
@@ -58,7 +59,8 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
         for &rate in rates {
             let rounds = interleave(contenders.len(), scale.rounds, async |index| {
                 let meter = Meter::start(&fleet);
-                // In a task, because the thread of `main` does not wait for events of the system itself.
+                // In a task, because the thread of `main` does not wait for events of the system
+                // itself.
                 let requests = arrive(contenders[index].clone(), rate, scale.length);
                 let nanos = tokio::spawn(requests).await??;
                 Ok((meter.figures(&nanos), nanos))
@@ -101,8 +103,9 @@ fn p99_micros(runs: &[(Figures, Histogram<u64>)]) -> Result<f64> {
     Ok(all.value_at_quantile(0.99) as f64 / 1e3)
 }
 
-/// Starts requests at random times (a Poisson process), and returns their durations in nanoseconds. A duration counts from
-/// the time at which the request was due, so that it includes a stall of the runtime.
+/// Starts requests at random times (a Poisson process), and returns their durations in nanoseconds.
+/// A duration counts from the time at which the request was due, so that it includes a stall of the
+/// runtime.
 async fn arrive(contender: Contender, rate: u32, length: Duration) -> Result<Histogram<u64>> {
     // A random prefix, because the keys of an earlier run may still be locked.
     let run = fastrand::u32(..);

@@ -1,12 +1,12 @@
 //! `cargo run --release -p redlock-bench -- --quick --json`
 //!
-//! Starts Redis servers and compares this library with rslock, the fastest of the others, on connections with
-//! `TCP_NODELAY`. In each round every
-//! library runs once, in random order. The results are medians of the ratios within a round, because absolute
-//! times depend on the machine and its load. Command counters of the servers are exact.
+//! Starts Redis servers and compares this library with rslock, the fastest of the others, on
+//! connections with `TCP_NODELAY`. In each round every library runs once, in random order. The
+//! results are medians of the ratios within a round, because absolute times depend on the machine
+//! and its load. Command counters of the servers are exact.
 //!
-//! Exits with 1 if a counter misses its goal, a key is left behind, or a ratio misses its goal by a factor of
-//! two.
+//! Exits with 1 if a counter misses its goal, a key is left behind, or a ratio misses its goal by a
+//! factor of two.
 
 mod capacity;
 mod contender;

@@ -44,8 +44,8 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
             if tasks == 1 {
                 section.expect("p50", AtMost(1.2));
             }
-            // Both other servers have to answer, and on a busy machine one of them often waits for a processor. The
-            // quick run omits these goals, because they would reject good changes.
+            // Both other servers have to answer, and on a busy machine one of them often waits for
+            // a processor. The quick run omits these goals, because they would reject good changes.
             if !scale.quick {
                 section.expect("p99", AtMost(2.0));
                 section.expect("locks/s", AtLeast(0.7));

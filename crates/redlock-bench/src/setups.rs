@@ -1,4 +1,5 @@
-//! The default mode on a cluster, on a server with a memory limit and on one that has evicted keys, compared with one server without a limit.
+//! The default mode on a cluster, on a server with a memory limit and on one that has evicted keys,
+//! compared with one server without a limit.
 
 use redlock_tests::{Fleet, RedisCluster, RedisServer, keep_entries};
 

@@ -18,7 +18,8 @@ mod linux {
 
     use super::{Instant, io};
 
-    /// A timer of the kernel, which wakes the runtime like a socket. tokio takes its file descriptor for the end of a pipe.
+    /// A timer of the kernel, which wakes the runtime like a socket. tokio takes its file
+    /// descriptor for the end of a pipe.
     pub(crate) struct Timer(Receiver);
 
     impl Timer {

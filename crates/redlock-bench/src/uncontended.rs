@@ -39,7 +39,8 @@ const CLIENT_CPU: &str = "CPU/rslock";
 /// The goal for a figure of this library, with a number of servers and tasks.
 type Expected = (Library, usize, usize, &'static str, Bound);
 
-/// These goals guard against regressions. They leave a margin for noise around the figures of a machine with two cores.
+/// These goals guard against regressions. They leave a margin for noise around the figures of a
+/// machine with two cores.
 const NEAR: [Expected; 23] = [
     (Library::Plain, 1, 1, RATE, AtLeast(0.9)),
     (Library::Plain, 1, 16, RATE, AtLeast(1.15)),

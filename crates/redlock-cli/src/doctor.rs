@@ -43,8 +43,8 @@ struct Seen {
     unfinished: Option<Unfinished>,
     /// Whether connections to its address reach different servers.
     is_one_of_several: bool,
-    /// The server's refusal of a test write. Only a server without a server record gets that write, because the health check
-    /// already probes the others.
+    /// The server's refusal of a test write. Only a server without a server record gets that write,
+    /// because the health check already probes the others.
     refused_write: Option<ServerReport>,
 }
 
@@ -65,14 +65,15 @@ struct Finding<'r> {
     unfinished: Option<Unfinished>,
 }
 
-/// The time that services need to restore their renewed locks on a server that has started to vote again.
+/// The time that services need to restore their renewed locks on a server that has started to vote
+/// again.
 const RESTORE_WAIT: Duration = Duration::from_secs(2);
 
 /// The time after which `wait_for_all` prints its reason. Earlier, a server may only be connecting.
 const SILENT_WAIT: Duration = Duration::from_secs(2);
 
-/// Waits until all servers vote, for at most `max_ttl` plus 30 seconds. A quarantine ends only while a process with
-/// write access is connected, so `redlock` must not be read-only.
+/// Waits until all servers vote, for at most `max_ttl` plus 30 seconds. A quarantine ends only
+/// while a process with write access is connected, so `redlock` must not be read-only.
 pub(crate) async fn wait_for_all(redlock: &Redlock) {
     let limit = RESTART_WAIT + redlock.config().max_ttl();
     let waiting = async {
@@ -104,15 +105,15 @@ fn is_settled(group: &GroupHealth) -> bool {
     refused + group.voting() == all || refused > all / 2
 }
 
-/// Whether `doctor` may start and end quarantines as a service does. This lets a shell loop such as `until redlock
-/// doctor` finish even if no service is running.
+/// Whether `doctor` may start and end quarantines as a service does. This lets a shell loop such as
+/// `until redlock doctor` finish even if no service is running.
 ///
-/// It is safe if a majority already votes. That majority has accepted these settings, and knows the longest lock of any
-/// process. So `doctor` can't write settings that differ from the settings of the services, and can't shorten a
-/// quarantine.
+/// It is safe if a majority already votes. That majority has accepted these settings, and knows the
+/// longest lock of any process. So `doctor` can't write settings that differ from the settings of
+/// the services, and can't shorten a quarantine.
 ///
-/// With several groups, `doctor` stays read-only. A group may only appear to vote, because its quarantine would end as
-/// soon as a process writes to it.
+/// With several groups, `doctor` stays read-only. A group may only appear to vote, because its
+/// quarantine would end as soon as a process writes to it.
 pub(crate) async fn may_end_quarantines(read_only: &Redlock) -> bool {
     match read_only.health().await.as_deref() {
         Ok([group]) => group.has_majority() && group.servers.iter().any(is_quarantined),
@@ -124,8 +125,8 @@ fn all_vote(group: &GroupHealth) -> bool {
     group.voting() == group.servers.len()
 }
 
-/// Whether the new servers of a group stay in quarantine because another server of the group is used with different
-/// settings.
+/// Whether the new servers of a group stay in quarantine because another server of the group is
+/// used with different settings.
 fn is_refused(group: &GroupHealth) -> bool {
     let refuses = |server: &ServerReport| server.cause() == Some(CauseKind::OtherSettings);
     group.voting() == 0 && group.servers.iter().any(refuses)
@@ -326,8 +327,8 @@ fn votes(answer: &ServerAnswer) -> bool {
     matches!(answer, ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld)
 }
 
-/// The sort order of the report: servers that need an operator first, then servers that may recover, then servers that
-/// vote.
+/// The sort order of the report: servers that need an operator first, then servers that may
+/// recover, then servers that vote.
 fn severity(answer: &ServerAnswer) -> u8 {
     match answer {
         ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld => 3,

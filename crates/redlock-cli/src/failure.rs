@@ -44,18 +44,20 @@ impl Failure {
         Self { code, message: message.into(), signal: None }
     }
 
-    /// The failure for a signal that ended the command, or that `redlock` received before the command started.
+    /// The failure for a signal that ended the command, or that `redlock` received before the
+    /// command started.
     pub(crate) fn of_signal(signal: i32) -> Self {
         // Shells report the same code.
         let code = u8::try_from(128 + signal).unwrap_or(u8::MAX);
-        // Only these signals are raised again. Other signals would make `redlock` dump core, or can't be sent to it.
+        // Only these signals are raised again. Other signals would make `redlock` dump core, or
+        // can't be sent to it.
         let ends = [Signal::HUP, Signal::INT, Signal::TERM];
         let signal = ends.into_iter().find(|end| end.as_raw() == signal);
         Self { signal, ..Self::new(code, "") }
     }
 
-    /// Ends this process with the same signal that ended the command, if any. Otherwise a shell would continue its
-    /// script after Ctrl-C, and systemd would count a stopped unit as failed.
+    /// Ends this process with the same signal that ended the command, if any. Otherwise a shell
+    /// would continue its script after Ctrl-C, and systemd would count a stopped unit as failed.
     pub(crate) fn raise(&self) {
         // Signals do not end the first process of a container.
         if let Some(signal) = self.signal.filter(|_| process::id() != 1) {
@@ -84,8 +86,8 @@ impl Failure {
     }
 }
 
-/// Hides the argument that an error quotes. The shell splits a URL at a space, so the argument may be part of a
-/// password. Returns a hint for the user if the argument is unknown.
+/// Hides the argument that an error quotes. The shell splits a URL at a space, so the argument may
+/// be part of a password. Returns a hint for the user if the argument is unknown.
 fn hide_text(error: &mut clap::Error) -> &'static str {
     let (repeated, hint) = match error.kind() {
         clap::error::ErrorKind::UnknownArgument => (ContextKind::InvalidArg, HIDDEN),

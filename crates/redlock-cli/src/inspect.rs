@@ -32,7 +32,8 @@ pub(crate) async fn report(key: &str, redlock: &Redlock) -> Result<Report, Failu
     Ok(Report { code: 0, text, json })
 }
 
-/// Asks the servers for the holder, and retries until all servers have answered or the time for retries is up.
+/// Asks the servers for the holder, and retries until all servers have answered or the time for
+/// retries is up.
 pub(crate) async fn inspect(key: &str, redlock: &Redlock) -> Result<Inspection, LockError> {
     let is_final = |result: &Result<Inspection, LockError>| match result {
         Ok(found) => found.servers.iter().all(|server| server.answer != ServerAnswer::NoAnswer),
@@ -41,8 +42,8 @@ pub(crate) async fn inspect(key: &str, redlock: &Redlock) -> Result<Inspection, 
     retry_until(async || redlock.inspect(key).await, is_final).await
 }
 
-/// Returns the locked slots of a key that is not locked itself. Permits, readers and a writer each lock a slot, such as
-/// `KEY#0`, `KEY#r0` or `KEY#w`.
+/// Returns the locked slots of a key that is not locked itself. Permits, readers and a writer each
+/// lock a slot, such as `KEY#0`, `KEY#r0` or `KEY#w`.
 pub(crate) async fn slots(
     key: &str,
     inspection: &Inspection,

@@ -58,7 +58,8 @@ impl List {
             locks.extend(of_group);
             is_complete &= is_whole_group;
         }
-        // During a resharding, a key that moves is locked on two groups. Keep the entry that expires later.
+        // During a resharding, a key that moves is locked on two groups. Keep the entry that
+        // expires later.
         let end = |lock: &Lock| Reverse(lock.free_in.unwrap_or(Duration::MAX));
         locks.sort_by(|a, b| a.key.cmp(&b.key).then_with(|| end(a).cmp(&end(b))));
         locks.dedup_by(|other, first| other.key == first.key);
@@ -76,8 +77,8 @@ impl List {
     ) -> Result<(Vec<Lock>, bool), Failure> {
         let pattern = [&escaped(prefix), self.pattern.as_bytes()].concat();
         let mut patterns = vec![pattern];
-        // The JSON output has only keys that match the pattern, so a script gets slots only if its pattern asks for
-        // them.
+        // The JSON output has only keys that match the pattern, so a script gets slots only if its
+        // pattern asks for them.
         if !self.pattern.ends_with('*') && !self.format.json {
             // The slots of a shared key, such as `KEY#0`, `KEY#r0` and `KEY#w`.
             patterns.push([&*patterns[0], b"#[0-9rw]*"].concat());
@@ -150,7 +151,8 @@ impl List {
     }
 }
 
-/// The keys of the locks that a short search finds, with their prefix, and whether it has covered all keys of all servers.
+/// The keys of the locks that a short search finds, with their prefix, and whether it has covered
+/// all keys of all servers.
 pub(crate) async fn held_keys(config: &Config) -> (Vec<Vec<u8>>, bool) {
     let (timeout, format) = (Duration::from_secs(2), Format { json: false });
     let list = List { pattern: "*".into(), limit: 1_000, timeout, format };

@@ -39,7 +39,8 @@ use crate::ring::Ring;
 use crate::run::Run;
 use crate::servers::Servers;
 
-/// How long the program waits, before it exits, for the servers to confirm that its locks are released.
+/// How long the program waits, before it exits, for the servers to confirm that its locks are
+/// released.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
 
 const EXIT_CODES: &str = "\
@@ -72,37 +73,44 @@ struct Cli {
 enum Command {
     /// Run a command while holding the lock on a key
     ///
-    /// `redlock` locks the key, runs the command, and renews the lock until the command ends. It then releases the
-    /// lock. If another process holds the lock, the command does not run, and the exit code is 75.
+    /// `redlock` locks the key, runs the command, and renews the lock until the command ends. It
+    /// then releases the lock. If another process holds the lock, the command does not run, and the
+    /// exit code is 75.
     ///
-    /// The command gets these environment variables: REDLOCK_KEY is the key. REDLOCK_FENCING_TOKEN is a number that
-    /// grows with each new holder of the lock (not set with --safety plain). REDLOCK_SLOT is the number of the permit
-    /// (set only with --permits).
+    /// The command gets these environment variables: REDLOCK_KEY is the key. REDLOCK_FENCING_TOKEN
+    /// is a number that grows with each new holder of the lock (not set with --safety plain).
+    /// REDLOCK_SLOT is the number of the permit (set only with --permits).
     ///
-    /// If the lock can't be renewed, `redlock` stops the command before another machine can get the lock. The command
-    /// gets SIGTERM when a third of the time to live is left, and SIGKILL when the lock expires.
+    /// If the lock can't be renewed, `redlock` stops the command before another machine can get the
+    /// lock. The command gets SIGTERM when a third of the time to live is left, and SIGKILL when
+    /// the lock expires.
     ///
-    /// SIGTERM and SIGKILL go to all processes that the command has started. They do not reach programs of other users,
-    /// such as those under `sudo`. On systems other than Linux, they reach only the command's process group, which
-    /// `timeout` leaves unless it has `--foreground`.
+    /// SIGTERM and SIGKILL go to all processes that the command has started. They do not reach
+    /// programs of other users, such as those under `sudo`. On systems other than Linux, they reach
+    /// only the command's process group, which `timeout` leaves unless it has `--foreground`.
     ///
-    /// If `redlock` itself is killed, the command keeps running, and the lock expires after --ttl or --min-hold. On Linux, write
-    /// `-- setpriv --pdeathsig KILL COMMAND` to kill the command together with `redlock`.
+    /// If `redlock` itself is killed, the command keeps running, and the lock expires after --ttl
+    /// or --min-hold. On Linux, write `-- setpriv --pdeathsig KILL COMMAND` to kill the command
+    /// together with `redlock`.
     ///
-    /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. Ctrl-Z suspends neither
-    /// `redlock` nor the command, because a suspended process can't renew a lock. `nohup` works only on Linux.
+    /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. Ctrl-Z
+    /// suspends neither `redlock` nor the command, because a suspended process can't renew a lock.
+    /// `nohup` works only on Linux.
     ///
-    /// A program that a shell script started can outlive the shell. So if the command ends by a signal, or after INT,
-    /// TERM, HUP or QUIT, its remaining processes get SIGTERM, and SIGKILL after --kill-after. `redlock` holds the lock
-    /// until they have ended, and names them in one line. If the command ends by itself, its background processes keep
-    /// running without the lock. So do those with a session of their own (`setsid`), if the command exits with 0 after any
+    /// A program that a shell script started can outlive the shell. So if the command ends by a
+    /// signal, or after INT, TERM, HUP or QUIT, its remaining processes get SIGTERM, and SIGKILL
+    /// after --kill-after. `redlock` holds the lock until they have ended, and names them in one
+    /// line. If the command ends by itself, its background processes keep running without the lock.
+    /// So do those with a session of their own (`setsid`), if the command exits with 0 after any
     /// signal but TERM; a line then names them.
     ///
-    /// If standard input is a terminal, the command shares the process group of `redlock`, so that it can read from the
-    /// terminal. INT and QUIT then reach the command only from the keyboard, and only on Linux does `redlock` stop and
-    /// await its child processes. To avoid these effects, add `</dev/null`.
+    /// If standard input is a terminal, the command shares the process group of `redlock`, so that
+    /// it can read from the terminal. INT and QUIT then reach the command only from the keyboard,
+    /// and only on Linux does `redlock` stop and await its child processes. To avoid these effects,
+    /// add `</dev/null`.
     ///
-    /// If standard input is a pipe or a file, the command can't prompt for a password on the terminal.
+    /// If standard input is a pipe or a file, the command can't prompt for a password on the
+    /// terminal.
     #[command(after_help = EXIT_CODES)]
     Run(Run),
     /// Show who holds a key, and each server's answer
@@ -114,7 +122,8 @@ enum Command {
     },
     /// Show who holds the given keys, until you press Ctrl-C
     ///
-    /// In a terminal, the display is updated in place. Otherwise, one line is printed for each change.
+    /// In a terminal, the display is updated in place. Otherwise, one line is printed for each
+    /// change.
     Watch {
         /// The keys
         #[arg(required = true, value_name = "KEY")]
@@ -122,39 +131,43 @@ enum Command {
     },
     /// List the locks that are held
     ///
-    /// Each line has a key, its holder, and the time until the lock expires unless it is renewed. A key with permits or
-    /// readers has one line for each holder, such as KEY#0 and KEY#1.
+    /// Each line has a key, its holder, and the time until the lock expires unless it is renewed. A
+    /// key with permits or readers has one line for each holder, such as KEY#0 and KEY#1.
     ///
-    /// This command is read-only. The Redis user needs permission for SCAN, GETRANGE and PTTL, and for HMGET and TIME to see
-    /// locks whose keys are evicted.
+    /// This command is read-only. The Redis user needs permission for SCAN, GETRANGE and PTTL, and
+    /// for HMGET and TIME to see locks whose keys are evicted.
     #[command(name = "ls")]
     List(List),
     /// Show which servers grant locks ("vote"), and how to fix the others
     ///
-    /// Run it with the same settings as your services. The exit code is 0 if all servers vote, 1 if only a majority
-    /// votes, and 69 if keys can't be locked.
+    /// Run it with the same settings as your services. The exit code is 0 if all servers vote, 1 if
+    /// only a majority votes, and 69 if keys can't be locked.
     ///
-    /// A server that may have lost locks is in quarantine: it does not vote until those locks have expired.
+    /// A server that may have lost locks is in quarantine: it does not vote until those locks have
+    /// expired.
     ///
-    /// Without --wait, this command is read-only, with one exception. If there is only one group of servers, and a
-    /// majority of it already votes with these settings, the command starts and ends the quarantine of the remaining
-    /// servers, as a service would.
+    /// Without --wait, this command is read-only, with one exception. If there is only one group of
+    /// servers, and a majority of it already votes with these settings, the command starts and ends
+    /// the quarantine of the remaining servers, as a service would.
     ///
-    /// If REDLOCK_PREVIOUS is set, the command also checks that the move of keys is safe to deploy. It exits with 69
-    /// until the servers refuse processes that lack this variable.
+    /// If REDLOCK_PREVIOUS is set, the command also checks that the move of keys is safe to deploy.
+    /// It exits with 69 until the servers refuse processes that lack this variable.
     ///
-    /// The command counts the unfinished idempotency records on each lock server, and warns if that server may lose them. If
-    /// IDEMPOTENCY_STORE is set, it also reads that store, once and for at most 2 seconds. It warns if the store can't be read,
-    /// or if requests began more than 15 minutes ago and are still unfinished. In Redis, it looks only under the key prefix
-    /// of the locks.
+    /// The command counts the unfinished idempotency records on each lock server, and warns if that
+    /// server may lose them. If IDEMPOTENCY_STORE is set, it also reads that store, once and for at
+    /// most 2 seconds. It warns if the store can't be read, or if requests began more than 15
+    /// minutes ago and are still unfinished. In Redis, it looks only under the key prefix of the
+    /// locks.
     ///
-    /// Warnings do not change the exit code. They also include shards without a replica, and addresses that a cluster
-    /// announces and this machine can't reach. An address that leads now to a primary and now to its replica does not vote.
+    /// Warnings do not change the exit code. They also include shards without a replica, and
+    /// addresses that a cluster announces and this machine can't reach. An address that leads now
+    /// to a primary and now to its replica does not vote.
     Doctor {
         /// Wait until all servers vote, for example before you restart the next server
         ///
-        /// This option writes to the servers as a service does, so use the same settings as your services. It waits for
-        /// at most --max-ttl plus 30 seconds, and not for a server that no retry can reach, as with a wrong password.
+        /// This option writes to the servers as a service does, so use the same settings as your
+        /// services. It waits for at most --max-ttl plus 30 seconds, and not for a server that no
+        /// retry can reach, as with a wrong password.
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -162,17 +175,19 @@ enum Command {
     },
     /// Let new servers grant locks immediately
     ///
-    /// An empty server may have lost locks, so it normally starts in quarantine and grants no locks for up to
-    /// --max-ttl. This command declares that the servers have forgotten no lock, because they are new or have lost no
-    /// data, and skips that wait. Run it once, before your services first use the servers.
+    /// An empty server may have lost locks, so it normally starts in quarantine and grants no locks
+    /// for up to --max-ttl. This command declares that the servers have forgotten no lock, because
+    /// they are new or have lost no data, and skips that wait. Run it once, before your services
+    /// first use the servers.
     ///
-    /// Never run it after a restart, a flush or any other loss of data. An emptied server looks like a new server, so two
-    /// processes could then hold the same lock.
+    /// Never run it after a restart, a flush or any other loss of data. An emptied server looks
+    /// like a new server, so two processes could then hold the same lock.
     ///
-    /// If a service has already begun the quarantine, the command first waits for the longest time to live of its locks,
-    /// usually 10 seconds. In that time, each holder sets its key again or loses its lock. If a key appears, the command
-    /// changes nothing and exits with 75. If it can't search all keys within 2 seconds, or the Redis user lacks SCAN or
-    /// GETRANGE, it waits for the whole quarantine instead. It can't protect a holder that has not connected since a loss of
+    /// If a service has already begun the quarantine, the command first waits for the longest time
+    /// to live of its locks, usually 10 seconds. In that time, each holder sets its key again or
+    /// loses its lock. If a key appears, the command changes nothing and exits with 75. If it can't
+    /// search all keys within 2 seconds, or the Redis user lacks SCAN or GETRANGE, it waits for the
+    /// whole quarantine instead. It can't protect a holder that has not connected since a loss of
     /// data.
     Provision {
         #[command(flatten)]
@@ -180,10 +195,10 @@ enum Command {
     },
     /// Finish moving keys to other groups of servers, or from one server to three
     ///
-    /// First deploy every service with the new servers in REDLOCK_SERVERS, the old servers in REDLOCK_PREVIOUS, and a
-    /// higher REDLOCK_EPOCH. `redlock doctor` checks these settings before you deploy them. Then run this command once,
-    /// with the same settings. It takes one --max-ttl, plus about 2 seconds for each server. Finally, deploy the
-    /// services without REDLOCK_PREVIOUS.
+    /// First deploy every service with the new servers in REDLOCK_SERVERS, the old servers in
+    /// REDLOCK_PREVIOUS, and a higher REDLOCK_EPOCH. `redlock doctor` checks these settings before
+    /// you deploy them. Then run this command once, with the same settings. It takes one --max-ttl,
+    /// plus about 2 seconds for each server. Finally, deploy the services without REDLOCK_PREVIOUS.
     FinishResharding {
         #[command(flatten)]
         format: Format,
@@ -192,8 +207,9 @@ enum Command {
     Release(Release),
     /// List, show and settle the unfinished requests of an idempotency layer
     ///
-    /// If a service crashes during a request, nobody knows whether its work was done, so its retries get a 409. Find out
-    /// what happened, and store that outcome with `redlock records settle`.
+    /// If a service crashes during a request, nobody knows whether its work was done, so its
+    /// retries get a 409. Find out what happened, and store that outcome with
+    /// `redlock records settle`.
     Records(Records),
     /// Show which group of servers owns each key
     ///
@@ -229,8 +245,8 @@ fn main() -> ExitCode {
     }))
 }
 
-/// Runs a command to completion. It does not wait for threads that are still resolving host names, because a lookup can
-/// take many seconds. `locking` has already waited for locks to be released.
+/// Runs a command to completion. It does not wait for threads that are still resolving host names,
+/// because a lookup can take many seconds. `locking` has already waited for locks to be released.
 fn block_on(command: impl Future<Output = Result<u8, Failure>>) -> Result<u8, Failure> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let ended = runtime.block_on(command);
@@ -323,7 +339,8 @@ impl Cli {
         prefix.print(report, format)
     }
 
-    /// Prints the report of a command that may change the state of the servers, with its key prefix.
+    /// Prints the report of a command that may change the state of the servers, with its key
+    /// prefix.
     async fn print_writing(
         &self,
         report: impl AsyncFnOnce(&Redlock, &Prefix) -> Result<Report, Failure>,
@@ -342,7 +359,8 @@ impl Cli {
         with(self.config()?, command).await
     }
 
-    /// Like `locking`, but the command begins no quarantine, and leaves no trace of its settings on the servers.
+    /// Like `locking`, but the command begins no quarantine, and leaves no trace of its settings on
+    /// the servers.
     async fn read_only<T>(
         &self,
         command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,

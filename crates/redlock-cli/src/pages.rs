@@ -1,5 +1,5 @@
-//! `redlock completions` and `redlock man`: shell completion scripts and manual pages, generated from the argument
-//! definitions.
+//! `redlock completions` and `redlock man`: shell completion scripts and manual pages, generated
+//! from the argument definitions.
 
 use clap::CommandFactory;
 use clap_complete::Shell;

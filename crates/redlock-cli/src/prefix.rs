@@ -1,6 +1,8 @@
-//! The key prefix of an answer. A command without the prefix of the services looks at other keys than they do.
+//! The key prefix of an answer. A command without the prefix of the services looks at other keys
+//! than they do.
 //!
-//! Applications may share servers, so the program can't know which prefix is meant. It only reports what it has found.
+//! Applications may share servers, so the program can't know which prefix is meant. It only reports
+//! what it has found.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,7 +34,8 @@ pub(crate) struct Prefix {
 }
 
 impl Prefix {
-    /// Asks the servers. A process that may write leaves a trace of its prefix, so this has to come first.
+    /// Asks the servers. A process that may write leaves a trace of its prefix, so this has to come
+    /// first.
     pub(crate) async fn look_up(config: &Config) -> Self {
         let (mut prefix, servers) = Self::without_others(config).await;
         let limit = match prefix.is_used {
@@ -51,7 +54,8 @@ impl Prefix {
         Self::without_others(config).await.0.is_used == Some(false)
     }
 
-    /// Asks the servers only about the prefix of this command. Also returns the connections, for a search for other prefixes.
+    /// Asks the servers only about the prefix of this command. Also returns the connections, for a
+    /// search for other prefixes.
     async fn without_others(config: &Config) -> (Self, Vec<KeyReader>) {
         let mut servers = Vec::new();
         if config.safety() == Safety::Guarded {
@@ -62,8 +66,8 @@ impl Prefix {
         (Self { own: config.key_prefix().into(), is_used, others: BTreeSet::new() }, servers)
     }
 
-    /// Prints a report, with the prefix in its conclusion, which is its last line without an indent. A failure gets the
-    /// prefix too.
+    /// Prints a report, with the prefix in its conclusion, which is its last line without an
+    /// indent. A failure gets the prefix too.
     pub(crate) fn print(
         &self,
         answer: Result<Report, Failure>,
@@ -93,7 +97,8 @@ impl Prefix {
         name(&self.own)
     }
 
-    /// Says on standard error if the servers don't know this prefix, and which others the search has found.
+    /// Says on standard error if the servers don't know this prefix, and which others the search
+    /// has found.
     pub(crate) fn print_notice(&self) {
         let user = if self.own.is_empty() { "runs without one" } else { "uses it" };
         let unused = format!(", but the servers know of no process that {user}");

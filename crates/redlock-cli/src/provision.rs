@@ -25,8 +25,9 @@ pub(crate) async fn report(redlock: &Redlock, prefix: &Prefix) -> Result<Report,
     Ok(Report { code: 0, text: text.into(), json: json!({ "provisioned": is_new }) })
 }
 
-/// A process that has begun the quarantine may wait for new servers, or hold a lock that they have forgotten. Within the lifetime
-/// of that lock, its holder either sets the key again or loses the lock. Fails if such a key appears.
+/// A process that has begun the quarantine may wait for new servers, or hold a lock that they have
+/// forgotten. Within the lifetime of that lock, its holder either sets the key again or loses the
+/// lock. Fails if such a key appears.
 async fn outlast_forgotten_locks(redlock: &Redlock, prefix: &Prefix) -> Result<(), Failure> {
     if !stays_in_quarantine(redlock).await? {
         return Ok(());
@@ -66,7 +67,8 @@ async fn outlast_forgotten_locks(redlock: &Redlock, prefix: &Prefix) -> Result<(
     }
 }
 
-/// Whether all servers stay in quarantine for two seconds, or else one votes. Fails if neither is known.
+/// Whether all servers stay in quarantine for two seconds, or else one votes. Fails if neither is
+/// known.
 async fn stays_in_quarantine(redlock: &Redlock) -> Result<bool, Failure> {
     let votes = |groups: &Vec<GroupHealth>| groups.iter().any(|group| group.voting() > 0);
     let groups = retry_until(async || redlock.health().await.unwrap_or_default(), votes).await;

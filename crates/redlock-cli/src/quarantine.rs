@@ -11,7 +11,8 @@ pub(crate) fn is_quarantined(server: &ServerReport) -> bool {
     matches!(server.answer, ServerAnswer::Quarantined { .. })
 }
 
-/// Prints a warning if a majority of a group is in quarantine. A key that is missing there may still have a holder.
+/// Prints a warning if a majority of a group is in quarantine. A key that is missing there may
+/// still have a holder.
 pub(crate) async fn warn_of_forgotten_locks(config: &Config) {
     let has_forgotten = |group: &Vec<Option<ServerFacts>>| {
         group.iter().flatten().filter(|facts| facts.is_quarantined).count() > group.len() / 2

@@ -1,4 +1,5 @@
-//! `redlock records`: lists, shows and settles the requests that an `IdempotencyLayer` has not finished.
+//! `redlock records`: lists, shows and settles the requests that an `IdempotencyLayer` has not
+//! finished.
 
 mod columns;
 mod ids;
@@ -33,15 +34,17 @@ pub(crate) struct Records {
 enum Action {
     /// List the unfinished requests, the oldest first
     ///
-    /// Each line has the id of a record, the start and the age of the request's first attempt, and those of its latest
-    /// attempt. The list includes requests that are still running. This command is read-only.
+    /// Each line has the id of a record, the start and the age of the request's first attempt, and
+    /// those of its latest attempt. The list includes requests that are still running. This command
+    /// is read-only.
     ///
-    /// If a record is damaged, the command names it on standard error, lists the others, and exits with 69. With --json,
-    /// `complete` is false then, and also if --limit has cut the list.
+    /// If a record is damaged, the command names it on standard error, lists the others, and exits
+    /// with 69. With --json, `complete` is false then, and also if --limit has cut the list.
     ///
-    /// With --json, an empty list gives a message only if the lock servers don't know the key prefix, and other prefixes are in
-    /// use. That does not reveal a wrong --store or --store-prefix, or a wrong prefix in the plain mode. So check the settings of
-    /// a script once without --json, which names the store and searches Redis for other prefixes.
+    /// With --json, an empty list gives a message only if the lock servers don't know the key
+    /// prefix, and other prefixes are in use. That does not reveal a wrong --store or
+    /// --store-prefix, or a wrong prefix in the plain mode. So check the settings of a script once
+    /// without --json, which names the store and searches Redis for other prefixes.
     #[command(visible_alias = "ls")]
     List {
         /// List only requests whose first attempt began at least this long ago, such as 15m
@@ -55,12 +58,14 @@ enum Action {
     },
     /// Show the state of one request
     ///
-    /// This command is read-only, and prints no headers or body. The exit code is 65 if it finds no such request.
+    /// This command is read-only, and prints no headers or body. The exit code is 65 if it finds no
+    /// such request.
     ///
-    /// An alias is a further record by which a retry with new credentials finds its request. For an alias, the command names
-    /// the id of that request.
+    /// An alias is a further record by which a retry with new credentials finds its request. For an
+    /// alias, the command names the id of that request.
     Show {
-        /// The id of the record: the member `record_id` of a 409, or the field `id` in the service's log
+        /// The id of the record: the member `record_id` of a 409, or the field `id` in the
+        /// service's log
         ///
         /// For an unfinished request, the first 32 digits are enough.
         #[arg(value_parser = Name::parse)]
@@ -70,24 +75,28 @@ enum Action {
     },
     /// Store whether the work of interrupted requests was done
     ///
-    /// First find that out: search the charges at your payment provider for the reference of the request. The reference is
-    /// the first 32 digits of the id, or all 64 if your service sends the whole id. Don't search the provider's idempotency
-    /// keys, because they often expire within a day. If you can't find out what happened, change nothing.
+    /// First find that out: search the charges at your payment provider for the reference of the
+    /// request. The reference is the first 32 digits of the id, or all 64 if your service sends the
+    /// whole id. Don't search the provider's idempotency keys, because they often expire within a
+    /// day. If you can't find out what happened, change nothing.
     ///
-    /// Also change nothing while a charge is pending, such as a bank debit, an open 3-D Secure check or an authorization. It can
-    /// still be paid or fail, so its request has to stay unfinished until then.
+    /// Also change nothing while a charge is pending, such as a bank debit, an open 3-D Secure
+    /// check or an authorization. It can still be paid or fail, so its request has to stay
+    /// unfinished until then.
     ///
-    /// The command takes the lock of each request, so that it leaves running requests unchanged. That works only under the
-    /// key prefix of your service, so it refuses a prefix that the lock servers don't know. It never changes a stored response
-    /// or an alias, and deletes no expired records.
+    /// The command takes the lock of each request, so that it leaves running requests unchanged.
+    /// That works only under the key prefix of your service, so it refuses a prefix that the lock
+    /// servers don't know. It never changes a stored response or an alias, and deletes no expired
+    /// records.
     ///
-    /// Each result is printed at once. After Ctrl-C, TERM or HUP, the command finishes the current request, reports what it
-    /// has done, and ends by that signal. If it is still running 30 seconds later, for example because nobody reads its output, it
-    /// names the settled requests on standard error and ends. A second Ctrl-C ends it at once, except in the first 2 seconds,
+    /// Each result is printed at once. After Ctrl-C, TERM or HUP, the command finishes the current
+    /// request, reports what it has done, and ends by that signal. If it is still running 30
+    /// seconds later, for example because nobody reads its output, it names the settled requests on
+    /// standard error and ends. A second Ctrl-C ends it at once, except in the first 2 seconds,
     /// because `timeout` repeats each signal.
     ///
-    /// Only Linux tells which signals the caller ignores, so on other systems the command always catches INT and TERM, and
-    /// never HUP.
+    /// Only Linux tells which signals the caller ignores, so on other systems the command always
+    /// catches INT and TERM, and never HUP.
     #[command(after_long_help = settle::RESULTS)]
     Settle(Settle),
 }

@@ -23,11 +23,11 @@ pub(crate) struct Release {
     token: Option<String>,
     /// Release the lock without its token
     ///
-    /// Stop the holder first. A running holder notices the loss only at its next renewal. Until then it keeps working,
-    /// while another process can lock the key and work at the same time.
+    /// Stop the holder first. A running holder notices the loss only at its next renewal. Until
+    /// then it keeps working, while another process can lock the key and work at the same time.
     ///
-    /// If the key is free, this still removes the copy of a long --min-hold from a server that was down during an earlier
-    /// release. That needs the permission for GETRANGE.
+    /// If the key is free, this still removes the copy of a long --min-hold from a server that was
+    /// down during an earlier release. That needs the permission for GETRANGE.
     #[arg(long)]
     force: bool,
     /// Do not ask for confirmation that the holder has been stopped
@@ -64,8 +64,8 @@ impl Release {
                 copies
             }
             None => {
-                // Read the tokens before the prompt. If another process locks the key while the prompt waits, its lock
-                // has another token and is not released.
+                // Read the tokens before the prompt. If another process locks the key while the
+                // prompt waits, its lock has another token and is not released.
                 let tokens = tokens(key, inspection.holder.as_deref(), redlock.config()).await?;
                 self.confirm(&describe(key, &inspection, &[])).await?;
                 tokens
@@ -79,7 +79,8 @@ impl Release {
                 result => released = result,
             }
         }
-        // A release returns with the answers of a majority, which need not include a server with a copy.
+        // A release returns with the answers of a majority, which need not include a server with a
+        // copy.
         let copies = async || copies_of_long_holds(key, redlock.config()).await;
         let has_copies = had_copies && !retry_until(copies, HashSet::is_empty).await.is_empty();
         let (code, result) = match released {
@@ -135,8 +136,8 @@ impl Release {
     }
 }
 
-/// Reads the tokens that only a minority of the key's servers has, and that outlast `max_ttl`. Shorter votes may belong to a
-/// lock that is being acquired.
+/// Reads the tokens that only a minority of the key's servers has, and that outlast `max_ttl`.
+/// Shorter votes may belong to a lock that is being acquired.
 async fn copies_of_long_holds(key: &str, config: &Config) -> HashSet<Token> {
     let names = [[config.key_prefix(), key.as_bytes()].concat()];
     let copy = |server: Result<KeyReader, ServerReport>| async {
@@ -162,8 +163,8 @@ async fn copies_of_long_holds(key: &str, config: &Config) -> HashSet<Token> {
     copies.filter(|_| is_minority).cloned().collect()
 }
 
-/// Reads the tokens that `holder` has stored under the key, from all servers that answer. The result is empty if
-/// another lock has replaced the lock of `holder`.
+/// Reads the tokens that `holder` has stored under the key, from all servers that answer. The
+/// result is empty if another lock has replaced the lock of `holder`.
 pub(crate) async fn tokens(
     key: &str,
     holder: Option<&str>,

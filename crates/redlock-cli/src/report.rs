@@ -58,7 +58,8 @@ pub(crate) fn prints_into_a_pipe() -> bool {
     output.is_ok_and(|output| output.file_type().is_fifo())
 }
 
-/// Like [`printable`], but keeps line breaks. Messages quote settings and servers, which may have any characters.
+/// Like [`printable`], but keeps line breaks. Messages quote settings and servers, which may have
+/// any characters.
 fn printable_lines(text: &str) -> String {
     text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
 }

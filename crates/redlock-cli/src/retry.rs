@@ -12,8 +12,8 @@ const PAUSE_MILLIS: RangeInclusive<u64> = 20..=100;
 
 /// Repeats `attempt` until its result `is_final`, for at most 2 seconds. Returns the last result.
 ///
-/// A new process has no connections yet. Also, servers that were never used vote only after the process has compared
-/// the states of all servers.
+/// A new process has no connections yet. Also, servers that were never used vote only after the
+/// process has compared the states of all servers.
 pub(crate) async fn retry_until<T>(
     mut attempt: impl AsyncFnMut() -> T,
     mut is_final: impl FnMut(&T) -> bool,

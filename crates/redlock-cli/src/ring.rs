@@ -1,4 +1,5 @@
-//! `redlock ring`: shows which group of servers owns each key, and which keys another configuration would move.
+//! `redlock ring`: shows which group of servers owns each key, and which keys another configuration
+//! would move.
 
 use std::fmt::Write;
 use std::path::PathBuf;

@@ -24,71 +24,78 @@ use self::signals::{Signals, background_reads, resume_group, suspensions};
 use crate::failure::{Failure, LOCKED, LOST};
 use crate::report::printable;
 
-/// The system suspends a background command that reads from the terminal. `redlock` resumes it after this pause.
+/// The system suspends a background command that reads from the terminal. `redlock` resumes it
+/// after this pause.
 const READ_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     /// The key to lock
     key: String,
-    /// Time to live of the lock: if this machine fails, the key is free after this time [default: $REDLOCK_TTL, or 10s]
+    /// Time to live of the lock: if this machine fails, the key is free after this time
+    /// [default: $REDLOCK_TTL, or 10s]
     ///
     /// The lock is renewed while the command runs, so the command may take longer than this.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// How long to wait if another process holds the lock [default: 0s]
     ///
-    /// With --min-hold, `redlock` never waits for the holder, because a locked key means that another machine has taken
-    /// the job.
+    /// With --min-hold, `redlock` never waits for the holder, because a locked key means that
+    /// another machine has taken the job.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// How long to wait if too few lock servers grant locks [default: --max-ttl plus 30s]
     ///
-    /// After a restart, a server may grant no locks for --max-ttl. The default is long enough for the restart and for
-    /// this quarantine. If --wait is longer than the default, `redlock` waits that long instead.
+    /// After a restart, a server may grant no locks for --max-ttl. The default is long enough for
+    /// the restart and for this quarantine. If --wait is longer than the default, `redlock` waits
+    /// that long instead.
     ///
-    /// It also waits for causes that an operator can repair, such as a rejected login. It ends at once if the URL or the
-    /// settings are wrong, or if the server is no suitable Redis.
+    /// It also waits for causes that an operator can repair, such as a rejected login. It ends at
+    /// once if the URL or the settings are wrong, or if the server is no suitable Redis.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     server_wait: Option<Duration>,
-    /// Longest time to hold the lock; a command that still runs is stopped before this time is up [default: unlimited]
+    /// Longest time to hold the lock; a command that still runs is stopped before this time is up
+    /// [default: unlimited]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     max_hold: Option<Duration>,
     /// Keep the key locked for at least this long, even if the command ends sooner or fails
     ///
-    /// Use it for scheduled jobs, so that a machine whose clock is late does not run the job again. The time starts
-    /// when the key is locked. Keep it clearly below the period of the job, such as 55m for an hourly one.
+    /// Use it for scheduled jobs, so that a machine whose clock is late does not run the job again.
+    /// The time starts when the key is locked. Keep it clearly below the period of the job, such as
+    /// 55m for an hourly one.
     ///
-    /// It may be longer than --max-ttl. Servers that lose their data then forget it, so the job may run again in that
-    /// time, but not while the lock of the first run is still renewed.
+    /// It may be longer than --max-ttl. Servers that lose their data then forget it, so the job may
+    /// run again in that time, but not while the lock of the first run is still renewed.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     min_hold: Duration,
-    /// How long the processes that outlive an interrupted command have to end, before they get SIGKILL
+    /// How long the processes that outlive an interrupted command have to end, before they get
+    /// SIGKILL
     ///
     /// The time starts when the command ends by a signal or after one. The lock is held meanwhile.
     #[arg(long, value_name = "TIME", default_value = "90s", value_parser = parse_duration)]
     kill_after: Duration,
     /// Allow up to this many commands to hold the key at the same time
     ///
-    /// Use the same number in every command for this key. A command without --permits takes a separate lock, and is
-    /// neither counted nor blocked by the permits. If all permits are taken, `redlock` retries for 2 seconds, and then
-    /// exits with 75.
+    /// Use the same number in every command for this key. A command without --permits takes a
+    /// separate lock, and is neither counted nor blocked by the permits. If all permits are taken,
+    /// `redlock` retries for 2 seconds, and then exits with 75.
     #[arg(long, value_name = "NUMBER")]
     permits: Option<u32>,
     /// Exit code to use if the key is locked, as in `flock`
     ///
-    /// A locked key means that another machine is running the command, or has run it within --min-hold. Use `-E 0` with
-    /// schedulers that restart a failed job, such as systemd and Kubernetes.
+    /// A locked key means that another machine is running the command, or has run it within
+    /// --min-hold. Use `-E 0` with schedulers that restart a failed job, such as systemd and
+    /// Kubernetes.
     ///
-    /// If the command has failed within --min-hold, the exit code is 75 regardless of -E, so that a retry does not
-    /// count as a success. This works only if the servers were granting locks when the command failed, because the
-    /// failure is recorded as a lock.
+    /// If the command has failed within --min-hold, the exit code is 75 regardless of -E, so that a
+    /// retry does not count as a success. This works only if the servers were granting locks when
+    /// the command failed, because the failure is recorded as a lock.
     #[arg(short = 'E', long, value_name = "NUMBER", default_value_t = LOCKED)]
     conflict_exit_code: u8,
     /// Print no message if the key is locked, or while waiting for the lock servers
     ///
-    /// With --min-hold, a key that stays locked for longer than --min-hold plus --max-ttl is still reported, because an
-    /// earlier schedule may have left that hold.
+    /// With --min-hold, a key that stays locked for longer than --min-hold plus --max-ttl is still
+    /// reported, because an earlier schedule may have left that hold.
     #[arg(short, long)]
     quiet: bool,
     /// The command and its arguments
@@ -99,7 +106,8 @@ pub(crate) struct Run {
 impl Run {
     /// Returns the exit code.
     pub(crate) async fn execute(&self, redlock: &Redlock) -> Result<u8, Failure> {
-        // Look for the program first, so that a machine that lacks it does not take the lock from the other machines.
+        // Look for the program first, so that a machine that lacks it does not take the lock from
+        // the other machines.
         if let Some(program) = self.command.first() {
             find(program)?;
         }
@@ -118,15 +126,18 @@ impl Run {
             }
         };
         let forget_earlier_failure = async || {
-            // With permits, the recorded failure may belong to another command that holds a permit, so it is kept.
+            // With permits, the recorded failure may belong to another command that holds a permit,
+            // so it is kept.
             if locked_at.elapsed() < self.min_hold && self.permits.is_none() {
                 forget_failure(&self.key, redlock).await;
             }
         };
-        // At the start, for the machines that skip this run. Beside the command, so that slow servers delay no signal.
+        // At the start, for the machines that skip this run. Beside the command, so that slow
+        // servers delay no signal.
         let supervised = self.supervise(process, &guard, signals, stops);
         let (ended, ()) = tokio::join!(supervised, forget_earlier_failure());
-        // Again, because a holder whose key was released by hand records its failure only when it notices the loss.
+        // Again, because a holder whose key was released by hand records its failure only when it
+        // notices the loss.
         forget_earlier_failure().await;
         let rest = self.min_hold.saturating_sub(locked_at.elapsed());
         if !matches!(ended, Ok(0)) && !rest.is_zero() {
@@ -135,8 +146,8 @@ impl Run {
         ended
     }
 
-    /// Forwards signals to the command, and stops the command before the lease ends. Returns the exit code of the
-    /// command.
+    /// Forwards signals to the command, and stops the command before the lease ends. Returns the
+    /// exit code of the command.
     async fn supervise(
         &self,
         mut process: Process,
@@ -145,8 +156,8 @@ impl Run {
         (mut suspensions, mut background_reads): (Signal, Signal),
     ) -> Result<u8, Failure> {
         let mut reads_again_at = None;
-        // Renewals begin when two thirds of the lease are left. If only one third is left, several renewals have
-        // failed.
+        // Renewals begin when two thirds of the lease are left. If only one third is left, several
+        // renewals have failed.
         let grace = lease.remaining() / 3;
         let mut runs_out = pin!(self.runs_out(lease, grace));
         loop {

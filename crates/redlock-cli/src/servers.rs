@@ -10,44 +10,49 @@ use redlock_core::{Config, ConfigError};
 
 use crate::failure::{Failure, USAGE};
 
-/// The lower and upper limit of the default server deadline. A new process has no connections yet, so its first
-/// commands take longer than the commands of a running service.
+/// The lower and upper limit of the default server deadline. A new process has no connections yet,
+/// so its first commands take longer than the commands of a running service.
 const DEFAULT_SERVER_DEADLINES: [Duration; 2] =
     [Duration::from_millis(5), Duration::from_millis(500)];
 
-/// Each option overrides the environment variable for the same setting. The library validates options and variables.
+/// Each option overrides the environment variable for the same setting. The library validates
+/// options and variables.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Lock servers (use the same settings as your services)")]
 pub(crate) struct Servers {
     /// URLs of an odd number of servers, separated by commas [default: $REDLOCK_SERVERS]
     ///
-    /// If the URLs contain passwords, use the variable instead, because other users of the machine can read
-    /// command-line arguments.
+    /// If the URLs contain passwords, use the variable instead, because other users of the machine
+    /// can read command-line arguments.
     ///
-    /// To spread keys over several groups of servers, separate the groups with semicolons. Groups can have names:
-    /// eu=redis://eu-1;us=redis://us-1.
+    /// To spread keys over several groups of servers, separate the groups with semicolons. Groups
+    /// can have names: eu=redis://eu-1;us=redis://us-1.
     ///
-    /// A Redis Cluster counts as one server. List some of its nodes in one URL: redis+cluster://node-1,node-2.
+    /// A Redis Cluster counts as one server. List some of its nodes in one URL:
+    /// redis+cluster://node-1,node-2.
     #[arg(long, global = true, value_name = "URLS")]
     servers: Option<String>,
     /// Prefix of all keys on the servers [default: $REDLOCK_KEY_PREFIX, or none]
     ///
-    /// Processes share locks only if they have the same prefix. On a Redis Cluster, the prefix needs a hash tag, and is
-    /// `{locks}:` by default.
+    /// Processes share locks only if they have the same prefix. On a Redis Cluster, the prefix
+    /// needs a hash tag, and is `{locks}:` by default.
     ///
-    /// If the servers don't know the prefix, commands other than `run` name the prefixes that the servers do know. A server
-    /// learns a prefix from a service, and from `run`, `provision`, `finish-resharding` and `doctor --wait`. It learns none in
-    /// the plain mode, and forgets them when it loses its data.
+    /// If the servers don't know the prefix, commands other than `run` name the prefixes that the
+    /// servers do know. A server learns a prefix from a service, and from `run`, `provision`,
+    /// `finish-resharding` and `doctor --wait`. It learns none in the plain mode, and forgets them
+    /// when it loses its data.
     ///
-    /// That search takes at most 2 seconds, and needs the permission for SCAN. Because the variable is easily forgotten, a
-    /// command without a prefix always searches, but only for 0.2 seconds if other processes have no prefix either. With
-    /// --json, the result of a command about locks has the fields `key_prefix`, `key_prefix_used` and `other_key_prefixes`.
+    /// That search takes at most 2 seconds, and needs the permission for SCAN. Because the variable
+    /// is easily forgotten, a command without a prefix always searches, but only for 0.2 seconds if
+    /// other processes have no prefix either. With --json, the result of a command about locks has
+    /// the fields `key_prefix`, `key_prefix_used` and `other_key_prefixes`.
     #[arg(long, global = true, value_name = "PREFIX")]
     key_prefix: Option<String>,
     /// Safety mode [default: $REDLOCK_SAFETY, or guarded]
     ///
-    /// In `guarded` mode, a server that may have lost locks grants no locks until the lost locks have expired. `plain`
-    /// mode has no such quarantine, so a server that restarts can grant a lock that is still held.
+    /// In `guarded` mode, a server that may have lost locks grants no locks until the lost locks
+    /// have expired. `plain` mode has no such quarantine, so a server that restarts can grant a
+    /// lock that is still held.
     #[arg(long, global = true, value_name = "MODE", value_parser = ["guarded", "plain"], ignore_case = true)]
     safety: Option<String>,
     /// Longest time to live that any lock may have [default: $REDLOCK_MAX_TTL, or 30s]
@@ -57,28 +62,30 @@ pub(crate) struct Servers {
     max_ttl: Option<String>,
     /// Version number of the configuration [default: $REDLOCK_EPOCH, or 0]
     ///
-    /// Never use a higher epoch than your services have. The servers would grant no locks for --max-ttl, and would
-    /// refuse your services from then on.
+    /// Never use a higher epoch than your services have. The servers would grant no locks for
+    /// --max-ttl, and would refuse your services from then on.
     #[arg(long, global = true, value_name = "NUMBER")]
     epoch: Option<String>,
     /// Name for the whole list of servers [default: $REDLOCK_FLEET, or none]
     ///
-    /// The servers refuse a process whose list of servers differs from the list of the other processes. With a fleet
-    /// name, they compare this name instead of the addresses, so that you can replace a server.
+    /// The servers refuse a process whose list of servers differs from the list of the other
+    /// processes. With a fleet name, they compare this name instead of the addresses, so that you
+    /// can replace a server.
     #[arg(long, global = true, value_name = "NAME")]
     fleet: Option<String>,
-    /// Declare that the servers keep every write, even after a power failure [default: $REDLOCK_DURABLE]
+    /// Declare that the servers keep every write, even after a power failure
+    /// [default: $REDLOCK_DURABLE]
     #[arg(long, global = true)]
     durable: bool,
-    /// How long to wait for the answer of a server [default: $REDLOCK_SERVER_DEADLINE, or 500ms, but at most a quarter
-    /// of $REDLOCK_TTL and of --ttl]
+    /// How long to wait for the answer of a server
+    /// [default: $REDLOCK_SERVER_DEADLINE, or 500ms, but at most a quarter of $REDLOCK_TTL and of --ttl]
     #[arg(long, global = true, value_name = "TIME")]
     server_deadline: Option<String>,
 }
 
 impl Servers {
-    /// Builds the configuration from the environment and the options. The default server deadline is shortened to fit
-    /// `ttl`.
+    /// Builds the configuration from the environment and the options. The default server deadline
+    /// is shortened to fit `ttl`.
     pub(crate) fn config(&self, ttl: Option<Duration>) -> Result<Config, Failure> {
         self.read(ttl.unwrap_or(Duration::MAX)).map_err(|error| self.name_option(&error))
     }
@@ -91,7 +98,8 @@ impl Servers {
         let options = self.options().into_iter().filter_map(|(variable, value)| {
             value.map(|value| (OsString::from(variable), OsString::from(value)))
         });
-        // An empty variable is ignored, so the default applies. An empty option still overrides the variable.
+        // An empty variable is ignored, so the default applies. An empty option still overrides the
+        // variable.
         let variables = env::vars_os().filter(|(_, value)| !value.is_empty());
         let variables: Vec<_> = variables.chain(options).collect();
         let ttl = Config::from_vars(variables.iter().cloned())?.build()?.ttl().min(ttl);
@@ -116,8 +124,8 @@ impl Servers {
         ]
     }
 
-    /// Converts an error. If the invalid value came from an option, the message names the option instead of the
-    /// variable.
+    /// Converts an error. If the invalid value came from an option, the message names the option
+    /// instead of the variable.
     fn name_option(&self, error: &ConfigError) -> Failure {
         let given = self.options().into_iter().filter(|(_, value)| value.is_some());
         let named = given.into_iter().find_map(|(variable, _)| {

@@ -48,8 +48,8 @@ async fn refresh(keys: &[String], redlock: &Redlock) -> Result<(), Failure> {
     }
 }
 
-/// Whether the reader has closed the output. A failed write would show this too, but nothing is written while the locks
-/// stay the same.
+/// Whether the reader has closed the output. A failed write would show this too, but nothing is
+/// written while the locks stay the same.
 fn is_closed() -> bool {
     let out = stdout();
     let mut polled = [PollFd::new(&out, PollFlags::empty())];
@@ -57,7 +57,8 @@ fn is_closed() -> bool {
         && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
-/// Describes the state of a key. The remaining time changes at every refresh, so it is shown only in a terminal.
+/// Describes the state of a key. The remaining time changes at every refresh, so it is shown only
+/// in a terminal.
 async fn line(key: &str, redlock: &Redlock, with_time: bool) -> Result<String, LockError> {
     match inspect(key, redlock).await {
         Ok(inspection) if with_time || !inspection.held => {

@@ -1,5 +1,5 @@
-//! Locks over one Redis in each of three regions, with TLS, a private certificate authority and an ACL
-//! user.
+//! Locks over one Redis in each of three regions, with TLS, a private certificate authority and an
+//! ACL user.
 //!
 //! `LOCKER_PASSWORD=… LOCKER_CA=ca.pem cargo run -p redlock-core --example regions`
 

@@ -1,8 +1,8 @@
 //! A job that many machines want to run, and only one at a time.
 //!
-//! Set `REDLOCK_SERVERS=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003`, and run
-//! `cargo run -p redlock-core --example worker` in several terminals. If one is stopped or killed, another
-//! one takes over.
+//! Set `REDLOCK_SERVERS=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003`, and
+//! run `cargo run -p redlock-core --example worker` in several terminals. If one is stopped or
+//! killed, another one takes over.
 
 use std::error::Error;
 use std::time::Duration;

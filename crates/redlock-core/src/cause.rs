@@ -4,7 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The kind of reason in [`ServerAnswer::Refused`](crate::ServerAnswer::Refused) or
-/// [`ServerAnswer::Failed`](crate::ServerAnswer::Failed). Match on it instead of searching the message, whose words may change.
+/// [`ServerAnswer::Failed`](crate::ServerAnswer::Failed). Match on it instead of searching the
+/// message, whose words may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum CauseKind {
@@ -78,10 +79,11 @@ pub enum CauseKind {
     OtherSettings,
     /// The server has a larger [`epoch`](crate::ConfigBuilder::epoch) than this process.
     OldEpoch,
-    /// Keys still move to other groups, and this process lacks [`previous`](crate::ConfigBuilder::previous).
+    /// Keys still move to other groups, and this process lacks
+    /// [`previous`](crate::ConfigBuilder::previous).
     Resharding,
-    /// Other processes use the key prefix with its quotes, so they lock other keys. `UPGRADING.md` in the repository
-    /// explains how that comes about.
+    /// Other processes use the key prefix with its quotes, so they lock other keys. `UPGRADING.md`
+    /// in the repository explains how that comes about.
     QuotedPrefix,
 
     /// Any other reason. A later version may give it a kind of its own.
@@ -89,7 +91,8 @@ pub enum CauseKind {
 }
 
 impl CauseKind {
-    /// Returns whether no retry succeeds until somebody changes a setting of this process or of the server.
+    /// Returns whether no retry succeeds until somebody changes a setting of this process or of the
+    /// server.
     ///
     /// ```
     /// use redlock_core::status::CauseKind;
@@ -120,7 +123,8 @@ impl CauseKind {
     }
 }
 
-/// A failure: its kind for code, and its message for operators. The place where the failure happens decides the kind.
+/// A failure: its kind for code, and its message for operators. The place where the failure happens
+/// decides the kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cause {
     pub(crate) kind: CauseKind,

@@ -1,7 +1,8 @@
 //! The clock that measures leases.
 //!
-//! `std::time::Instant` stops while the machine is suspended. A lease measured with `Instant` would seem valid long
-//! after its key expired on the servers. [`SystemClock`] keeps running. Tests can use their own [`Clock`].
+//! `std::time::Instant` stops while the machine is suspended. A lease measured with `Instant` would
+//! seem valid long after its key expired on the servers. [`SystemClock`] keeps running. Tests can
+//! use their own [`Clock`].
 
 use std::fmt;
 use std::future::pending;
@@ -47,8 +48,8 @@ impl Add<Duration> for Moment {
 
 /// The source of time that decides whether a lease is still valid.
 ///
-/// A clock must never run backwards, and should not stop while the machine is suspended. It is read several
-/// times for each lock, so it should be fast.
+/// A clock must never run backwards, and should not stop while the machine is suspended. It is read
+/// several times for each lock, so it should be fast.
 pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Returns the current moment.
     fn now(&self) -> Moment;
@@ -99,9 +100,9 @@ impl<C: Clock> Clock for Arc<C> {
 
 /// The default clock. It never runs backwards.
 ///
-/// On Linux it reads `CLOCK_BOOTTIME`, and follows forward steps of the wall clock. After a virtual machine
-/// was frozen, the wall clock is often the only one that was corrected. A lease that ends too early is safe,
-/// one that ends too late is not. On other systems it is the monotonic clock.
+/// On Linux it reads `CLOCK_BOOTTIME`, and follows forward steps of the wall clock. After a virtual
+/// machine was frozen, the wall clock is often the only one that was corrected. A lease that ends
+/// too early is safe, one that ends too late is not. On other systems it is the monotonic clock.
 #[derive(Debug, Default)]
 pub struct SystemClock {
     #[cfg(target_os = "linux")]
@@ -148,8 +149,8 @@ mod linux {
 
     use super::Moment;
 
-    /// The smallest change of the offset between wall clock and boot clock that counts as a step, in nanoseconds. Smaller
-    /// changes are noise, because the clocks are read one after the other.
+    /// The smallest change of the offset between wall clock and boot clock that counts as a step,
+    /// in nanoseconds. Smaller changes are noise, because the clocks are read one after the other.
     const MIN_STEP_NANOS: u64 = 1_000_000;
 
     pub(super) fn boottime() -> Duration {
@@ -189,18 +190,18 @@ mod linux {
             Moment(boot + Duration::from_nanos(self.sum.load(Ordering::Relaxed)))
         }
 
-        /// Measures the offset between the clocks again, and adds a forward step to `sum`. The mutex keeps two threads from
-        /// counting the same step.
+        /// Measures the offset between the clocks again, and adds a forward step to `sum`. The
+        /// mutex keeps two threads from counting the same step.
         ///
-        /// The process can be paused between two reads, so the offset is only known to lie in `least..=most`. A step is
-        /// assumed only if the stored offset is outside that range.
+        /// The process can be paused between two reads, so the offset is only known to lie in
+        /// `least..=most`. A step is assumed only if the stored offset is outside that range.
         fn update(&self, realtime: impl Fn() -> Duration, boottime: impl Fn() -> Duration) {
             let _updating = self.updating.lock();
             let (before, real, after) = (boottime(), realtime(), boottime());
             let (least, most) = (difference(real, after), difference(real, before));
             let known = self.offset.load(Ordering::Relaxed);
-            // The first measurement takes the upper bound, so that a pause during these reads is not later mistaken for a
-            // forward step.
+            // The first measurement takes the upper bound, so that a pause during these reads is
+            // not later mistaken for a forward step.
             let offset = if known == 0 { most } else { known.max(least).min(most) };
             if offset > known {
                 self.sum.fetch_add(offset.abs_diff(known), Ordering::Relaxed);
@@ -239,8 +240,8 @@ impl Clock for TokioClock {
     }
 }
 
-/// Sleeps until `moment`. It reads the clock at least once a second, because tokio's timers stop while the
-/// machine is suspended and the clock does not.
+/// Sleeps until `moment`. It reads the clock at least once a second, because tokio's timers stop
+/// while the machine is suspended and the clock does not.
 pub(crate) async fn sleep_until(clock: &dyn Clock, moment: Moment) {
     if moment == Moment::NEVER {
         return pending().await;

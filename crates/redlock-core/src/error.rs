@@ -19,16 +19,18 @@ pub enum ErrorKind {
     Contended,
     /// Too few servers are available for a majority: they are down, slow, refused or in quarantine.
     Unavailable,
-    /// A majority granted the key after the lease had expired, or less of the lease is left than the caller
-    /// needs. This is also the error if one of several locks was lost while the request waited for the others.
+    /// A majority granted the key after the lease had expired, or less of the lease is left than
+    /// the caller needs. This is also the error if one of several locks was lost while the request
+    /// waited for the others.
     Expired,
-    /// The lock is no longer held: it expired, was taken over or released, reached `max_hold`, or its
-    /// [`Redlock`](crate::Redlock) was closed.
+    /// The lock is no longer held: it expired, was taken over or released, reached `max_hold`, or
+    /// its [`Redlock`](crate::Redlock) was closed.
     Lost,
-    /// The request is invalid: it has a bad key or duration, is awaited outside of a tokio runtime, or was made
-    /// before a `fork`. A retry fails in the same way.
+    /// The request is invalid: it has a bad key or duration, is awaited outside of a tokio runtime,
+    /// or was made before a `fork`. A retry fails in the same way.
     Invalid,
-    /// The [`Redlock`](crate::Redlock) was closed, or its process is stopping and takes no more scheduled jobs or terms.
+    /// The [`Redlock`](crate::Redlock) was closed, or its process is stopping and takes no more
+    /// scheduled jobs or terms.
     Closed,
 }
 
@@ -84,29 +86,30 @@ impl LockError {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// Whether a server or its connection failed before the servers had decided. An immediate retry then often succeeds.
+    /// Whether a server or its connection failed before the servers had decided. An immediate retry
+    /// then often succeeds.
     pub(crate) fn was_interrupted(&self) -> bool {
         let broke = |server: &ServerReport| matches!(server.answer, ServerAnswer::Failed(_));
         self.is_unavailable() && self.0.servers.iter().any(broke)
     }
 
-    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable) only because servers are in
-    /// quarantine.
+    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable) only because servers
+    /// are in quarantine.
     ///
-    /// A server is in [quarantine](crate::guide::default_mode) if it may have lost its data, or was never used
-    /// before. [`retry_after`](Self::retry_after) is the rest of the quarantine.
+    /// A server is in [quarantine](crate::guide::default_mode) if it may have lost its data, or was
+    /// never used before. [`retry_after`](Self::retry_after) is the rest of the quarantine.
     /// [`provision`](crate::Redlock::provision) lets new servers skip it.
     #[must_use]
     pub fn is_quarantined(&self) -> bool {
         self.is_unavailable() && are_quarantined(&self.0.servers)
     }
 
-    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable) because another program keeps
-    /// data of another type, such as a list, under the key.
+    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable) because another program
+    /// keeps data of another type, such as a list, under the key.
     ///
-    /// Retries fail until that data is gone or [`key_prefix`](crate::ConfigBuilder::key_prefix) is set.
-    /// Other keys are not affected. A string of another program is [`Contended`](ErrorKind::Contended)
-    /// instead, because that program may use it as a lock.
+    /// Retries fail until that data is gone or [`key_prefix`](crate::ConfigBuilder::key_prefix) is
+    /// set. Other keys are not affected. A string of another program is
+    /// [`Contended`](ErrorKind::Contended) instead, because that program may use it as a lock.
     #[must_use]
     pub fn is_occupied(&self) -> bool {
         self.is_unavailable() && are_occupied(&self.0.servers)
@@ -120,17 +123,19 @@ impl LockError {
 
     /// Returns the time after which a retry may succeed.
     ///
-    /// For [`Contended`](ErrorKind::Contended) this is the time until a majority of the servers is free,
-    /// unless the holder renews its lease. For [`Unavailable`](ErrorKind::Unavailable) it is the time until
-    /// servers are tried again, or until a quarantine ends. `None` for all other errors, and if the time is
-    /// unknown: another program may keep a value under the key that never expires.
+    /// For [`Contended`](ErrorKind::Contended) this is the time until a majority of the servers is
+    /// free, unless the holder renews its lease. For [`Unavailable`](ErrorKind::Unavailable) it is
+    /// the time until servers are tried again, or until a quarantine ends. `None` for all other
+    /// errors, and if the time is unknown: another program may keep a value under the key that
+    /// never expires.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.0.retry_after
     }
 
-    /// Returns whether the error is about a lock that had been acquired: it comes from [`Lease::ensure`], an
-    /// extension or a loss. Some work may already have been done under that lock.
+    /// Returns whether the error is about a lock that had been acquired: it comes from
+    /// [`Lease::ensure`], an extension or a loss. Some work may already have been done under that
+    /// lock.
     ///
     /// [`Lease::ensure`]: crate::Lease::ensure
     #[must_use]
@@ -144,8 +149,8 @@ impl LockError {
         self.0.holder.as_deref()
     }
 
-    /// Returns the age of the lock that excludes this request, if it is an exclusive lock of the same
-    /// [`Redlock`](crate::Redlock). The servers do not know the age of a lock.
+    /// Returns the age of the lock that excludes this request, if it is an exclusive lock of the
+    /// same [`Redlock`](crate::Redlock). The servers do not know the age of a lock.
     #[must_use]
     pub fn held_for(&self) -> Option<Duration> {
         self.0.held_for
@@ -160,8 +165,8 @@ impl LockError {
 
     /// Whether one holder has the key on a majority of the servers, or in this process.
     ///
-    /// Simultaneous requests can each get a minority of the servers. All of these requests are then denied, and nobody
-    /// holds the lock.
+    /// Simultaneous requests can each get a minority of the servers. All of these requests are then
+    /// denied, and nobody holds the lock.
     #[doc(hidden)]
     #[must_use]
     pub fn has_holder(&self) -> bool {
@@ -175,8 +180,8 @@ impl LockError {
             || holders.clone().any(|holder| servers_of(holder) > servers.len() / 2)
     }
 
-    /// Returns when the caller began to await the refused lock. `tower-redlock` tells by it whether a handler had waited
-    /// for something else before.
+    /// Returns when the caller began to await the refused lock. `tower-redlock` tells by it whether
+    /// a handler had waited for something else before.
     #[doc(hidden)]
     #[must_use]
     pub fn asked_at(&self) -> Option<Instant> {
@@ -207,8 +212,8 @@ impl LockError {
         Self::held(holding.label, holding.free_in).with_servers(servers)
     }
 
-    /// The error for a key under which another program keeps a value without expiry, on so many servers that no majority can
-    /// be locked.
+    /// The error for a key under which another program keeps a value without expiry, on so many
+    /// servers that no majority can be locked.
     pub(crate) fn foreign(servers: Vec<ServerReport>) -> Self {
         let reason = "the value under the key is not a token of this library and never expires; set \
                       `key_prefix`";
@@ -288,7 +293,8 @@ impl LockError {
         Self::new(ErrorKind::Expired, reason)
     }
 
-    /// A lock was lost before a majority had stored its `min_hold`, which takes a second command if it exceeds `max_ttl`.
+    /// A lock was lost before a majority had stored its `min_hold`, which takes a second command if
+    /// it exceeds `max_ttl`.
     pub(crate) fn lost_before_hold(reason: LostReason) -> Self {
         if reason == LostReason::Closed {
             return Self::closed();
@@ -351,8 +357,8 @@ impl LockError {
         self.with(|inner| inner.has_unread_holder = is_unread)
     }
 
-    /// Whether the lock was denied, and too few servers answered in time to identify a holder. Another attempt may find one,
-    /// or show that competing attempts had only split the votes.
+    /// Whether the lock was denied, and too few servers answered in time to identify a holder.
+    /// Another attempt may find one, or show that competing attempts had only split the votes.
     pub(crate) fn has_unread_holder(&self) -> bool {
         self.0.has_unread_holder
     }
@@ -398,7 +404,8 @@ impl LockError {
 impl fmt::Display for LockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.reason)?;
-        // Leave out servers without an answer. They may be healthy, and only slower than the majority.
+        // Leave out servers without an answer. They may be healthy, and only slower than the
+        // majority.
         let mut left: Vec<&ServerReport> = self.0.servers.iter().collect();
         left.retain(|report| report.answer != ServerAnswer::NoAnswer);
         let mut separator = " (";

@@ -20,14 +20,15 @@ use crate::token::Token;
 pub enum Released {
     /// A majority of the servers deleted the key.
     Released,
-    /// The lease had run out or was lost before, or a majority of the servers reports that another token
-    /// is under the key.
+    /// The lease had run out or was lost before, or a majority of the servers reports that another
+    /// token is under the key.
     AlreadyExpired,
-    /// The result is unknown, because too few servers answered in time. The library sends the release again when a
-    /// server is back. At the latest, the key expires at the end of its time to live.
+    /// The result is unknown, because too few servers answered in time. The library sends the
+    /// release again when a server is back. At the latest, the key expires at the end of its time
+    /// to live.
     Indeterminate,
-    /// The key stays locked for now: until the end of [`min_hold`](crate::LockRequest::min_hold), or until it expires
-    /// after a [`shutdown`](crate::Redlock::shutdown).
+    /// The key stays locked for now: until the end of [`min_hold`](crate::LockRequest::min_hold),
+    /// or until it expires after a [`shutdown`](crate::Redlock::shutdown).
     Deferred,
 }
 
@@ -56,9 +57,9 @@ impl Released {
 ///
 /// # At the end of `main`
 ///
-/// If the process ends before the release has reached the servers, the key stays locked for its time to live. When
-/// the runtime shuts down, it waits up to 250 ms for such releases. To be sure, await [`release`](Self::release) or
-/// [`close`](crate::Redlock::close) before `main` returns.
+/// If the process ends before the release has reached the servers, the key stays locked for its
+/// time to live. When the runtime shuts down, it waits up to 250 ms for such releases. To be sure,
+/// await [`release`](Self::release) or [`close`](crate::Redlock::close) before `main` returns.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -90,12 +91,12 @@ impl Guard {
         &self.lease
     }
 
-    /// Sets the time to live to `ttl` from now on a majority of the servers, and returns for how long the
-    /// lock is valid then. Later renewals use the new `ttl`.
+    /// Sets the time to live to `ttl` from now on a majority of the servers, and returns for how
+    /// long the lock is valid then. Later renewals use the new `ttl`.
     ///
-    /// If `ttl` is shorter than the rest of the lease, the lease is shortened as soon as the command is sent. In
-    /// [`Safety::Guarded`](crate::Safety::Guarded) the servers still keep the key for the longer time, unless it is
-    /// released.
+    /// If `ttl` is shorter than the rest of the lease, the lease is shortened as soon as the
+    /// command is sent. In [`Safety::Guarded`](crate::Safety::Guarded) the servers still keep the
+    /// key for the longer time, unless it is released.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -112,17 +113,17 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// - [`Lost`](crate::ErrorKind::Lost): the lock has run out, or a majority reports another token under
-    ///   the key.
-    /// - [`Unavailable`](crate::ErrorKind::Unavailable): no majority confirmed. The lock stays valid for as
-    ///   long as before.
-    /// - [`Invalid`](crate::ErrorKind::Invalid): `ttl` is too short for the clock drift and the server
-    ///   deadline, or longer than [`max_ttl`](crate::ConfigBuilder::max_ttl).
+    /// - [`Lost`](crate::ErrorKind::Lost): the lock has run out, or a majority reports another
+    ///   token under the key.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable): no majority confirmed. The lock stays
+    ///   valid for as long as before.
+    /// - [`Invalid`](crate::ErrorKind::Invalid): `ttl` is too short for the clock drift and the
+    ///   server deadline, or longer than [`max_ttl`](crate::ConfigBuilder::max_ttl).
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the servers may or may not extend the key. The lease then keeps its old
-    /// end, or the end of a shorter `ttl`.
+    /// If the future is dropped, the servers may or may not extend the key. The lease then keeps
+    /// its old end, or the end of a shorter `ttl`.
     pub async fn extend(&self, ttl: Duration) -> Result<Duration, LockError> {
         self.context.check_process().map_err(LockError::of_held_lock)?;
         let extended = match self.context.config.usable_ttl(ttl) {
@@ -132,9 +133,9 @@ impl Guard {
         extended.map_err(LockError::of_held_lock)
     }
 
-    /// Releases the lock on all servers, and waits for a majority of them: at most a few server deadlines.
-    /// Before the end of [`min_hold`](crate::LockRequest::min_hold) it returns at once, and the key stays
-    /// locked until then.
+    /// Releases the lock on all servers, and waits for a majority of them: at most a few server
+    /// deadlines. Before the end of [`min_hold`](crate::LockRequest::min_hold) it returns at once,
+    /// and the key stays locked until then.
     ///
     /// # Cancel safety
     ///
@@ -161,12 +162,13 @@ impl Guard {
         released
     }
 
-    /// Prevents [`close`](crate::Redlock::close) and [`shutdown`](crate::Redlock::shutdown) from releasing this lock.
-    /// If either of them ends the lock, its key stays locked. A key with [renewal](crate::LockRequest::renew) is
-    /// renewed until the guard is released or dropped, and then left to expire.
+    /// Prevents [`close`](crate::Redlock::close) and [`shutdown`](crate::Redlock::shutdown) from
+    /// releasing this lock. If either of them ends the lock, its key stays locked. A key with
+    /// [renewal](crate::LockRequest::renew) is renewed until the guard is released or dropped, and
+    /// then left to expire.
     ///
-    /// Call this before you start work that can't be stopped by dropping a future, such as `spawn_blocking`.
-    /// [`Redlock::with_lock`](crate::Redlock::with_lock) calls it for you.
+    /// Call this before you start work that can't be stopped by dropping a future, such as
+    /// `spawn_blocking`. [`Redlock::with_lock`](crate::Redlock::with_lock) calls it for you.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -187,11 +189,12 @@ impl Guard {
         }
     }
 
-    /// Hands the lock off to another process without releasing it, and returns its token. This process stops renewing
-    /// the lock.
+    /// Hands the lock off to another process without releasing it, and returns its token. This
+    /// process stops renewing the lock.
     ///
-    /// Send the token to the other process, which continues with [`adopt`](crate::Redlock::adopt). A token can be
-    /// adopted once. The other process sets its own [`min_hold`](crate::LockRequest::min_hold) if it needs one.
+    /// Send the token to the other process, which continues with [`adopt`](crate::Redlock::adopt).
+    /// A token can be adopted once. The other process sets its own
+    /// [`min_hold`](crate::LockRequest::min_hold) if it needs one.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -13,8 +13,8 @@ use crate::key::IntoKey;
 use crate::lease::LostReason;
 
 /// Several locks that are held together, as [`Redlock::lock_all`](crate::Redlock::lock_all) and
-/// [`LockRequest::write`](crate::LockRequest::write) return them. [`release`](Self::release) them, or drop them
-/// to release them in the background.
+/// [`LockRequest::write`](crate::LockRequest::write) return them. [`release`](Self::release) them,
+/// or drop them to release them in the background.
 ///
 /// A `Guards` dereferences to the [`Guard`] of each lock.
 ///
@@ -37,7 +37,8 @@ impl Guards {
         Self(guards)
     }
 
-    /// Waits until one of the locks is lost, and returns the reason. See [`Lease::lost`](crate::Lease::lost).
+    /// Waits until one of the locks is lost, and returns the reason. See
+    /// [`Lease::lost`](crate::Lease::lost).
     ///
     /// # Cancel safety
     ///
@@ -55,12 +56,13 @@ impl Guards {
         self.0.iter().map(|guard| guard.remaining()).min().unwrap_or(Duration::MAX)
     }
 
-    /// Checks that at least `remaining` is left of each lock. See [`Lease::ensure`](crate::Lease::ensure).
+    /// Checks that at least `remaining` is left of each lock. See
+    /// [`Lease::ensure`](crate::Lease::ensure).
     ///
     /// # Errors
     ///
-    /// [`Lost`](crate::ErrorKind::Lost) if a lock was lost, and [`Expired`](crate::ErrorKind::Expired) if less than
-    /// `remaining` is left of one.
+    /// [`Lost`](crate::ErrorKind::Lost) if a lock was lost, and
+    /// [`Expired`](crate::ErrorKind::Expired) if less than `remaining` is left of one.
     pub fn ensure(&self, remaining: Duration) -> Result<(), LockError> {
         self.0.iter().try_for_each(|guard| guard.ensure(remaining))
     }
@@ -69,8 +71,8 @@ impl Guards {
     /// [`Safety::Plain`](crate::Safety::Plain).
     pub fn fencing_token(&self, key: impl IntoKey) -> Option<FencingToken> {
         let key = key.into_key().ok()?;
-        // The guards are sorted by key. A write lock has several guards for one key, and the first is for the lock that only
-        // writers take.
+        // The guards are sorted by key. A write lock has several guards for one key, and the first
+        // is for the lock that only writers take.
         let first = self.0.get(self.0.partition_point(|guard| *guard.key() < key))?;
         first.fencing_token().filter(|_| *first.key() == key)
     }
@@ -84,8 +86,9 @@ impl Guards {
         join_all(self.0.into_iter().map(Guard::release)).await
     }
 
-    /// Turns the lock of a [writer](crate::LockRequest::write) into a reader's lock, without a gap in which
-    /// another writer could have it. Guards of [`lock_all`](crate::Redlock::lock_all) stay as they are.
+    /// Turns the lock of a [writer](crate::LockRequest::write) into a reader's lock, without a gap
+    /// in which another writer could have it. Guards of [`lock_all`](crate::Redlock::lock_all) stay
+    /// as they are.
     ///
     /// There is no way back, because two readers that became writers would wait for each other.
     ///
@@ -101,7 +104,8 @@ impl Guards {
     /// # Ok(()) }
     /// ```
     pub fn downgrade(mut self) -> Self {
-        // A write lock has several guards for one key. Keep only the last, which holds the slot of one reader.
+        // A write lock has several guards for one key. Keep only the last, which holds the slot of
+        // one reader.
         let keys: Vec<_> = self.0.iter().map(|guard| guard.key().clone()).collect();
         let mut is_last = keys.iter().enumerate().map(|(at, key)| keys.get(at + 1) != Some(key));
         self.0.retain(|_| is_last.next() == Some(true));

@@ -32,8 +32,8 @@ impl Key {
     /// The longest key, in bytes, without the configured prefix.
     pub const MAX_LEN: usize = 512;
 
-    /// `{redlock}`, which no key may contain. The names that the library itself uses on the servers contain
-    /// it, so no lock can collide with them.
+    /// `{redlock}`, which no key may contain. The names that the library itself uses on the servers
+    /// contain it, so no lock can collide with them.
     pub const RESERVED: &str = "{redlock}";
 
     /// The longest input that [`hashed`](Self::hashed) leaves unchanged, in bytes.
@@ -63,10 +63,10 @@ impl Key {
 
     /// Creates a key of any input, such as an unchecked header of a request.
     ///
-    /// Input of 1 to 128 visible ASCII characters is used unchanged. Everything else becomes `sha256:` and
-    /// the SHA-256 of the input in hexadecimal. Input that contains [`RESERVED`](Self::RESERVED) is hashed
-    /// too. So is input that begins with `sha256:`, because otherwise a client could lock the key of
-    /// another input by sending its hash.
+    /// Input of 1 to 128 visible ASCII characters is used unchanged. Everything else becomes
+    /// `sha256:` and the SHA-256 of the input in hexadecimal. Input that contains
+    /// [`RESERVED`](Self::RESERVED) is hashed too. So is input that begins with `sha256:`, because
+    /// otherwise a client could lock the key of another input by sending its hash.
     ///
     /// ```
     /// use redlock_core::Key;
@@ -106,8 +106,8 @@ impl Key {
         self.hash
     }
 
-    /// The name under which the library itself stores data on a server. No lock can have it, whatever its
-    /// prefix is.
+    /// The name under which the library itself stores data on a server. No lock can have it,
+    /// whatever its prefix is.
     pub(crate) fn internal(prefix: &[u8], name: &str) -> Self {
         Self::unchecked([prefix, Self::RESERVED.as_bytes(), b":", name.as_bytes()].concat())
     }
@@ -169,8 +169,8 @@ fn is_reserved(bytes: &[u8]) -> bool {
     bytes.windows(reserved.len()).any(|window| window == reserved)
 }
 
-/// Whether `prefix` followed by some valid key could contain [`Key::RESERVED`]: the prefix contains that string, or ends
-/// with its first characters.
+/// Whether `prefix` followed by some valid key could contain [`Key::RESERVED`]: the prefix contains
+/// that string, or ends with its first characters.
 pub(crate) fn may_become_reserved(prefix: &[u8]) -> bool {
     let reserved = Key::RESERVED.as_bytes();
     is_reserved(prefix) || (1..reserved.len()).any(|len| prefix.ends_with(&reserved[..len]))

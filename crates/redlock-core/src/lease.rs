@@ -13,8 +13,8 @@ use crate::token::Token;
 
 /// A view of a held lock: how long it is valid, and whether it was lost.
 ///
-/// It is cheap to clone. The [`Guard`](crate::Guard) owns the lock, so dropping a lease releases nothing.
-/// After the guard is released, [`remaining`](Self::remaining) is zero.
+/// It is cheap to clone. The [`Guard`](crate::Guard) owns the lock, so dropping a lease releases
+/// nothing. After the guard is released, [`remaining`](Self::remaining) is zero.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -39,8 +39,9 @@ impl Lease {
         &self.0.key
     }
 
-    /// Returns the slot of this holder, from 0, if the lock is one of several [permits](crate::LockRequest::permits)
-    /// or of several [readers](crate::LockRequest::read). No two holders have the same slot.
+    /// Returns the slot of this holder, from 0, if the lock is one of several
+    /// [permits](crate::LockRequest::permits) or of several [readers](crate::LockRequest::read). No
+    /// two holders have the same slot.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -64,23 +65,24 @@ impl Lease {
 
     /// Returns the time for which the lock is still valid. Zero once it is lost or released.
     ///
-    /// The lease ends one TTL after this process sent the last acquisition or extension that a majority has confirmed, minus
-    /// the allowed clock drift.
+    /// The lease ends one TTL after this process sent the last acquisition or extension that a
+    /// majority has confirmed, minus the allowed clock drift.
     /// [`SystemClock`](crate::SystemClock) describes what happens while the machine is suspended.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
     }
 
-    /// Returns the end of the validity as an instant. It moves when the lease is extended, and ignores a
-    /// suspension of the machine. Prefer [`remaining`](Self::remaining).
+    /// Returns the end of the validity as an instant. It moves when the lease is extended, and
+    /// ignores a suspension of the machine. Prefer [`remaining`](Self::remaining).
     #[must_use]
     pub fn valid_until(&self) -> Instant {
         let now = Instant::now();
         now.checked_add(self.remaining()).unwrap_or(now)
     }
 
-    /// Returns whether the lock was lost before it was released. [`state`](Self::state) has the reason.
+    /// Returns whether the lock was lost before it was released. [`state`](Self::state) has the
+    /// reason.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         matches!(self.state(), LeaseState::Lost(_))
@@ -88,8 +90,8 @@ impl Lease {
 
     /// Waits until the lock is lost, and returns the reason.
     ///
-    /// It returns at the end of the validity at the latest, whether or not a server answers. It never
-    /// returns if the lock is released first.
+    /// It returns at the end of the validity at the latest, whether or not a server answers. It
+    /// never returns if the lock is released first.
     ///
     /// ```
     /// # async fn step() {}
@@ -142,11 +144,12 @@ impl Lease {
         self.0.wait_for(|state| (state != seen).then_some(state)).await
     }
 
-    /// Checks that at least `remaining` is left. Call it right before work that can't be undone. It sends no
-    /// command.
+    /// Checks that at least `remaining` is left. Call it right before work that can't be undone. It
+    /// sends no command.
     ///
-    /// If this process or the network stalls after the check, a write can still arrive after the end of the lease.
-    /// The database therefore has to check the [fencing token](Self::fencing_token).
+    /// If this process or the network stalls after the check, a write can still arrive after the
+    /// end of the lease. The database therefore has to check the
+    /// [fencing token](Self::fencing_token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -176,16 +179,16 @@ impl Lease {
         }
     }
 
-    /// Returns the [`FencingToken`] of this lock, which is larger than the tokens of all earlier locks of the key.
-    /// For a permit or a reader, only tokens of the same slot can be compared. `None` in
-    /// [`Safety::Plain`](crate::Safety::Plain).
+    /// Returns the [`FencingToken`] of this lock, which is larger than the tokens of all earlier
+    /// locks of the key. For a permit or a reader, only tokens of the same slot can be compared.
+    /// `None` in [`Safety::Plain`](crate::Safety::Plain).
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.0.fence.map(|fence| fence.token)
     }
 
-    /// Returns what guarantees that the fencing token is larger than earlier tokens: the counters of a majority, or
-    /// the clocks. `None` in [`Safety::Plain`](crate::Safety::Plain).
+    /// Returns what guarantees that the fencing token is larger than earlier tokens: the counters
+    /// of a majority, or the clocks. `None` in [`Safety::Plain`](crate::Safety::Plain).
     #[must_use]
     pub fn fence_basis(&self) -> Option<FenceBasis> {
         self.0.fence.map(|fence| fence.basis)

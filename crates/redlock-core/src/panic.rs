@@ -1,7 +1,7 @@
 //! Panics in background tasks, converted to errors with their message.
 //!
-//! Without this, a panic would end the task silently. Its callers would wait for their deadline and report
-//! a timeout.
+//! Without this, a panic would end the task silently. Its callers would wait for their deadline and
+//! report a timeout.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,8 +24,8 @@ pub(crate) fn caught_now<T>(name: &str, work: impl FnOnce() -> T) -> Result<T, A
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| describe(name, &*panic))
 }
 
-/// Runs the work of a task, and starts it again after a panic, such as one in the clock or the log of the
-/// application.
+/// Runs the work of a task, and starts it again after a panic, such as one in the clock or the log
+/// of the application.
 pub(crate) async fn restarted<F: Future>(name: &str, work: impl Fn() -> F) {
     while caught(name, work()).await.is_err() {
         sleep(PAUSE_AFTER_PANIC).await;

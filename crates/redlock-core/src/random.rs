@@ -13,11 +13,11 @@ const LEN: usize = 16;
 /// The number of tokens for which bytes are drawn in advance.
 const TOKENS_PER_DRAW: usize = 8;
 
-/// How long random bytes that were drawn in advance may be used. Drawing in advance saves a system call per token, about a
-/// microsecond.
+/// How long random bytes that were drawn in advance may be used. Drawing in advance saves a system
+/// call per token, about a microsecond.
 ///
-/// The time is short, because a restored snapshot of the machine would use the same bytes again. A snapshot also repeats the
-/// tokens of all locks that are held or requested at that moment.
+/// The time is short, because a restored snapshot of the machine would use the same bytes again. A
+/// snapshot also repeats the tokens of all locks that are held or requested at that moment.
 const DRAW_LIFETIME: Duration = Duration::from_millis(1);
 
 /// Returns random bytes that no other token has.
@@ -38,8 +38,8 @@ fn draw<const N: usize>() -> Result<[u8; N], Error> {
 struct Drawn {
     unused: SmallVec<[[u8; LEN]; TOKENS_PER_DRAW]>,
     at: Option<Instant>,
-    /// Detects a fork, after which the child must not reuse the bytes of its parent. `None` if the system can't report
-    /// forks, and no bytes are drawn in advance then.
+    /// Detects a fork, after which the child must not reuse the bytes of its parent. `None` if the
+    /// system can't report forks, and no bytes are drawn in advance then.
     fork_guard: Option<ForkGuard>,
 }
 

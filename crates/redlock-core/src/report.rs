@@ -1,4 +1,5 @@
-//! Reports about servers: their answers to a command, the holder of a key, and the health of a group.
+//! Reports about servers: their answers to a command, the holder of a key, and the health of a
+//! group.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ impl ServerReport {
         Self { server: server.into(), answer, cause }
     }
 
-    /// Returns the kind of the reason in [`ServerAnswer::Refused`] or [`ServerAnswer::Failed`], and `None` for other answers.
+    /// Returns the kind of the reason in [`ServerAnswer::Refused`] or [`ServerAnswer::Failed`], and
+    /// `None` for other answers.
     #[must_use]
     pub const fn cause(&self) -> Option<CauseKind> {
         self.cause
@@ -51,8 +53,8 @@ pub struct Inspection {
     pub held: bool,
     /// The label of the holder, if it uses this library.
     pub holder: Option<Arc<str>>,
-    /// The time until a majority is free, if the key is neither extended nor released. `None` if that is
-    /// unknown or never: another program may set a key that does not expire.
+    /// The time until a majority is free, if the key is neither extended nor released. `None` if
+    /// that is unknown or never: another program may set a key that does not expire.
     pub free_in: Option<Duration>,
     /// The answer of each server of the group.
     pub servers: Vec<ServerReport>,

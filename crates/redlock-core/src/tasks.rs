@@ -1,7 +1,8 @@
 //! The runtime for the tasks of a lock service: its connections, renewals and timers.
 //!
-//! A service on one server usually has one extra thread, the standby. The tasks run on the runtime that first needs them, or on
-//! the thread `redlock` with `own_thread`. *Closing* is `close`, `shutdown`, or the drop of the last `Redlock` and guard.
+//! A service on one server usually has one extra thread, the standby. The tasks run on the runtime
+//! that first needs them, or on the thread `redlock` with `own_thread`. *Closing* is `close`,
+//! `shutdown`, or the drop of the last `Redlock` and guard.
 //!
 //! | thread or task | job | started by | ended by |
 //! |---|---|---|---|
@@ -30,8 +31,8 @@ use forkguard::Guard as ForkGuard;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Where the tasks of a lock service run: on the runtime of the caller that needs them, or on a thread of their
-/// own.
+/// Where the tasks of a lock service run: on the runtime of the caller that needs them, or on a
+/// thread of their own.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskRuntime {
     pub(crate) own: Option<Arc<OwnThread>>,
@@ -49,7 +50,8 @@ pub(crate) struct OwnThread {
 }
 
 impl TaskRuntime {
-    /// Starts a thread for the tasks. If the system refuses one, the tasks run on the runtimes of the callers.
+    /// Starts a thread for the tasks. If the system refuses one, the tasks run on the runtimes of
+    /// the callers.
     pub(crate) fn on_own_thread() -> Self {
         let own = OwnThread::start().inspect_err(|error| {
             reporter::error!(%error, "can't start the thread of the lock service; its tasks run on the caller's \
@@ -60,8 +62,9 @@ impl TaskRuntime {
         tasks
     }
 
-    /// Whether this process was forked from the one that runs the tasks. The child then lacks their threads, and must not
-    /// use their connections. Comparing process ids would work too, but would cost a system call for each lock.
+    /// Whether this process was forked from the one that runs the tasks. The child then lacks their
+    /// threads, and must not use their connections. Comparing process ids would work too, but would
+    /// cost a system call for each lock.
     pub(crate) fn is_forked(&self) -> bool {
         let fork_guard = self.fork_guard.get().and_then(Option::as_ref);
         fork_guard.is_some_and(|fork_guard| fork_guard.clone().detected_fork())
@@ -109,8 +112,8 @@ pub(crate) fn run_on_thread<F: Future>(
 ) -> io::Result<()> {
     let run = move || {
         reporter::detach_this_thread();
-        // Build the runtime on the new thread. Otherwise a failed `spawn` would drop it on the caller's thread, and dropping
-        // a runtime in async code panics.
+        // Build the runtime on the new thread. Otherwise a failed `spawn` would drop it on the
+        // caller's thread, and dropping a runtime in async code panics.
         let runtime = match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime,
             Err(error) => {

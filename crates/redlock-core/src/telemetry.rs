@@ -1,10 +1,10 @@
 //! The events and metrics of locks.
 //!
-//! Events identify a lock by its number in this process, and never contain its key or the random part of its token. The
-//! name of a lock is empty if no name was set.
+//! Events identify a lock by its number in this process, and never contain its key or the random
+//! part of its token. The name of a lock is empty if no name was set.
 //!
-//! Only the caller acquires and releases a lock. Everything else may happen on a thread of the library, and goes through the
-//! [`reporter`].
+//! Only the caller acquires and releases a lock. Everything else may happen on a thread of the
+//! library, and goes through the [`reporter`].
 
 #[cfg(feature = "metrics")]
 mod metric;
@@ -43,8 +43,9 @@ static RELEASES: Metric = Metric::new("redlock_release_total", "outcome");
 static LOSSES: Metric = Metric::new("redlock_lost_total", "reason");
 
 pin_project! {
-    /// Wraps the future of an acquisition, and reports its outcome to logs and metrics. It is written by hand, because an
-    /// `async` block would reserve memory for the large inner future twice.
+    /// Wraps the future of an acquisition, and reports its outcome to logs and metrics. It is
+    /// written by hand, because an `async` block would reserve memory for the large inner future
+    /// twice.
     pub(crate) struct Watched<F, L> {
         #[pin]
         acquire: Instrumented<F>,
@@ -157,8 +158,8 @@ impl AcquireTelemetry {
     }
 }
 
-/// The events and metrics of one held lock, from its acquisition until it is released, handed off or lost.
-/// The `lock` argument of its methods is the lock's number in this process.
+/// The events and metrics of one held lock, from its acquisition until it is released, handed off
+/// or lost. The `lock` argument of its methods is the lock's number in this process.
 #[derive(Debug)]
 pub(crate) struct HoldTelemetry {
     pub(crate) name: &'static str,
@@ -241,8 +242,8 @@ impl Drop for HoldTelemetry {
     }
 }
 
-/// A release by the owner of a guard. It counts as `background` unless [`answered`](Self::answered) is
-/// called.
+/// A release by the owner of a guard. It counts as `background` unless [`answered`](Self::answered)
+/// is called.
 pub(crate) struct Release {
     name: &'static str,
     outcome: &'static str,
@@ -284,8 +285,8 @@ pub(crate) fn shown(name: &'static str) -> Option<&'static str> {
     (!name.is_empty()).then_some(name)
 }
 
-/// Returns the milliseconds since `since`. Events that are off don't evaluate their fields, so they don't
-/// read the clock.
+/// Returns the milliseconds since `since`. Events that are off don't evaluate their fields, so they
+/// don't read the clock.
 fn millis(since: Instant) -> u64 {
     clock::millis(since.elapsed())
 }

@@ -11,16 +11,17 @@ use crate::random::token_bytes;
 /// The longest label, in bytes.
 pub(crate) const MAX_LABEL_LEN: usize = 64;
 
-/// How a token names the slot of a shared lock. Each pair has a marker in the token, and the prefix of the slot's name: a
-/// token for `KEY#3` ends in `ff0003`, and one for the reader slot `KEY#r3` in `ff1003`.
+/// How a token names the slot of a shared lock. Each pair has a marker in the token, and the prefix
+/// of the slot's name: a token for `KEY#3` ends in `ff0003`, and one for the reader slot `KEY#r3`
+/// in `ff1003`.
 const SLOT_MARKS: [(&str, &str); 2] = [("ff0", ""), ("ff1", "r")];
 
 /// The token of a lock, which is the value of its key on the servers. It is cheap to clone.
 ///
-/// A token is the label of the holder, a colon, and 128 random bits in hexadecimal, new for every attempt.
-/// For a permit or a reader, 24 of these bits name its slot instead.
-/// Any process that has the token can extend and release the lock. A lock is handed off to another process
-/// in this way, and `Debug` hides the random half for the same reason.
+/// A token is the label of the holder, a colon, and 128 random bits in hexadecimal, new for every
+/// attempt. For a permit or a reader, 24 of these bits name its slot instead.
+/// Any process that has the token can extend and release the lock. A lock is handed off to another
+/// process in this way, and `Debug` hides the random half for the same reason.
 ///
 /// ```
 /// use redlock_core::locks::Token;
@@ -47,8 +48,9 @@ impl Token {
         Ok(Self(str::from_utf8(&text[..len]).unwrap_or_default().into()))
     }
 
-    /// If `key` is a slot of a shared lock, such as `KEY#3` or `KEY#r3`, encodes the slot in the token's last six digits, so
-    /// that `unlock` and `adopt` can find it. The token keeps the form `label:<32 hex digits>`, which all versions read.
+    /// If `key` is a slot of a shared lock, such as `KEY#3` or `KEY#r3`, encodes the slot in the
+    /// token's last six digits, so that `unlock` and `adopt` can find it. The token keeps the form
+    /// `label:<32 hex digits>`, which all versions read.
     pub(crate) fn naming_slot_of(self, key: &[u8]) -> Self {
         let is_digit = |byte: &&u8| byte.is_ascii_digit();
         let (rest, number) =
@@ -61,7 +63,8 @@ impl Token {
         Self(format!("{kept}{mark}{:0>3}", String::from_utf8_lossy(number)).into())
     }
 
-    /// The slot that the token names, such as `3` or `r3`. Only a hint, because a random token can end like this too.
+    /// The slot that the token names, such as `3` or `r3`. Only a hint, because a random token can
+    /// end like this too.
     pub(crate) fn slot(&self) -> Option<String> {
         let (rest, number) = self.0.split_at_checked(self.0.len().checked_sub(3)?)?;
         let (_, name) = SLOT_MARKS.iter().find(|(mark, _)| rest.ends_with(mark))?;
@@ -86,8 +89,8 @@ impl Token {
     }
 }
 
-/// The label in the value of a key, if this library set it. Any other value may be a secret of another
-/// program and must not be shown.
+/// The label in the value of a key, if this library set it. Any other value may be a secret of
+/// another program and must not be shown.
 pub(crate) fn label_of(raw: &[u8]) -> Option<&str> {
     let (label, random) = std::str::from_utf8(raw).ok()?.rsplit_once(':')?;
     let is_random = random.len() == 32
@@ -101,8 +104,8 @@ pub(crate) fn is_label(label: &str) -> bool {
         && label.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
 }
 
-/// Parses a token that another process handed off. Tokens of other libraries are accepted if they have 1 to
-/// 128 visible ASCII characters.
+/// Parses a token that another process handed off. Tokens of other libraries are accepted if they
+/// have 1 to 128 visible ASCII characters.
 impl FromStr for Token {
     type Err = InvalidToken;
 
@@ -131,7 +134,8 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The error for a string that is not a token. It does not show the string, which may be most of a token.
+/// The error for a string that is not a token. It does not show the string, which may be most of a
+/// token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidToken {
     len: usize,

@@ -32,8 +32,9 @@ enum Delivery {
 
 /// Makes one call to a fake of another system, and lets it fail in each way.
 ///
-/// `effect` is what that system does when the call arrives. `name` appears in the story of a failure. Outside of a scenario
-/// and in [`block_on`](crate::block_on), the call is simply done, so your setup and your other tests can use the same code.
+/// `effect` is what that system does when the call arrives. `name` appears in the story of a
+/// failure. Outside of a scenario and in [`block_on`](crate::block_on), the call is simply done, so
+/// your setup and your other tests can use the same code.
 ///
 /// ```
 /// use std::sync::{Arc, Mutex};
@@ -97,13 +98,14 @@ pub async fn call<T>(
 
 /// Makes one call to a real system, such as your database, and lets it fail in each way.
 ///
-/// The future runs on a second runtime in real time, while virtual time stands still. Its output appears in the story of a
-/// failure. Open its connections with [`block_on`](crate::block_on), so that they belong to that runtime. Outside of a scenario
-/// and in `block_on`, the future is simply awaited.
+/// The future runs on a second runtime in real time, while virtual time stands still. Its output
+/// appears in the story of a failure. Open its connections with [`block_on`](crate::block_on), so
+/// that they belong to that runtime. Outside of a scenario and in `block_on`, the future is simply
+/// awaited.
 ///
-/// **One call is one statement or one whole transaction.** Calls run one after the other, so a call would wait for ever for
-/// a transaction that another call has left open. And nothing is interrupted inside of a call, so two statements without
-/// a transaction would look atomic.
+/// **One call is one statement or one whole transaction.** Calls run one after the other, so a call
+/// would wait for ever for a transaction that another call has left open. And nothing is
+/// interrupted inside of a call, so two statements without a transaction would look atomic.
 ///
 /// ```
 /// # #[derive(Clone)] struct Database;
@@ -123,7 +125,8 @@ pub async fn call<T>(
 ///
 /// # Panics
 ///
-/// Like [`call`]. If the future panics or exceeds [`call_timeout`](crate::Service::call_timeout), the test fails with `name`.
+/// Like [`call`]. If the future panics or exceeds [`call_timeout`](crate::Service::call_timeout),
+/// the test fails with `name`.
 ///
 /// # Cancel safety
 ///
@@ -145,7 +148,8 @@ pub async fn call_async<T: Debug + Send + 'static>(
     .await
 }
 
-/// The error of a call, like a timeout. The call may be done, or may still arrive. As a response, it is a 502.
+/// The error of a call, like a timeout. The call may be done, or may still arrive. As a response,
+/// it is a 502.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NoAnswer;

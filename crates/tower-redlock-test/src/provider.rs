@@ -28,7 +28,8 @@ pub enum Decision {
     Paid,
     /// The card is not charged, and this is final.
     Declined,
-    /// The charge exists, and will be paid or declined later. Only [`pending_charges`](crate::pending_charges) has this answer.
+    /// The charge exists, and will be paid or declined later. Only
+    /// [`pending_charges`](crate::pending_charges) has this answer.
     Pending,
 }
 
@@ -43,8 +44,8 @@ struct Charge {
 
 /// Charges a card at the fake provider. Only a card whose name begins with `good` pays.
 ///
-/// The provider remembers the idempotency `key` for 24 hours, and repeats its answer during that time. [`find`] searches for
-/// the `reference`. The [front page](crate) has an example.
+/// The provider remembers the idempotency `key` for 24 hours, and repeats its answer during that
+/// time. [`find`] searches for the `reference`. The [front page](crate) has an example.
 ///
 /// # Errors
 ///
@@ -77,7 +78,8 @@ pub async fn charge(key: &str, reference: &str, card: &str) -> Result<Decision, 
     .await
 }
 
-/// Searches the fake provider for the latest charge with this reference. The search shows a charge only after an hour.
+/// Searches the fake provider for the latest charge with this reference. The search shows a charge
+/// only after an hour.
 ///
 /// # Errors
 ///
@@ -110,8 +112,8 @@ pub async fn find(reference: &str) -> Result<Option<Decision>, NoAnswer> {
     .await
 }
 
-/// Returns the card of the current request, or in the job that of the latest request. Pass it to [`charge`] if your requests
-/// name no card.
+/// Returns the card of the current request, or in the job that of the latest request. Pass it to
+/// [`charge`] if your requests name no card.
 ///
 /// # Panics
 ///

@@ -1,4 +1,5 @@
-//! The second runtime, for real databases. The thread of a run blocks while it waits, so virtual time stands still.
+//! The second runtime, for real databases. The thread of a run blocks while it waits, so virtual
+//! time stands still.
 
 use std::panic::{AssertUnwindSafe, Location, resume_unwind};
 use std::sync::{LazyLock, mpsc};
@@ -24,10 +25,11 @@ fn limit() -> Duration {
     run::try_with(|run| run.call_timeout).flatten().unwrap_or(DEFAULT_TIMEOUT)
 }
 
-/// Runs a future in real time and without faults, on the runtime of [`call_async`](crate::call_async).
+/// Runs a future in real time and without faults, on the runtime of
+/// [`call_async`](crate::call_async).
 ///
-/// Use it to connect to a real database, to reset it before each run, and to count its payments. It works both inside
-/// and outside of a scenario.
+/// Use it to connect to a real database, to reset it before each run, and to count its payments. It
+/// works both inside and outside of a scenario.
 ///
 /// ```
 /// let orders = tokio::sync::Mutex::new(vec![7]);
@@ -61,7 +63,8 @@ pub(crate) fn complete<T: Send + 'static>(
         .spawn(async move { _ = sender.send(AssertUnwindSafe(future).catch_unwind().await) });
     match receiver.recv_timeout(limit) {
         Ok(Ok(output)) => output,
-        // `cargo test` shows the output of a shared thread under the test that has started it, so repeat the message.
+        // `cargo test` shows the output of a shared thread under the test that has started it, so
+        // repeat the message.
         Ok(Err(panic)) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref().copied()).unwrap_or_default();

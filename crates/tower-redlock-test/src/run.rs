@@ -1,4 +1,5 @@
-//! The state of the current run: its choices, who acts, and its story. All tasks of a run are on one thread.
+//! The state of the current run: its choices, who acts, and its story. All tasks of a run are on
+//! one thread.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -124,8 +125,8 @@ pub(crate) enum Actor {
 }
 
 impl Actor {
-    /// The layer runs each request in a new task, so a task that is seen for the first time works for the latest actor.
-    /// [`SentBy`] corrects that guess. Only the job runs outside of a task.
+    /// The layer runs each request in a new task, so a task that is seen for the first time works
+    /// for the latest actor. [`SentBy`] corrects that guess. Only the job runs outside of a task.
     pub(crate) fn current() -> Self {
         with(|run| match task::try_id() {
             Some(task) => *run.tasks.entry(task).or_insert(run.latest_actor),

@@ -19,9 +19,9 @@ use crate::shop::{Shop, pause};
 ///
 /// # Panics
 ///
-/// With the story of the first run in which the buyer is charged twice, gets a wrong answer or none, or the books differ from
-/// the charges. Also if no run has charged a card, and inside of a runtime, because a scenario
-/// starts its own: call it from a plain `#[test]`.
+/// With the story of the first run in which the buyer is charged twice, gets a wrong answer or
+/// none, or the books differ from the charges. Also if no run has charged a card, and inside of a
+/// runtime, because a scenario starts its own: call it from a plain `#[test]`.
 #[track_caller]
 pub fn retries<S: Service>(service: impl Fn() -> S) {
     each_run(async || {
@@ -37,8 +37,8 @@ pub fn retries<S: Service>(service: impl Fn() -> S) {
 
 /// A buyer clicks twice to pay one order, with two keys and two cards. Tries one fault.
 ///
-/// The second click comes after the first, or during one of its first five calls. A late call of one click can arrive between
-/// two calls of the other.
+/// The second click comes after the first, or during one of its first five calls. A late call of
+/// one click can arrive between two calls of the other.
 ///
 /// # Panics
 ///
@@ -72,11 +72,12 @@ pub fn second_clicks<S: Service>(service: impl Fn() -> S) {
     });
 }
 
-/// A buyer clicks once to pay an order and leaves, so your [job](Service::job) has to finish the payment. Tries one fault in
-/// the click, and one more in the job.
+/// A buyer clicks once to pay an order and leaves, so your [job](Service::job) has to finish the
+/// payment. Tries one fault in the click, and one more in the job.
 ///
-/// The job runs after a second or after two days, alone or beside a second click with a new key and another card. Two days
-/// later it runs without faults. Then the [books](Service::booked_payments) have to equal the charges.
+/// The job runs after a second or after two days, alone or beside a second click with a new key and
+/// another card. Two days later it runs without faults. Then the [books](Service::booked_payments)
+/// have to equal the charges.
 ///
 /// # Panics
 ///
@@ -123,13 +124,16 @@ pub fn abandoned_payments<S: Service>(service: impl Fn() -> S) {
     });
 }
 
-/// A charge is [pending](crate::Decision::Pending) for days, like a direct debit, and is then paid or declined. Tries one fault.
+/// A charge is [pending](crate::Decision::Pending) for days, like a direct debit, and is then paid
+/// or declined. Tries one fault.
 ///
-/// Meanwhile the buyer retries with the same key, and your [job](Service::job) runs if you have one. A 202 or a 5xx promises
-/// nothing, and any other answer has to turn out true. The run is judged after the decision, a retry and the job.
+/// Meanwhile the buyer retries with the same key, and your [job](Service::job) runs if you have
+/// one. A 202 or a 5xx promises nothing, and any other answer has to turn out true. The run is
+/// judged after the decision, a retry and the job.
 ///
-/// A service with [books](Service::booked_payments) may keep answering 202, because the buyer can look the outcome up. If it
-/// also has a job, the books have to be right even if the buyer stops retrying.
+/// A service with [books](Service::booked_payments) may keep answering 202, because the buyer can
+/// look the outcome up. If it also has a job, the books have to be right even if the buyer stops
+/// retrying.
 ///
 /// # Panics
 ///

@@ -20,7 +20,8 @@ const KEPT_LINES: usize = 75;
 const REAL_IO_HINT: &str = "\nIf the service uses SQL or other real I/O, check that all of it is in \
     `call_async`. Elsewhere, virtual time does not wait for it, so even a correct service fails.";
 
-/// Runs `scenario` once for each combination of its choices, the simplest first. Panics at the first problem.
+/// Runs `scenario` once for each combination of its choices, the simplest first. Panics at the
+/// first problem.
 #[track_caller]
 pub(crate) fn each_run(scenario: impl AsyncFn() -> Result<(), Problem>) {
     assert!(
@@ -75,7 +76,8 @@ pub(crate) fn each_run(scenario: impl AsyncFn() -> Result<(), Problem>) {
             show(&line);
         }
 
-        // Beyond its plan, this run took each first option. Plan a run for each of the other options.
+        // Beyond its plan, this run took each first option. Plan a run for each of the other
+        // options.
         for (step, &options) in run.choices.iter().enumerate().skip(run.plan.len()) {
             for option in 1..options {
                 let mut plan = run.plan.clone();

@@ -8,29 +8,33 @@ use tower_redlock::idempotency::MemoryRecords;
 
 use crate::{real_time, run};
 
-/// Your service. It has to answer with a 2xx if the buyer has paid, and with a 402 if the card was declined. The buyer
-/// retries after a crash, a 423 or a 5xx. A service with [books](Self::booked_payments) may also
-/// answer with a 202, which leaves the outcome open.
+/// Your service. It has to answer with a 2xx if the buyer has paid, and with a 402 if the card was
+/// declined. The buyer retries after a crash, a 423 or a 5xx. A service with
+/// [books](Self::booked_payments) may also answer with a 202, which leaves the outcome open.
 ///
-/// A scenario takes a function that returns the service, and calls it before each run. That function has to create new
-/// fakes or reset the database, so that all runs begin alike. The [front page](crate) has an example.
+/// A scenario takes a function that returns the service, and calls it before each run. That
+/// function has to create new fakes or reset the database, so that all runs begin alike. The
+/// [front page](crate) has an example.
 pub trait Service {
-    /// Builds the router. Each request gets a new one, as after a restart, so keep your database in `self`.
+    /// Builds the router. Each request gets a new one, as after a restart, so keep your database in
+    /// `self`.
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router;
 
-    /// Returns the request of a signed-in buyer who pays with this card. The test adds the `Idempotency-Key`.
+    /// Returns the request of a signed-in buyer who pays with this card. The test adds the
+    /// `Idempotency-Key`.
     fn request(&self, card: &str) -> Request<String>;
 
-    /// Returns the number of payments that your database has as paid. It has to equal the number of charges. Ask a real
-    /// database through [`block_on`](crate::block_on).
+    /// Returns the number of payments that your database has as paid. It has to equal the number of
+    /// charges. Ask a real database through [`block_on`](crate::block_on).
     ///
     /// Default: `None`, for a service without books.
     fn booked_payments(&self) -> Option<usize> {
         None
     }
 
-    /// Makes one pass of the job that finishes open payments, without its loop. You can write it as an `async fn`.
-    /// It must not make its calls in spawned tasks, because a crash would not end them.
+    /// Makes one pass of the job that finishes open payments, without its loop. You can write it as
+    /// an `async fn`. It must not make its calls in spawned tasks, because a crash would not end
+    /// them.
     ///
     /// During the pass, the unfinished requests in `records` show their age in virtual time, so you
     /// can [test a recovery task](tower_redlock::guide::testing#your-recovery-task).
@@ -56,17 +60,17 @@ pub trait Service {
         }
     }
 
-    /// Returns how many faults a scenario combines. Each further fault takes about twenty times as many runs.
-    /// [`abandoned_payments`](crate::abandoned_payments) adds one for the job.
+    /// Returns how many faults a scenario combines. Each further fault takes about twenty times as
+    /// many runs. [`abandoned_payments`](crate::abandoned_payments) adds one for the job.
     ///
-    /// Default: `None`, which means the environment variable `FAULTS` if it is set, and otherwise the number that the
-    /// scenario names.
+    /// Default: `None`, which means the environment variable `FAULTS` if it is set, and otherwise
+    /// the number that the scenario names.
     fn max_faults(&self) -> Option<usize> {
         None
     }
 
-    /// Returns the real time after which a future in [`call_async`](crate::call_async) or [`block_on`](crate::block_on)
-    /// fails the test.
+    /// Returns the real time after which a future in [`call_async`](crate::call_async) or
+    /// [`block_on`](crate::block_on) fails the test.
     ///
     /// Default: 30 seconds, which is also the limit until the service is created.
     fn call_timeout(&self) -> Duration {

@@ -178,7 +178,8 @@ impl<S: Service> Shop<S> {
     }
 }
 
-/// Waits so briefly that the provider's search still lags, or so long that the provider has forgotten its keys.
+/// Waits so briefly that the provider's search still lags, or so long that the provider has
+/// forgotten its keys.
 pub(crate) async fn pause(click: Click, event: &str) {
     let (time, words) = choose(&[(Duration::from_secs(1), "1 second"), (TWO_DAYS, "2 days")]);
     click.note(format!("{event} for {words}."));

@@ -1,5 +1,5 @@
-//! Counts how often a handler runs when many duplicates of a request arrive at once, with this crate and with
-//! axum-idempotent.
+//! Counts how often a handler runs when many duplicates of a request arrive at once, with this
+//! crate and with axum-idempotent.
 //!
 //! `cargo run -p tower-redlock --example duplicates`
 
@@ -36,7 +36,8 @@ fn counting(ran: &Arc<AtomicUsize>) -> axum::routing::MethodRouter {
 }
 
 fn ours(ran: &Arc<AtomicUsize>) -> Router {
-    // All requests of this comparison come from one user. A real service returns the user that it has authenticated.
+    // All requests of this comparison come from one user. A real service returns the user that it
+    // has authenticated.
     let user = |_: &Parts| "alice";
     let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).caller(user);
     Router::new().route("/", counting(ran).layer(once))

@@ -1,7 +1,8 @@
 //! A service whose locks use the Redis pool that it has already.
 //!
-//! `cargo run -p tower-redlock --features bb8-redis --example pool`, with a Redis on this machine. An application needs
-//! `redlock-core`, `tower-redlock` with the feature `bb8-redis`, `bb8-redis` 0.26, and `tracing-subscriber` for the log.
+//! `cargo run -p tower-redlock --features bb8-redis --example pool`, with a Redis on this machine.
+//! An application needs `redlock-core`, `tower-redlock` with the feature `bb8-redis`, `bb8-redis`
+//! 0.26, and `tracing-subscriber` for the log.
 
 use std::time::Duration;
 
@@ -33,14 +34,16 @@ async fn withdraw(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().init(); // the log says why locks fail
-    // The locks of all requests share one connection. Without `TCP_NODELAY`, which `redis` leaves off by default, each
-    // command waits until the previous one is acknowledged, and a lock takes about half as long again.
+    // The locks of all requests share one connection. Without `TCP_NODELAY`, which `redis` leaves
+    // off by default, each command waits until the previous one is acknowledged, and a lock takes
+    // about half as long again.
     let no_delay = TcpSettings::default().set_nodelay(true);
     let address = "redis://localhost".into_connection_info()?.set_tcp_settings(no_delay);
     let redis: Redis = Pool::builder().build(RedisConnectionManager::new(address)?).await?;
-    // With the default settings, `RedlockLayer::new(redis.clone(), account)` is enough. The locks are in the database
-    // of the pool, and the variables `REDLOCK_…` have no effect. The short `max_ttl` is for development, where Redis and
-    // the service start together: a new server grants no locks for that long.
+    // With the default settings, `RedlockLayer::new(redis.clone(), account)` is enough. The locks
+    // are in the database of the pool, and the variables `REDLOCK_…` have no effect. The short
+    // `max_ttl` is for development, where Redis and the service start together: a new server grants
+    // no locks for that long.
     let config =
         Config::servers([redis.clone()]).key_prefix("bank:").max_ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.build()?);

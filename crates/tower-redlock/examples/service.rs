@@ -1,6 +1,7 @@
 //! A service with locked requests, recorded payments and a graceful shutdown.
 //!
-//! Run `cargo run -p tower-redlock --example service`. From another terminal, send two requests that take three seconds:
+//! Run `cargo run -p tower-redlock --example service`. From another terminal, send two requests
+//! that take three seconds:
 //!
 //! ```sh
 //! curl -i -X POST localhost:3000/accounts/7/withdrawals &

@@ -1,4 +1,5 @@
-//! A gRPC service that handles one call per `x-order` at a time. A second call gets the status `ABORTED`.
+//! A gRPC service that handles one call per `x-order` at a time. A second call gets the status
+//! `ABORTED`.
 //!
 //! `cargo run -p tower-redlock --example tonic`
 

@@ -3,7 +3,8 @@
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// The status of a call. It is in the headers if the response has no body, and otherwise in the trailers.
+/// The status of a call. It is in the headers if the response has no body, and otherwise in the
+/// trailers.
 pub(crate) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Returns the content type of a request that was sent by gRPC or gRPC-Web, in any encoding.

@@ -52,22 +52,24 @@
 //! | reject a call from another service that arrives after the caller has lost its lock | `FenceLayer` in [`fencing`] |
 //! | retry your own calls to a service, for example after a 423 or a lost connection | `RetryLayer` in [`client`] |
 //!
-//! The layers work with every [`tower_service::Service`] that uses the types of [`http`], such as axum, tonic and
-//! hyper. Two decisions determine whether a lock protects your data, and each has a guide: [which key to
-//! lock](guide::keys) and [where to place the layer](guide::placement). Other guides cover [testing](guide::testing),
-//! [gRPC](guide::grpc), and [logs and metrics](guide::monitoring).
+//! The layers work with every [`tower_service::Service`] that uses the types of [`http`], such as
+//! axum, tonic and hyper. Two decisions determine whether a lock protects your data, and each has a
+//! guide: [which key to lock](guide::keys) and [where to place the layer](guide::placement). Other
+//! guides cover [testing](guide::testing), [gRPC](guide::grpc), and
+//! [logs and metrics](guide::monitoring).
 //!
-//! A process that was paused may write after its lock has expired. To reject such a write, let your database check the
-//! [fencing token](redlock_core::fencing).
+//! A process that was paused may write after its lock has expired. To reject such a write, let your
+//! database check the [fencing token](redlock_core::fencing).
 //!
-//! Create one [`Redlock`](redlock_core::Redlock), and pass a clone to each layer and to [`serve()`]. Clones share their
-//! locks, connections and shutdown, and so do clones of one [`Config`](redlock_core::Config), which the layers accept
-//! as well. Each call of `Redlock::new` creates a separate instance with its own connections.
+//! Create one [`Redlock`](redlock_core::Redlock), and pass a clone to each layer and to
+//! [`serve()`]. Clones share their locks, connections and shutdown, and so do clones of one
+//! [`Config`](redlock_core::Config), which the layers accept as well. Each call of `Redlock::new`
+//! creates a separate instance with its own connections.
 //!
-//! Run the application with [`serve()`]. When the process is asked to stop, `serve` lets running requests finish and
-//! then closes the `Redlock`. If you use another server, stop it with [`stop_signal`], then await
-//! [`layer.detached().finished()`](layer::Detached::finished) for each layer, and then
-//! [`redlock.shutdown(…)`](redlock_core::Redlock::shutdown).
+//! Run the application with [`serve()`]. When the process is asked to stop, `serve` lets running
+//! requests finish and then closes the `Redlock`. If you use another server, stop it with
+//! [`stop_signal`], then await [`layer.detached().finished()`](layer::Detached::finished) for each
+//! layer, and then [`redlock.shutdown(…)`](redlock_core::Redlock::shutdown).
 //!
 //! # Features
 //!
@@ -84,44 +86,49 @@
 //!
 //! # Error responses
 //!
-//! A layer rejects a request with a problem details object (RFC 9457), whose `type` ends with one of the headings below.
-//! [Problem types](layer#problem-types) lists their statuses, and how to replace these responses with your own.
+//! A layer rejects a request with a problem details object (RFC 9457), whose `type` ends with one
+//! of the headings below. [Problem types](layer#problem-types) lists their statuses, and how to
+//! replace these responses with your own.
 //!
 //! ## locked
-//! Another request or process holds the lock, so this request was not handled and can safely be sent again
-//! ([details](layer::RejectionKind::Locked)).
+//! Another request or process holds the lock, so this request was not handled and can safely be
+//! sent again ([details](layer::RejectionKind::Locked)).
 //!
 //! ## too-many-requests
-//! All permits of the key are in use, so the request was not handled ([details](layer::RejectionKind::TooManyRequests)).
+//! All permits of the key are in use, so the request was not handled
+//! ([details](layer::RejectionKind::TooManyRequests)).
 //!
 //! ## lock-unavailable
-//! Too few lock servers voted for the lock, so the request was not handled ([details](layer::RejectionKind::Unavailable)).
+//! Too few lock servers voted for the lock, so the request was not handled
+//! ([details](layer::RejectionKind::Unavailable)).
 //!
 //! ## lock-quarantined
-//! The lock servers grant no locks until their quarantine ends by itself, so the request was not handled
-//! ([details](layer::RejectionKind::Quarantined)).
+//! The lock servers grant no locks until their quarantine ends by itself, so the request was not
+//! handled ([details](layer::RejectionKind::Quarantined)).
 //!
 //! ## lock-key-occupied
 //! Another program keeps data under the key, so neither the request nor a retry is handled
 //! ([details](layer::RejectionKind::Occupied)).
 //!
 //! ## closing
-//! This instance is shutting down: after a 503 the request was not handled, and after a 500 part of the work may be done
-//! ([details](layer::RejectionKind::Closing)).
+//! This instance is shutting down: after a 503 the request was not handled, and after a 500 part of
+//! the work may be done ([details](layer::RejectionKind::Closing)).
 //!
 //! ## lock-lost
-//! The handler lost its lock or ran out of time: after a 500 part of the work may be done, and after a 503 none
-//! ([details](layer::RejectionKind::Lost)).
+//! The handler lost its lock or ran out of time: after a 500 part of the work may be done, and
+//! after a 503 none ([details](layer::RejectionKind::Lost)).
 //!
 //! ## bad-lock-key
 //! The layer can't derive a key from the request, or the request needs too many keys
 //! ([details](layer::RejectionKind::BadKey)).
 //!
 //! ## missing-lock-layer
-//! A handler needs a lock layer that its router lacks ([details](layer::RejectionKind::MissingLayer)).
+//! A handler needs a lock layer that its router lacks
+//! ([details](layer::RejectionKind::MissingLayer)).
 //!
 //! ## lock-misconfigured
-//! The service asks for a lock that is not allowed ([details](layer::RejectionKind::Misconfigured)).
+//! The service asks for a lock that is not allowed
+//! ([details](layer::RejectionKind::Misconfigured)).
 //!
 //! ## stale-token
 //! The sender's lock has passed to another holder, so the request was not handled
@@ -135,7 +142,8 @@
 //! ([details](layer::RejectionKind::FencesUnavailable)).
 //!
 //! ## bad-idempotency-key
-//! The `Idempotency-Key` is missing or invalid ([details](layer::RejectionKind::BadIdempotencyKey)).
+//! The `Idempotency-Key` is missing or invalid
+//! ([details](layer::RejectionKind::BadIdempotencyKey)).
 //!
 //! ## idempotency-key-reused
 //! An earlier request used the same key with another query or body, so this one was not handled
@@ -154,11 +162,12 @@
 //! ([details](layer::RejectionKind::RecordsUnavailable)).
 //!
 //! ## response-not-stored
-//! The request was handled before, but its response can't be replayed ([details](layer::RejectionKind::ResponseNotStored)).
+//! The request was handled before, but its response can't be replayed
+//! ([details](layer::RejectionKind::ResponseNotStored)).
 //!
 //! ## outcome-unknown
-//! An earlier attempt was interrupted and may have done part of the work, so the request was not handled again
-//! ([details](layer::RejectionKind::OutcomeUnknown)).
+//! An earlier attempt was interrupted and may have done part of the work, so the request was not
+//! handled again ([details](layer::RejectionKind::OutcomeUnknown)).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used))]
@@ -198,9 +207,10 @@ use std::pin::Pin;
 pub mod extract {
     //! How an axum handler holds the lock of its argument, and why it did not get it.
     //!
-    //! A handler that takes [`Locked<R>`](crate::Locked) holds the key of `R` alone. The second type parameter lets requests
-    //! share the key: `Locked<R, Read>` and `Locked<R, Write>` form a readers-writer lock, and `Locked<R, Permits<3>>` admits
-    //! three requests at a time. See [sharing a key](crate::guide::keys#sharing-a-key).
+    //! A handler that takes [`Locked<R>`](crate::Locked) holds the key of `R` alone. The second
+    //! type parameter lets requests share the key: `Locked<R, Read>` and `Locked<R, Write>` form a
+    //! readers-writer lock, and `Locked<R, Permits<3>>` admits three requests at a time. See
+    //! [sharing a key](crate::guide::keys#sharing-a-key).
     //!
     //! If the argument can't be extracted or locked, axum responds with a [`LockedRejection`].
 
@@ -208,7 +218,8 @@ pub mod extract {
 }
 
 pub mod layer {
-    //! The policies of [`RedlockLayer`](crate::RedlockLayer), its service, and the problem types of all layers.
+    //! The policies of [`RedlockLayer`](crate::RedlockLayer), its service, and the problem types of
+    //! all layers.
     //!
     //! | policy | decides |
     //! |---|---|
@@ -220,13 +231,15 @@ pub mod layer {
     //!
     //! # Problem types
     //!
-    //! When a layer rejects a request, the body of the response is a problem details object (RFC 9457) with the content
-    //! type `application/problem+json`. It never contains keys, tokens or the addresses of servers. gRPC requests get a
-    //! [gRPC status](crate::guide::grpc) instead.
+    //! When a layer rejects a request, the body of the response is a problem details object
+    //! (RFC 9457) with the content type `application/problem+json`. It never contains keys, tokens
+    //! or the addresses of servers. gRPC requests get a [gRPC status](crate::guide::grpc) instead.
     //!
-    //! [`RedlockLayer::on_rejection`](crate::RedlockLayer::on_rejection) replaces these responses with your own, for
-    //! example with the [error type of your application](crate::Rejection#errors-of-the-application).
-    //! [`RedlockLayer::problems`](crate::RedlockLayer::problems) changes the first part of the `type`.
+    //! [`RedlockLayer::on_rejection`](crate::RedlockLayer::on_rejection) replaces these responses
+    //! with your own, for example with the
+    //! [error type of your application](crate::Rejection#errors-of-the-application).
+    //! [`RedlockLayer::problems`](crate::RedlockLayer::problems) changes the first part of the
+    //! `type`.
     //!
     //! Most clients see these:
     //!
@@ -275,8 +288,8 @@ pub use self::rejection::Rejection;
 pub use self::serve::{Serve, serve, stop_signal};
 pub use redlock_core;
 
-// Released versions export these names from the crate root, so they stay. The API docs show each item only in its
-// module.
+// Released versions export these names from the crate root, so they stay. The API docs show each
+// item only in its module.
 #[cfg(feature = "axum")]
 #[doc(hidden)]
 pub use self::extract::{Exclusive, LockAccess, LockedRejection, Permits, Read, Write};

@@ -27,8 +27,8 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
 
 /// Returns the path of a request without the query. Equivalent spellings give the same path.
 ///
-/// A client may write `/orders/42` as `/orders/4%32`, and a router decodes both to the id `42`. A key
-/// function that used `parts.uri.path()` would lock two different keys for them.
+/// A client may write `/orders/42` as `/orders/4%32`, and a router decodes both to the id `42`. A
+/// key function that used `parts.uri.path()` would lock two different keys for them.
 ///
 /// ```
 /// use tower_redlock::key;
@@ -45,19 +45,19 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
 /// ```
 ///
 /// - Characters that RFC 3986 allows in a path segment are decoded: letters, digits and
-///   ``-._~!$&'()*+,;=:@``. All other bytes are encoded as `%` and two uppercase digits, whether or not they
-///   are UTF-8.
-/// - `%2F` stays different from `/`, because it does not separate segments. A wildcard route such as
-///   `/{*path}` decodes both to the same parameter, so it needs a key function of its own.
-/// - `.`, `..`, repeated slashes and a trailing slash are kept, because most routes distinguish them. `042`
-///   and `42` are different paths.
-/// - With axum's `nest_service`, `/p` and `/p/` reach the same handler and have two keys. Use a key function
-///   of your own there.
+///   ``-._~!$&'()*+,;=:@``. All other bytes are encoded as `%` and two uppercase digits, whether or
+///   not they are UTF-8.
+/// - `%2F` stays different from `/`, because it does not separate segments. A wildcard route such
+///   as `/{*path}` decodes both to the same parameter, so it needs a key function of its own.
+/// - `.`, `..`, repeated slashes and a trailing slash are kept, because most routes distinguish
+///   them. `042` and `42` are different paths.
+/// - With axum's `nest_service`, `/p` and `/p/` reach the same handler and have two keys. Use a key
+///   function of your own there.
 ///
-/// With the feature `axum`, the path comes from `OriginalUri`, so that nested routers lock the whole path.
-/// The outermost router sets it once. A layer that rewrites the URI inside that router does not change the
-/// key. Rewrite the URI outside of the outermost router instead, or use a key function that reads
-/// `parts.uri.path()`.
+/// With the feature `axum`, the path comes from `OriginalUri`, so that nested routers lock the
+/// whole path. The outermost router sets it once. A layer that rewrites the URI inside that router
+/// does not change the key. Rewrite the URI outside of the outermost router instead, or use a key
+/// function that reads `parts.uri.path()`.
 #[must_use]
 pub fn normalized(parts: &Parts) -> Cow<'_, str> {
     let path = raw(parts);
@@ -82,8 +82,8 @@ fn needs_encoding(byte: u8) -> bool {
 
 #[cfg(feature = "axum")]
 fn raw(parts: &Parts) -> &str {
-    // Use the original URI, because a nested router strips its prefix. Otherwise /eu/orders and /us/orders would share
-    // a lock.
+    // Use the original URI, because a nested router strips its prefix. Otherwise /eu/orders and
+    // /us/orders would share a lock.
     let original = parts.extensions.get::<axum::extract::OriginalUri>();
     original.map_or_else(|| parts.uri.path(), |uri| uri.0.path())
 }

@@ -1,6 +1,7 @@
 //! The layer that reads the request body before a lock is acquired.
 //!
-//! With [`ReadBodyLayer`] outside of a lock layer, a client that uploads slowly holds no lock in the meantime.
+//! With [`ReadBodyLayer`] outside of a lock layer, a client that uploads slowly holds no lock in
+//! the meantime.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -25,9 +26,9 @@ use crate::{BoxError, BoxFuture};
 
 /// Reads the request body into memory before it calls the inner service. Size and time are limited.
 ///
-/// A handler that reads the body under a lock holds the lock for as long as the client takes to send the body. Place
-/// this layer outside of the [`RedlockLayer`](crate::RedlockLayer), so that the lock is acquired only after the body
-/// has arrived.
+/// A handler that reads the body under a lock holds the lock for as long as the client takes to
+/// send the body. Place this layer outside of the [`RedlockLayer`](crate::RedlockLayer), so that
+/// the lock is acquired only after the body has arrived.
 ///
 /// ```
 /// use std::time::Duration;
@@ -63,8 +64,9 @@ use crate::{BoxError, BoxFuture};
 /// | ends with an error | 400 |
 /// | is not complete when [`serve`](crate::serve) stops | 503 |
 ///
-/// The 503 has the problem type `closing`, and the other responses have `bad-body`. In all four cases, the inner
-/// service is not called and nothing is locked. The layer preserves the trailers of a body that it accepts.
+/// The 503 has the problem type `closing`, and the other responses have `bad-body`. In all four
+/// cases, the inner service is not called and nothing is locked. The layer preserves the trailers
+/// of a body that it accepts.
 #[derive(Clone)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct ReadBodyLayer<F> {
@@ -81,8 +83,8 @@ struct Settings<F> {
 
 #[cfg(feature = "axum")]
 impl ReadBodyLayer<fn(WholeBody) -> axum::body::Body> {
-    /// Creates a layer that accepts bodies of up to `max_bytes`. Each body must be complete `within` this time after
-    /// its request has arrived. The inner service gets an axum body.
+    /// Creates a layer that accepts bodies of up to `max_bytes`. Each body must be complete
+    /// `within` this time after its request has arrived. The inner service gets an axum body.
     pub fn new(max_bytes: usize, within: Duration) -> Self {
         Self::with_body(max_bytes, within, axum::body::Body::new)
     }
@@ -145,10 +147,11 @@ impl<F> fmt::Debug for ReadBodyLayer<F> {
     }
 }
 
-/// A service that calls the inner service with a body that is in memory. [`ReadBodyLayer`] creates it.
+/// A service that calls the inner service with a body that is in memory. [`ReadBodyLayer`] creates
+/// it.
 ///
-/// This service is always ready. It polls the readiness of the inner service after the body was read, so that
-/// slow bodies do not count towards a concurrency limit there.
+/// This service is always ready. It polls the readiness of the inner service after the body was
+/// read, so that slow bodies do not count towards a concurrency limit there.
 #[derive(Clone)]
 pub struct ReadBodyService<S, F> {
     inner: S,
@@ -296,8 +299,8 @@ impl Body for WholeBody {
         let length = self.bytes.as_ref().map_or(0, |bytes| bytes.len() as u64);
         let mut hint = SizeHint::with_exact(length);
         if self.trailers.is_some() {
-            // With an exact length, HTTP/1 sends `Content-Length` instead of chunks. Only chunked messages
-            // have trailers (RFC 9112, section 7.1.2).
+            // With an exact length, HTTP/1 sends `Content-Length` instead of chunks. Only chunked
+            // messages have trailers (RFC 9112, section 7.1.2).
             hint = SizeHint::default();
             hint.set_lower(length);
         }

@@ -1,5 +1,6 @@
-//! Normalizes the headers of a request. Clients spell the same value in different ways, such as `bearer` and `Bearer`,
-//! and all must give the same lock, caller and record. The normalized form is called the *usual* spelling.
+//! Normalizes the headers of a request. Clients spell the same value in different ways, such as
+//! `bearer` and `Bearer`, and all must give the same lock, caller and record. The normalized form
+//! is called the *usual* spelling.
 
 use std::borrow::Cow;
 
@@ -7,7 +8,8 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 
-/// The known schemes of `Authorization` in their usual spelling. Schemes are case-insensitive (RFC 9110, section 11.1).
+/// The known schemes of `Authorization` in their usual spelling. Schemes are case-insensitive (RFC
+/// 9110, section 11.1).
 ///
 /// An unknown first word is not normalized, because it may be part of a case-sensitive secret.
 const SCHEMES: [&str; 18] = [
@@ -31,9 +33,11 @@ const SCHEMES: [&str; 18] = [
     "vapid",
 ];
 
-/// Returns the request with the usual spelling of its headers. Most requests have it already, and are not copied.
+/// Returns the request with the usual spelling of its headers. Most requests have it already, and
+/// are not copied.
 ///
-/// - A value is UTF-8. Browsers and Node.js send `grün` in Latin-1, and curl and Go send it in UTF-8.
+/// - A value is UTF-8. Browsers and Node.js send `grün` in Latin-1, and curl and Go send it in
+///   UTF-8.
 /// - `Authorization` is a scheme such as `Bearer`, one space, and the credentials.
 pub(crate) fn usual(parts: &Parts) -> Cow<'_, Parts> {
     if parts.headers.iter().all(|(name, value)| other(name, value).is_none()) {

@@ -111,7 +111,8 @@ impl<O: OpenOrders, P: Provider> Job<O, P> {
     }
 }
 
-/// Turns a hang or a panic into an error, so that the other payments and the next pass get their turn.
+/// Turns a hang or a panic into an error, so that the other payments and the next pass get their
+/// turn.
 async fn contain<T>(step: impl Future<Output = Result<T, BoxError>>) -> Result<T, BoxError> {
     match timeout(TIME_LIMIT, AssertUnwindSafe(step).catch_unwind()).await {
         Ok(Ok(result)) => result,

@@ -1,7 +1,7 @@
 //! Pays an order once, whatever keys and cards its buyer sends.
 //!
-//! The order holds one open payment. Each request finishes that payment before it may open its own, and a job
-//! finishes it if the buyer leaves.
+//! The order holds one open payment. Each request finishes that payment before it may open its own,
+//! and a job finishes it if the buyer leaves.
 
 mod job;
 mod sqlite;
@@ -39,8 +39,9 @@ async fn pay<O: Orders, P: Provider>(
 ) -> Result<StatusCode, UnknownOutcome> {
     let own = Payment { reference: reference(record.id(), &card), card };
 
-    // From here on, an error is not stored, and the retry runs this handler again. An earlier error would be replayed for
-    // ever, so nothing that can fail for a moment belongs above this line, or into an extractor.
+    // From here on, an error is not stored, and the retry runs this handler again. An earlier error
+    // would be replayed for ever, so nothing that can fail for a moment belongs above this line, or
+    // into an extractor.
     let work = record.begin_work();
     loop {
         let Some(order) = orders.open_payment(id, &buyer, &own).await? else {
@@ -58,7 +59,8 @@ async fn pay<O: Orders, P: Provider>(
     }
 }
 
-/// Gets the provider's decision on the order's payment, and stores it. Clicks and the job may do this at the same time.
+/// Gets the provider's decision on the order's payment, and stores it. Clicks and the job may do
+/// this at the same time.
 async fn finish_payment(
     orders: &impl Orders,
     provider: &impl Provider,
@@ -71,21 +73,23 @@ async fn finish_payment(
     } else if let Some(decision) = provider.find(&payment.reference).await? {
         decision
     } else {
-        // The search may miss a recent charge. Then the provider still knows its key, and does not repeat it.
+        // The search may miss a recent charge. Then the provider still knows its key, and does not
+        // repeat it.
         provider.charge(payment, order.cents).await?
     };
     orders.close_payment(id, payment, decision).await?;
     Ok(decision)
 }
 
-/// Each retry has the same reference. An interrupted key may return with another card, which must not inherit the decline of
-/// the first card. It has 32 digits, because some providers refuse more than 36 characters.
+/// Each retry has the same reference. An interrupted key may return with another card, which must
+/// not inherit the decline of the first card. It has 32 digits, because some providers refuse more
+/// than 36 characters.
 fn reference(id: RecordId, card: &str) -> String {
     base16ct::lower::encode_string(&Sha256::digest(format!("{id}{card}"))[..16])
 }
 
-/// Returns the route and its job. Put your authentication around the route, which inserts a [`User`] into the extensions, and
-/// spawn [`Job::run`].
+/// Returns the route and its job. Put your authentication around the route, which inserts a
+/// [`User`] into the extensions, and spawn [`Job::run`].
 pub fn app_with_job<O: OpenOrders, P: Provider>(
     redlock: Redlock,
     records: impl RecordStore,
@@ -93,12 +97,14 @@ pub fn app_with_job<O: OpenOrders, P: Provider>(
     provider: P,
 ) -> Result<(Router, Job<O, P>), BoxError> {
     let job = Job::new(redlock.clone(), orders.clone(), provider.clone());
-    // The order remembers an interrupted payment and the job finishes it, so no record has to stay unfinished.
+    // The order remembers an interrupted payment and the job finishes it, so no record has to stay
+    // unfinished.
     Ok((router(redlock, records, Unfinished::Rerun, (orders, provider, reference))?, job))
 }
 
-/// Returns the route without a job. Prefer [`app_with_job`]: here, an interrupted request stays unfinished until its key is
-/// retried or an operator settles it, even if another click has paid the order.
+/// Returns the route without a job. Prefer [`app_with_job`]: here, an interrupted request stays
+/// unfinished until its key is retried or an operator settles it, even if another click has paid
+/// the order.
 pub fn app<O: Orders, P: Provider>(
     redlock: Redlock,
     records: impl RecordStore,
@@ -161,8 +167,8 @@ pub enum Decision {
 
 /// Your database. It is a trait so that the crash test can interrupt its calls.
 pub trait Orders: Clone + Send + Sync + 'static {
-    /// Gives the order this payment unless it has one, and returns the order, all in one atomic step. Returns `None` if
-    /// the buyer has no such order.
+    /// Gives the order this payment unless it has one, and returns the order, all in one atomic
+    /// step. Returns `None` if the buyer has no such order.
     fn open_payment(
         &self,
         id: i64,
@@ -170,9 +176,11 @@ pub trait Orders: Clone + Send + Sync + 'static {
         payment: &Payment,
     ) -> impl Future<Output = Result<Option<Order>, BoxError>> + Send;
 
-    /// Marks the order as paid, or removes its declined payment. Does nothing if the order has another payment by now.
+    /// Marks the order as paid, or removes its declined payment. Does nothing if the order has
+    /// another payment by now.
     ///
-    /// Clicks, the job and a webhook may all report the same decision. Ship only in the call that changes the order.
+    /// Clicks, the job and a webhook may all report the same decision. Ship only in the call that
+    /// changes the order.
     fn close_payment(
         &self,
         id: i64,
@@ -187,12 +195,14 @@ pub trait OpenOrders: Orders {
     fn open_orders(&self) -> impl Future<Output = Result<Vec<(i64, Order)>, BoxError>> + Send;
 }
 
-/// Your payment provider. An error means that its decision is unknown, as after a timeout or while a charge is pending.
+/// Your payment provider. An error means that its decision is unknown, as after a timeout or while
+/// a charge is pending.
 pub trait Provider: Clone + Send + Sync + 'static {
-    /// Charges the card. Send the reference both as the idempotency key and as your reference of the charge.
+    /// Charges the card. Send the reference both as the idempotency key and as your reference of
+    /// the charge.
     ///
-    /// Each refusal after which this payment can never be charged is `Declined`, also that of an invalid token. As an error,
-    /// it would keep the payment open, and no other card could pay.
+    /// Each refusal after which this payment can never be charged is `Declined`, also that of an
+    /// invalid token. As an error, it would keep the payment open, and no other card could pay.
     fn charge(
         &self,
         payment: &Payment,
@@ -201,8 +211,8 @@ pub trait Provider: Clone + Send + Sync + 'static {
 
     /// Searches all charges for the reference, whatever their state is.
     ///
-    /// A pending charge is an error, and so is a failed search. `None` sends the payment again, which is a second charge once
-    /// the provider has forgotten its key.
+    /// A pending charge is an error, and so is a failed search. `None` sends the payment again,
+    /// which is a second charge once the provider has forgotten its key.
     fn find(
         &self,
         reference: &str,

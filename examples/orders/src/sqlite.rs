@@ -22,7 +22,8 @@ impl SqliteOrders {
         let mut transaction = self.0.begin().await?;
         let update = sqlx::query(MARK_AS_PAID).bind(id).bind(reference);
         if update.execute(&mut *transaction).await?.rows_affected() == 1 {
-            // This happens once for each order. Record its shipment here, in this transaction, and send it after the commit.
+            // This happens once for each order. Record its shipment here, in this transaction, and
+            // send it after the commit.
             return transaction.commit().await;
         }
         let is_repetition = sqlx::query_scalar::<_, bool>(IS_PAID_BY).bind(id).bind(reference);

@@ -35,8 +35,9 @@ pub(crate) async fn ledger(app: State<App>, Path(id): Path<Name>) -> Result<Json
     in_time(app.store.ledger(&id)).await.map(Json)
 }
 
-/// Withdraws money from an account. The argument `account` locks the account until the response is ready.
-/// The store saves the `record` with the withdrawal, so that a repeated request is not booked again.
+/// Withdraws money from an account. The argument `account` locks the account until the response is
+/// ready. The store saves the `record` with the withdrawal, so that a repeated request is not
+/// booked again.
 pub(crate) async fn withdraw(
     State(App { store, .. }): State<App>,
     account: Locked<Path<Name>>,

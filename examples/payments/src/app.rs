@@ -69,13 +69,14 @@ impl App {
         let pay_once = post(payments::pay).layer(self.handle_once());
         // ANCHOR_END: pay_route
 
-        // A withdrawal and its response are saved in one transaction. If there is no response, nothing was
-        // withdrawn, so an interrupted request may run again.
+        // A withdrawal and its response are saved in one transaction. If there is no response,
+        // nothing was withdrawn, so an interrupted request may run again.
         let withdraw_once = self.handle_once().on_unfinished(Unfinished::Rerun);
 
         // Withdrawals lock their account. The handler does that with its argument
-        // `Locked<Path<Name>>`, so this layer only provides the locks. A withdrawal finishes even if its
-        // client disconnects. A withdrawal that hangs is stopped, so that its account is unlocked.
+        // `Locked<Path<Name>>`, so this layer only provides the locks. A withdrawal finishes even
+        // if its client disconnects. A withdrawal that hangs is stopped, so that its account is
+        // unlocked.
         let provide_locks =
             RedlockLayer::scope_only(self.redlock.clone()).finish_within(MAX_WITHDRAWAL_TIME)?;
 

@@ -8,7 +8,8 @@ use sqlx::{AnyConnection, AnyPool, Connection, Executor, Row, SqlSafeStr, raw_sq
 
 use crate::store::in_time;
 
-/// The longest wait of a request for a connection. It is shorter than the usual timeouts of clients.
+/// The longest wait of a request for a connection. It is shorter than the usual timeouts of
+/// clients.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SET_UP_SQLITE: &str = "PRAGMA busy_timeout = 10000; PRAGMA journal_mode = WAL;
@@ -22,14 +23,15 @@ pub(crate) fn is_postgres(url: &str) -> bool {
 pub(crate) async fn open(url: &str) -> Result<AnyPool, sqlx::Error> {
     install_default_drivers();
     let options = AnyPoolOptions::new().acquire_timeout(ACQUIRE_TIMEOUT);
-    // By default, the pool pings a returned connection without a time limit. Connections to a machine that
-    // vanished would then use up the pool.
+    // By default, the pool pings a returned connection without a time limit. Connections to a
+    // machine that vanished would then use up the pool.
     let options = options.after_release(|connection, _| {
         Box::pin(async move { in_time(connection.ping()).await.map(|()| true) })
     });
     let pool = if is_postgres(url) {
-        // The server must notice closed connections. Otherwise, requests that gave up on a locked table would use up
-        // its connections. PostgreSQL before version 14 rejects the setting, so that error is ignored.
+        // The server must notice closed connections. Otherwise, requests that gave up on a locked
+        // table would use up its connections. PostgreSQL before version 14 rejects the setting, so
+        // that error is ignored.
         let options = options.after_connect(|connection, _| {
             Box::pin(async move {
                 match connection.execute("SET client_connection_check_interval = '5s'").await {
@@ -56,21 +58,22 @@ pub(crate) async fn open(url: &str) -> Result<AnyPool, sqlx::Error> {
     Ok(pool)
 }
 
-/// Tests a connection before the pool reuses it. After a failover, an old connection may lead to a server that has
-/// become read-only, and whose data is old. The pool then opens a new one.
+/// Tests a connection before the pool reuses it. After a failover, an old connection may lead to a
+/// server that has become read-only, and whose data is old. The pool then opens a new one.
 async fn can_write(connection: &mut AnyConnection) -> Result<bool, sqlx::Error> {
     let shown = raw_sql("SHOW transaction_read_only").fetch_one(connection).await?;
     Ok(shown.try_get::<String, _>(0)? == "off")
 }
 
-/// Creates or updates the tables. Tries again, because the database rejects a second process that does so at the same
-/// time.
+/// Creates or updates the tables. Tries again, because the database rejects a second process that
+/// does so at the same time.
 async fn migrate(pool: &AnyPool) -> Result<(), sqlx::Error> {
     let tables = include_str!("../migrations/1_payments.sql").into_sql_str();
     let first = Migration::new(1, "payments".into(), MigrationType::Simple, tables, false);
     // The folder is not read, so add each new migration to this list.
     let mut migrator = Migrator::with_migrations(vec![first]);
-    // The migration lock of SQLx belongs to a connection, which a pooler may hand to another service.
+    // The migration lock of SQLx belongs to a connection, which a pooler may hand to another
+    // service.
     migrator.set_locking(false);
     for _ in 0..5 {
         match migrator.run(pool).await {

@@ -1,6 +1,7 @@
 //! `GET /events`, a live stream of the requests and locks of a tenant.
 //!
-//! A request never waits for a client. A client that reads too slowly misses events, and is told how many.
+//! A request never waits for a client. A client that reads too slowly misses events, and is told
+//! how many.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -68,7 +69,8 @@ impl Feed {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Sends the arrival or the result of a request to the clients of its tenant. Omits requests without a key.
+    /// Sends the arrival or the result of a request to the clients of its tenant. Omits requests
+    /// without a key.
     pub(crate) fn publish(&self, key: Option<&IdempotencyKey>, request: &Value) {
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(clients) = key.and_then(|key| requests.get(&key.tenant)) {
@@ -116,8 +118,8 @@ pub(crate) struct EventsQuery {
     tenant: Name,
 }
 
-/// Streams the events `request` and `locks`, and `missed` with the number of omitted requests. A real
-/// service takes the tenant from its authentication.
+/// Streams the events `request` and `locks`, and `missed` with the number of omitted requests. A
+/// real service takes the tenant from its authentication.
 pub(crate) async fn show(
     State(App { feed, .. }): State<App>,
     Query(EventsQuery { tenant }): Query<EventsQuery>,

@@ -18,8 +18,8 @@ use crate::problem::{Problem, Result};
 
 pub(crate) const TENANT: &str = "x-tenant";
 
-/// The name of an account, a payment or a tenant. It is checked when a request is read, because PostgreSQL can't store
-/// every character.
+/// The name of an account, a payment or a tenant. It is checked when a request is read, because
+/// PostgreSQL can't store every character.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq, Hash, Serialize)]
 #[serde(try_from = "String")]
 pub(crate) struct Name(String);

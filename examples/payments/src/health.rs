@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use crate::app::App;
 use crate::store::in_time;
 
-/// Returns 200 while the process answers requests. A restart would not repair the database or the lock servers, so
-/// only [`ready`] reports them.
+/// Returns 200 while the process answers requests. A restart would not repair the database or the
+/// lock servers, so only [`ready`] reports them.
 pub(crate) async fn alive() -> Json<Value> {
     Json(json!({ "alive": true }))
 }
 
-/// Returns 200 if the database answers and a majority of every group of lock servers votes. The body has
-/// the state of each server, without its address.
+/// Returns 200 if the database answers and a majority of every group of lock servers votes. The
+/// body has the state of each server, without its address.
 pub(crate) async fn ready(State(app): State<App>) -> (StatusCode, Json<Value>) {
     let database = in_time(app.store.ready()).await.is_ok();
     let groups = app.redlock.health().await.unwrap_or_default();

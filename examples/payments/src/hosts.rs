@@ -1,7 +1,8 @@
 //! A check of the `Host` header, which protects against DNS rebinding.
 //!
-//! Another site can point its own name at this machine. Its requests then have the same origin for the
-//! browser, and pass the check for cross-site requests. Their `Host` is still the name of the other site.
+//! Another site can point its own name at this machine. Its requests then have the same origin for
+//! the browser, and pass the check for cross-site requests. Their `Host` is still the name of the
+//! other site.
 
 use std::net::IpAddr;
 
@@ -15,17 +16,20 @@ use axum::response::Response;
 use crate::app::App;
 use crate::problem::{Problem, Result};
 
-/// The hosts that a request may name, on any port. `localhost` and loopback addresses are always allowed.
+/// The hosts that a request may name, on any port. `localhost` and loopback addresses are always
+/// allowed.
 #[derive(Clone, Debug)]
 pub(crate) struct Hosts {
     /// `None` allows every host.
     allowed: Option<Vec<String>>,
-    /// DNS rebinding needs a name, so a service that listens on all addresses allows any IP address.
+    /// DNS rebinding needs a name, so a service that listens on all addresses allows any IP
+    /// address.
     all_addresses: bool,
 }
 
 impl Hosts {
-    /// Allows the address that the service listens on, and the hosts of a comma-separated list. `*` allows every host.
+    /// Allows the address that the service listens on, and the hosts of a comma-separated list. `*`
+    /// allows every host.
     pub(crate) fn new(address: IpAddr, more: &str) -> Result<Self, String> {
         let mut allowed = vec![address.to_canonical().to_string()];
         for entry in more.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
@@ -69,7 +73,8 @@ fn parse_address(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok().map(|address: IpAddr| address.to_canonical())
 }
 
-/// Rejects a request with a host that is not allowed. A request without a host passes, because browsers always send one.
+/// Rejects a request with a host that is not allowed. A request without a host passes, because
+/// browsers always send one.
 pub(crate) async fn check(app: State<App>, request: Request, next: Next) -> Result<Response> {
     let in_headers = request.headers().get_all(HOST).iter();
     let in_headers = in_headers.map(|host| String::from_utf8_lossy(host.as_bytes()).into_owned());

@@ -2,15 +2,15 @@
 //!
 //! Start reading at `App::routes`. Four parts work together:
 //!
-//! - The **layer** of `tower-redlock` lets only one request per idempotency key run at a time, across all
-//!   instances of the service. A duplicate gets 423 while the first request runs, and the stored
-//!   response afterwards.
-//! - The **store** saves a payment before the charge. It saves the response in the same transaction as the
-//!   ledger entry, so that a payment is booked exactly once.
-//! - Each write carries the **fencing token** of its lock, a number that grows with each holder. The store
-//!   uses it to reject a request that was paused until its lock expired.
-//! - The **provider** receives the id of the payment and ignores repeated charges. An interrupted payment
-//!   can therefore be finished by a retry or by `recover`.
+//! - The **layer** of `tower-redlock` lets only one request per idempotency key run at a time,
+//!   across all instances of the service. A duplicate gets 423 while the first request runs, and
+//!   the stored response afterwards.
+//! - The **store** saves a payment before the charge. It saves the response in the same transaction
+//!   as the ledger entry, so that a payment is booked exactly once.
+//! - Each write carries the **fencing token** of its lock, a number that grows with each holder.
+//!   The store uses it to reject a request that was paused until its lock expired.
+//! - The **provider** receives the id of the payment and ignores repeated charges. An interrupted
+//!   payment can therefore be finished by a retry or by `recover`.
 
 mod accounts;
 mod app;
@@ -77,7 +77,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the simulated payment provider alone, so that it keeps its charges when the service restarts
+    /// Run the simulated payment provider alone, so that it keeps its charges when the service
+    /// restarts
     Provider {
         /// Address to listen on; port 0 selects a free port
         #[arg(long, default_value = "127.0.0.1:4000")]
@@ -101,8 +102,8 @@ async fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         start_log();
         return serve_provider(address, behavior).await;
     }
-    // The log starts after the servers. While they come up, the library reports refused connections and
-    // a quarantine, which are expected here.
+    // The log starts after the servers. While they come up, the library reports refused connections
+    // and a quarantine, which are expected here.
     let own_servers = match cli.with_redis {
         Some(count) => Some(redis_servers::start(count).await?),
         None => None,
@@ -145,7 +146,8 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
             let url = format!("http://{}", listener.local_addr()?).parse()?;
             let latency_ms = u64::try_from(settings.provider_delay.as_millis())?;
             let behavior = Behavior { latency_ms, ..Behavior::default() };
-            // The provider never stops, because requests that finish during a shutdown still need it.
+            // The provider never stops, because requests that finish during a shutdown still need
+            // it.
             tokio::spawn(simulation::serve(listener, behavior, pending()));
             url
         }
@@ -175,7 +177,8 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
         demo: Demo { url, http: Client::builder().no_proxy().build()?, locks, is_local },
         hosts: Arc::new(settings.hosts),
     };
-    // Payments that outlast the grace period are interrupted. A retry or the recovery finishes them.
+    // Payments that outlast the grace period are interrupted. A retry or the recovery finishes
+    // them.
     let server = serve(listener, app.clone().routes()?, redlock).grace(settings.grace);
     tokio::select! {
         stopped = server.max_request_wait(settings.grace).into_future() => stopped?,
@@ -186,7 +189,8 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
     Ok(())
 }
 
-/// Summarizes recorded metrics, which would otherwise take more and more memory until `/metrics` is read.
+/// Summarizes recorded metrics, which would otherwise take more and more memory until `/metrics` is
+/// read.
 async fn run_upkeep(metrics: &PrometheusHandle) {
     loop {
         sleep(Duration::from_secs(5)).await;
@@ -194,7 +198,8 @@ async fn run_upkeep(metrics: &PrometheusHandle) {
     }
 }
 
-/// Keeps the locks on the servers of `--with-redis`, on the servers of `REDLOCK_SERVERS`, or in memory.
+/// Keeps the locks on the servers of `--with-redis`, on the servers of `REDLOCK_SERVERS`, or in
+/// memory.
 fn connect_locks(
     own_servers: Option<Vec<RedisServer>>,
     servers: Option<Config>,

@@ -13,8 +13,9 @@ use crate::problem::{Problem, Result};
 use crate::provider::Faults;
 use crate::store::{NewPayment, Payment, in_time};
 
-/// Charges an account once per idempotency key. The layer holds the lock of that key, so no other request
-/// works on this payment. If the store already has it in progress, an earlier request was interrupted.
+/// Charges an account once per idempotency key. The layer holds the lock of that key, so no other
+/// request works on this payment. If the store already has it in progress, an earlier request was
+/// interrupted.
 pub(crate) async fn pay(
     State(app): State<App>,
     IdempotencyKey { tenant, key }: IdempotencyKey,
@@ -39,8 +40,8 @@ pub(crate) async fn pay(
     // ANCHOR_END: pay
 }
 
-/// Charges a payment that the store has saved, and saves the decision of the provider with the response. Safe to
-/// repeat. The caller holds the lock of the record.
+/// Charges a payment that the store has saved, and saves the decision of the provider with the
+/// response. Safe to repeat. The caller holds the lock of the record.
 pub(crate) async fn charge(
     App { store, provider, .. }: &App,
     record: &PendingRecord,

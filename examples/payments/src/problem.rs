@@ -7,13 +7,14 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use tower_redlock::idempotency::SaveError;
 
-/// The longest `detail`, in characters. An error may quote a rejected value, which can be as long as the body.
+/// The longest `detail`, in characters. An error may quote a rejected value, which can be as long
+/// as the body.
 const MAX_DETAIL: usize = 600;
 
 pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
 
-/// The reason why a request failed. Like the errors of axum, it becomes a plain-text response first,
-/// which [`from_text`] converts to JSON.
+/// The reason why a request failed. Like the errors of axum, it becomes a plain-text response
+/// first, which [`from_text`] converts to JSON.
 #[derive(Debug)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
@@ -68,8 +69,8 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Converts plain-text error responses to RFC 9457 problems. They come from [`Problem`], or from axum for an unknown
-/// route, a wrong method, an invalid body or a panic.
+/// Converts plain-text error responses to RFC 9457 problems. They come from [`Problem`], or from
+/// axum for an unknown route, a wrong method, an invalid body or a panic.
 pub(crate) async fn from_text(response: Response) -> Response {
     let status = response.status();
     let is_text = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/");

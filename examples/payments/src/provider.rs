@@ -17,7 +17,8 @@ const DELAY: &str = "x-provider-delay";
 const LOSE_ANSWERS: &str = "x-provider-lose-answers";
 pub(crate) const MAX_DELAY_MS: u64 = 30_000;
 
-/// The faults that the headers of a request ask for, for demonstrations. Only a simulated provider obeys them.
+/// The faults that the headers of a request ask for, for demonstrations. Only a simulated provider
+/// obeys them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Faults {
     /// The duration of the charge.
@@ -46,8 +47,8 @@ impl<S: Sync> FromRequestParts<S> for Faults {
     }
 }
 
-/// Charges accounts. Each charge has the id of its payment, and the provider ignores an id that it has
-/// charged. A charge without an answer can therefore be repeated.
+/// Charges accounts. Each charge has the id of its payment, and the provider ignores an id that it
+/// has charged. A charge without an answer can therefore be repeated.
 #[derive(Clone, Debug)]
 pub(crate) struct Provider {
     charges_url: String,
@@ -57,13 +58,15 @@ pub(crate) struct Provider {
 impl Provider {
     /// Creates a client of the provider at `url`. Each attempt of a charge ends after `timeout`.
     pub(crate) fn new(url: &Url, timeout: Duration) -> Result<Self, reqwest::Error> {
-        // A client that follows a redirect may send GET instead of POST. The 200 for that GET would look like a charge.
+        // A client that follows a redirect may send GET instead of POST. The 200 for that GET would
+        // look like a charge.
         let http =
             Client::builder().timeout(timeout).no_proxy().redirect(Policy::none()).build()?;
         Ok(Self { charges_url: format!("{}/charges", url.as_str().trim_end_matches('/')), http })
     }
 
-    /// Charges a payment once, even if it is called again. Returns `false` if the provider declines the charge.
+    /// Charges a payment once, even if it is called again. Returns `false` if the provider declines
+    /// the charge.
     pub(crate) async fn charge(&self, payment: &Payment, faults: Faults) -> Result<bool> {
         let charge = json!({ "account": payment.account, "amount_cents": payment.amount_cents });
         for pause_ms in [100, 200, 0] {
@@ -77,8 +80,9 @@ impl Provider {
             match request.json(&charge).send().await.map(|response| response.status()) {
                 Ok(status) if status.is_success() => return Ok(true),
                 Ok(StatusCode::PAYMENT_REQUIRED) => return Ok(false),
-                // Some providers answer 422 while an earlier attempt still runs, or if it had another body. A 401 or 404
-                // may come from a wrong setting. In all of these cases the account may be charged.
+                // Some providers answer 422 while an earlier attempt still runs, or if it had
+                // another body. A 401 or 404 may come from a wrong setting. In all of these cases
+                // the account may be charged.
                 answer => tracing::warn!(
                     ?answer,
                     payment.payment_id,
@@ -90,8 +94,8 @@ impl Provider {
         Err(outcome_unknown())
     }
 
-    /// Returns whether the provider has charged a payment. A provider that can't look charges up has none, and has to
-    /// remember the ids of payments instead.
+    /// Returns whether the provider has charged a payment. A provider that can't look charges up
+    /// has none, and has to remember the ids of payments instead.
     pub(crate) async fn has_charge(&self, payment: &Payment) -> Result<bool> {
         let request = self.http.get(format!("{}/{}", self.charges_url, payment.payment_id));
         let found = async {

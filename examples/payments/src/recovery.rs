@@ -1,8 +1,9 @@
 //! Finishes interrupted payments without a request of the client.
 //!
-//! A process that dies after a charge and before its booking leaves the payment in progress. A retry by the
-//! client finishes the payment. If no retry arrives, the recovery finishes it, under the same lock as a request.
-//! If the provider has no charge yet, the recovery sends it, so an abandoned payment also ends as charged or declined.
+//! A process that dies after a charge and before its booking leaves the payment in progress. A
+//! retry by the client finishes the payment. If no retry arrives, the recovery finishes it, under
+//! the same lock as a request. If the provider has no charge yet, the recovery sends it, so an
+//! abandoned payment also ends as charged or declined.
 
 use std::error::Error;
 use std::time::Duration;
@@ -15,14 +16,17 @@ use crate::payments::charge;
 use crate::provider::Faults;
 use crate::store::{Payment, in_time, payment_of};
 
-/// The number of payments that are finished concurrently, so that a slow payment does not delay the others.
+/// The number of payments that are finished concurrently, so that a slow payment does not delay the
+/// others.
 const MAX_CONCURRENT: usize = 10;
 
-/// Finishes interrupted payments now and then every `interval`, while the future is polled. May be dropped at any time.
+/// Finishes interrupted payments now and then every `interval`, while the future is polled. May be
+/// dropped at any time.
 pub(crate) async fn recover(app: &App, interval: Duration) {
     let recovery = app.handle_once().recovery();
     loop {
-        // The search uses the table of payments, because other routes and services may share the table of records.
+        // The search uses the table of payments, because other routes and services may share the
+        // table of records.
         let payments = app.store.payments_in_progress().await.unwrap_or_else(|error| {
             tracing::warn!(%error, "can't read the interrupted payments; the recovery will try again");
             Vec::new()

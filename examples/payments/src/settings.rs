@@ -1,7 +1,7 @@
 //! The settings of the service, read from environment variables. The README explains them.
 //!
-//! They are read with the functions of the library, so that quotes, comments and durations mean the same in
-//! `PAYMENTS_*` as in `REDLOCK_*`.
+//! They are read with the functions of the library, so that quotes, comments and durations mean the
+//! same in `PAYMENTS_*` as in `REDLOCK_*`.
 
 use std::env;
 use std::fmt::Display;
@@ -50,9 +50,10 @@ impl Settings {
         })
     }
 
-    /// Whether this process is a demo on a developer's machine: its provider is simulated, it shares no
-    /// lock servers with other processes, and it serves only this machine. Only such a process has the
-    /// routes that book a repeated request again. Any sign of a real deployment removes them.
+    /// Whether this process is a demo on a developer's machine: its provider is simulated, it
+    /// shares no lock servers with other processes, and it serves only this machine. Only such a
+    /// process has the routes that book a repeated request again. Any sign of a real deployment
+    /// removes them.
     pub(crate) fn is_local_demo(&self) -> bool {
         self.provider.is_none() && self.lock_servers.is_none() && self.hosts.are_local()
     }
@@ -67,8 +68,8 @@ fn provider() -> Result<Option<Url>, String> {
     }
 }
 
-/// Reads the variables of the locks. They are checked even if `REDLOCK_SERVERS` is not set, because a
-/// misspelled name would otherwise keep the locks in memory without an error.
+/// Reads the variables of the locks. They are checked even if `REDLOCK_SERVERS` is not set, because
+/// a misspelled name would otherwise keep the locks in memory without an error.
 fn lock_servers() -> Result<Option<Config>, ConfigError> {
     // `from_vars` reports an invalid value.
     let is_set = !matches!(read_variable("REDLOCK_SERVERS"), Ok(None));

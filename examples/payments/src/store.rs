@@ -1,10 +1,11 @@
 //! Accounts, payments and the ledger, in SQLite or PostgreSQL.
 //!
-//! The store alone guarantees that a payment is booked once, because the response of a request is saved in the
-//! transaction that books it. Locks only keep requests from disturbing each other.
+//! The store alone guarantees that a payment is booked once, because the response of a request is
+//! saved in the transaction that books it. Locks only keep requests from disturbing each other.
 //!
-//! Both databases run the same statements. Each transaction first writes to the row of its account. That
-//! locks the row in PostgreSQL and the database in SQLite, so later reads stay valid until the commit.
+//! Both databases run the same statements. Each transaction first writes to the row of its account.
+//! That locks the row in PostgreSQL and the database in SQLite, so later reads stay valid until the
+//! commit.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ use crate::database;
 use crate::extract::Name;
 use crate::problem::{Problem, Result};
 
-/// The longest duration of a transaction. It may wait ten seconds for a connection, and as long for its account.
+/// The longest duration of a transaction. It may wait ten seconds for a connection, and as long for
+/// its account.
 const MAX_TIME: Duration = Duration::from_secs(30);
 
 const LOSES_STATEMENTS: &str = "the connection pooler in front of PostgreSQL loses prepared statements; \
@@ -32,11 +34,13 @@ const LOSES_STATEMENTS: &str = "the connection pooler in front of PostgreSQL los
 
 /// Begins a transaction with time limits.
 ///
-/// If the machine of a service vanishes, PostgreSQL keeps its transaction open for two hours, and the account stays
-/// locked. The limits end the transaction before the request's lock expires after ten seconds, when the next request
-/// writes to that account. They are set per transaction, because a pooler shares connections between services.
+/// If the machine of a service vanishes, PostgreSQL keeps its transaction open for two hours, and
+/// the account stays locked. The limits end the transaction before the request's lock expires after
+/// ten seconds, when the next request writes to that account. They are set per transaction, because
+/// a pooler shares connections between services.
 ///
-/// Each transaction locks its account first, so a stricter isolation level would only cause serialization failures.
+/// Each transaction locks its account first, so a stricter isolation level would only cause
+/// serialization failures.
 const BEGIN_IN_POSTGRES: &str =
     "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = '10s';
     SET LOCAL idle_in_transaction_session_timeout = '5s'";
@@ -144,7 +148,8 @@ impl Store {
         Ok(Self { pool, records, is_postgres: database::is_postgres(url) })
     }
 
-    /// Checks that the database answers. A PostgreSQL server must also accept writes, which it may not after a failover.
+    /// Checks that the database answers. A PostgreSQL server must also accept writes, which it may
+    /// not after a failover.
     pub(crate) async fn ready(&self) -> Result<(), sqlx::Error> {
         let test = match self.is_postgres {
             true => "UPDATE accounts SET fence = fence WHERE false",
@@ -175,8 +180,9 @@ impl Store {
         payment.ok_or_else(|| Problem::not_found("payment", id))
     }
 
-    /// Saves a payment before its charge, which reserves the money. Attempts with the same record share a
-    /// payment. Fails if that payment is already charged or declined, which means that its stored response was lost.
+    /// Saves a payment before its charge, which reserves the money. Attempts with the same record
+    /// share a payment. Fails if that payment is already charged or declined, which means that its
+    /// stored response was lost.
     pub(crate) async fn begin(&self, record: RecordId, new: &NewPayment) -> Result<Payment> {
         let NewPayment { account, amount_cents } = new;
         let mut transaction = self.lock_account(account).await?;
@@ -185,8 +191,8 @@ impl Store {
         }
         check_balance(&mut transaction, account, *amount_cents).await?;
         let payment = Payment {
-            // The id is the same for all attempts, even if the database loses this payment. The provider ignores an
-            // id that it has already charged.
+            // The id is the same for all attempts, even if the database loses this payment. The
+            // provider ignores an id that it has already charged.
             payment_id: format!("pay_{:.32}", record.to_string()),
             account: account.to_string(),
             amount_cents: *amount_cents,
@@ -213,8 +219,8 @@ impl Store {
         records.iter().map(parse).collect()
     }
 
-    /// Books a charged payment, or frees the money of a declined one, and saves its response in the same
-    /// transaction. Fails if a request with a later lock handles the payment.
+    /// Books a charged payment, or frees the money of a declined one, and saves its response in the
+    /// same transaction. Fails if a request with a later lock handles the payment.
     pub(crate) async fn finish(
         &self,
         record: &PendingRecord,
@@ -232,8 +238,8 @@ impl Store {
         Ok(response)
     }
 
-    /// Books a withdrawal. If the request has an idempotency record, saves the response in the same transaction.
-    /// Fails if a request with a larger fencing token has written to the account.
+    /// Books a withdrawal. If the request has an idempotency record, saves the response in the same
+    /// transaction. Fails if a request with a larger fencing token has written to the account.
     pub(crate) async fn withdraw(
         &self,
         record: Option<&PendingRecord>,
@@ -270,9 +276,9 @@ impl Store {
     }
 }
 
-/// Ends a call of the store that takes too long. Otherwise a request would hold its locks forever if the machine of
-/// the database vanished without closing its connections. The transaction may still be committed, so the
-/// client has to repeat the request with the same key.
+/// Ends a call of the store that takes too long. Otherwise a request would hold its locks forever
+/// if the machine of the database vanished without closing its connections. The transaction may
+/// still be committed, so the client has to repeat the request with the same key.
 pub(crate) async fn in_time<T, E: From<sqlx::Error>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {

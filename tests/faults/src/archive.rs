@@ -20,8 +20,8 @@ use super::injector::InjectedFault;
 /// The folder for the histories of the clients, inside the folder of a run.
 pub(crate) const HISTORY: &str = "history";
 
-/// Creates the folder for the histories of the clients. Panics if it contains those of another run, because all
-/// histories in it are checked as one.
+/// Creates the folder for the histories of the clients. Panics if it contains those of another run,
+/// because all histories in it are checked as one.
 pub(crate) fn histories(folder: &Path) -> PathBuf {
     let histories = folder.join(HISTORY);
     assert!(!histories.exists(), "--keep {}: contains another run", folder.display());
@@ -46,7 +46,8 @@ fn lines<T: Serialize>(rows: &[T]) -> String {
     rows.iter().map(line).collect()
 }
 
-/// Saves all commands that the servers run, until the result is dropped. Commands right after a restart may be missing.
+/// Saves all commands that the servers run, until the result is dropped. Commands right after a
+/// restart may be missing.
 pub(crate) fn monitor(fleet: &Fleet, folder: &Path) -> JoinSet<()> {
     let path = |index| folder.join(format!("server-{index}.monitor"));
     fleet.iter().enumerate().map(|(index, server)| save(server.port(), path(index))).collect()

@@ -1,4 +1,5 @@
-//! Web services that charge accounts under a lock and take payments, and the clients that check the charges.
+//! Web services that charge accounts under a lock and take payments, and the clients that check the
+//! charges.
 
 mod callers;
 mod ledger;

@@ -1,6 +1,7 @@
 //! A run on a Redis Cluster, whose faults aim at the owner of the slot of the locks.
 //!
-//! The faults stay within the limits of the guarantee: a primary is cut off alone, and each migration is completed.
+//! The faults stay within the limits of the guarantee: a primary is cut off alone, and each
+//! migration is completed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,13 +20,15 @@ const SHARDS: usize = 3;
 /// The node timeout between elections. A primary that is cut off accepts writes for this time.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The node timeout while a replica has to be elected. A node takes part in one election within four times this time.
+/// The node timeout while a replica has to be elected. A node takes part in one election within
+/// four times this time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time limit for an election.
 const ELECTION: Duration = Duration::from_secs(60);
 
-/// The time by which a quarantine after a failover exceeds the time to live, and some time for locks after it.
+/// The time by which a quarantine after a failover exceeds the time to live, and some time for
+/// locks after it.
 const BEYOND_QUARANTINE: Duration = Duration::from_secs(5);
 
 struct Cluster {

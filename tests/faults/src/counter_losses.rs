@@ -1,7 +1,7 @@
 //! Records which servers have lost which fencing counters, by reading the servers.
 //!
-//! A server that lost its data restores its counters before it votes again. If a majority lost a counter at
-//! the same time, only clocks order the tokens before and after.
+//! A server that lost its data restores its counters before it votes again. If a majority lost a
+//! counter at the same time, only clocks order the tokens before and after.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use twox_hash::XxHash3_64;
 /// Keys with the same remainder share a counter.
 const COUNTERS: u64 = 1024;
 
-/// The interval at which a server with missing counters is read. Its counters count as missing until the
-/// next read, so tokens of this interval may be excused wrongly.
+/// The interval at which a server with missing counters is read. Its counters count as missing
+/// until the next read, so tokens of this interval may be excused wrongly.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// The periods in which servers lacked counters.
@@ -93,9 +93,9 @@ impl CounterLosses {
         }
     }
 
-    /// Call it after a fault that began at `from`, and may have put a server into quarantine without a loss of its
-    /// counters. The server may have opened once in each `quarantine` of that time, and processes then report the
-    /// clock again if it has set the counters before.
+    /// Call it after a fault that began at `from`, and may have put a server into quarantine
+    /// without a loss of its counters. The server may have opened once in each `quarantine` of that
+    /// time, and processes then report the clock again if it has set the counters before.
     pub(crate) fn has_reopened(&self, server: usize, from: Stamp, quarantine: Duration) {
         let to = Stamp::now();
         let times = 1 + to.since(from).div_duration_f64(quarantine) as usize;
@@ -176,9 +176,9 @@ impl CounterLosses {
 
     /// The locks whose tokens report the clock as their basis without a reason.
     ///
-    /// The only reason is that a majority lost the counter. A process reports it at most once for each
-    /// server and each period without a loss on that server, because its next token is above its own last
-    /// one.
+    /// The only reason is that a majority lost the counter. A process reports it at most once for
+    /// each server and each period without a loss on that server, because its next token is above
+    /// its own last one.
     pub(crate) fn unexplained(
         &self,
         history: &History,

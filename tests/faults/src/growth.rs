@@ -13,11 +13,12 @@ use super::{Options, locks};
 
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// The tolerated growth of the memory of a client, in bytes per hour. Growth below 2 MiB in the whole run is noise.
+/// The tolerated growth of the memory of a client, in bytes per hour. Growth below 2 MiB in the
+/// whole run is noise.
 const MEMORY: f64 = MIB;
 
-/// Additional files, tasks or connections that are not a leak: locks in flight, or a connection that is being
-/// replaced.
+/// Additional files, tasks or connections that are not a leak: locks in flight, or a connection
+/// that is being replaced.
 const SLACK: u64 = 32;
 
 /// The most fields in the record of a server.

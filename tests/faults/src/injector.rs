@@ -24,12 +24,12 @@ use super::{Fault, Kind, Options, Switch};
 /// The time limit for a replica to copy the data of its primary. A busy machine may need seconds.
 const SYNC: Duration = Duration::from_secs(20);
 
-/// The time limit for steps that may never end. Servers that copy from each other in a circle get no data, and a server
-/// may not vote again after its quarantine.
+/// The time limit for steps that may never end. Servers that copy from each other in a circle get
+/// no data, and a server may not vote again after its quarantine.
 const BRIEF: Duration = Duration::from_secs(2);
 
-/// The time limit for renewed leases to set their keys on a server that votes again. Each one does that with its next
-/// renewal, after a third of the TTL.
+/// The time limit for renewed leases to set their keys on a server that votes again. Each one does
+/// that with its next renewal, after a third of the TTL.
 const LEASE_REPAIR: Duration = Duration::from_secs(60);
 
 /// The most bytes that an append-only file loses.
@@ -94,7 +94,8 @@ pub(crate) async fn inject(scene: &Arc<Scene>, plan: Plan) -> Vec<InjectedFault>
 }
 
 impl InjectedFault {
-    /// Whether the server copied the data of another one, or restored old data, within the last `ttl`.
+    /// Whether the server copied the data of another one, or restored old data, within the last
+    /// `ttl`.
     pub(crate) fn has_copied(&self, ttl: Duration) -> bool {
         matches!(self.fault.kind, Kind::Promote | Kind::Failback | Kind::Torn)
             && Stamp::now().since(self.to) <= ttl
@@ -172,7 +173,8 @@ impl Scene {
         majority.for_each(|server| self.fleet.resume(server));
     }
 
-    /// Restarts the servers one after the other, with the time between them that renewed leases need.
+    /// Restarts the servers one after the other, with the time between them that renewed leases
+    /// need.
     async fn rolling_restart(&self, fault: &Fault) -> RedisResult<()> {
         let _rolling = self.rolling.lock().await;
         for server in 0..self.fleet.len() {
@@ -191,8 +193,9 @@ impl Scene {
         Ok(())
     }
 
-    /// Whether no lock needs the vote of a server: each lock on it is on all others as well. A client that was kept from one
-    /// of them sets its key there with its next renewal. If so, the server gets no new lock before its restart.
+    /// Whether no lock needs the vote of a server: each lock on it is on all others as well. A
+    /// client that was kept from one of them sets its key there with its next renewal. If so, the
+    /// server gets no new lock before its restart.
     async fn can_restart(&self, server: usize) -> RedisResult<bool> {
         let server = &self.fleet[server];
         server.try_run::<()>("CLIENT PAUSE 2000 WRITE").await?;

@@ -1,21 +1,25 @@
-//! Injects faults into real servers while client processes lock, and checks what the clients recorded.
+//! Injects faults into real servers while client processes lock, and checks what the clients
+//! recorded.
 //!
-//! No two clients may hold a key at the same time ([`check`]), later locks have greater fencing tokens
-//! ([`check_tokens`]), and no key is left behind at the end. Web services have to make every charge once, and their
-//! locks end with the requests. The answer to a payment has to say whether its card was charged. Services have
-//! to come back after [overload](Overload). A long run measures that nothing grows.
+//! No two clients may hold a key at the same time ([`check`]), later locks have greater fencing
+//! tokens ([`check_tokens`]), and no key is left behind at the end. Web services have to make every
+//! charge once, and their locks end with the requests. The answer to a payment has to say whether
+//! its card was charged. Services have to come back after [overload](Overload). A long run measures
+//! that nothing grows.
 //!
-//! Mutual exclusion is guaranteed while fewer than a majority of the servers lose their data within one
-//! TTL. `spacing` enforces that: after a loss, the next server loses its data only after this time. Without
-//! `spacing`, which is the default, servers lose their data as fast as faults are injected. Guarded locks
-//! still exclude each other, because a server that lost its data does not vote until every lock that it may
-//! have forgotten has expired. Only availability suffers. Plain locks have no such defense, and the same
-//! faults break them. That calibrates the harness: it shows that these faults would expose a broken lock.
+//! Mutual exclusion is guaranteed while fewer than a majority of the servers lose their data within
+//! one TTL. `spacing` enforces that: after a loss, the next server loses its data only after this
+//! time. Without `spacing`, which is the default, servers lose their data as fast as faults are
+//! injected. Guarded locks still exclude each other, because a server that lost its data does not
+//! vote until every lock that it may have forgotten has expired. Only availability suffers. Plain
+//! locks have no such defense, and the same faults break them. That calibrates the harness: it
+//! shows that these faults would expose a broken lock.
 //!
-//! Fencing tokens start at the time of a wall clock. Clients with synchronized clocks would get ordered
-//! tokens even if the counters did not work, so the clocks of the clients are wrong on purpose. The counter
-//! of a key restarts if a majority of the servers lost it. The harness reads the servers to detect that,
-//! because the lock that would report it may have been cancelled, or its holder killed.
+//! Fencing tokens start at the time of a wall clock. Clients with synchronized clocks would get
+//! ordered tokens even if the counters did not work, so the clocks of the clients are wrong on
+//! purpose. The counter of a key restarts if a majority of the servers lost it. The harness reads
+//! the servers to detect that, because the lock that would report it may have been cancelled, or
+//! its holder killed.
 #![allow(
     clippy::expect_used,
     clippy::missing_panics_doc,
@@ -158,7 +162,8 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     }
     finished.samples.insert("servers".to_owned(), samples);
     if !options.may_leave_locks() {
-        // A client waits for a suspended server for one TTL. If that is long, no key may be set after its end.
+        // A client waits for a suspended server for one TTL. If that is long, no key may be set
+        // after its end.
         finished.ended.clear();
     }
     let seconds = began.elapsed().as_secs_f64();

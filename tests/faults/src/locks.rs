@@ -34,7 +34,8 @@ const HOT_SHARE: u64 = 4;
 /// The interval at which a holder checks its lease.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// On a full cache, each client leaves a lock with a new key of this length to expire, at this interval.
+/// On a full cache, each client leaves a lock with a new key of this length to expire, at this
+/// interval.
 const LEFT_KEY_BYTES: usize = 200;
 const LEFT_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -146,7 +147,8 @@ impl Holder {
             // The recorded end of the validity counts, whether or not the extension succeeds.
             join_all(guards.iter().map(|guard| guard.extend(ttl))).await;
         }
-        // A full cache takes no renewed lock away, so its key would stay locked for the rest of the run.
+        // A full cache takes no renewed lock away, so its key would stay locked for the rest of the
+        // run.
         let would_end = !renew || self.job.options.full_cache.is_none();
         let outstay = would_end && self.job.options.may_leave_locks() && self.chance(0.05);
         let until = (!outstay).then_some(until);
@@ -239,8 +241,8 @@ impl Holder {
         recorded
     }
 
-    /// Holds the lock until `until`, until the load stops, or until the lock is lost, and records the end.
-    /// Without `until` the lock is held as long as it is valid.
+    /// Holds the lock until `until`, until the load stops, or until the lock is lost, and records
+    /// the end. Without `until` the lock is held as long as it is valid.
     async fn hold(
         &self,
         guard: &Guard,
@@ -281,7 +283,8 @@ impl Holder {
         }
     }
 
-    /// Adopts a lock whose recorded hold has ended, as another process would, and holds it until `until`.
+    /// Adopts a lock whose recorded hold has ended, as another process would, and holds it until
+    /// `until`.
     async fn hold_adopted(
         &self,
         guard: Guard,
@@ -319,8 +322,8 @@ impl Holder {
 
 /// Which other holders of its key a lock excludes.
 ///
-/// Each holder has locked keys of its own, and these are recorded. The check that no key has two holders
-/// therefore also finds a holder without a permit, and a writer beside a reader.
+/// Each holder has locked keys of its own, and these are recorded. The check that no key has two
+/// holders therefore also finds a holder without a permit, and a writer beside a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sharing {
     Exclusive,

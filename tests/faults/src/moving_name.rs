@@ -1,7 +1,8 @@
 //! A run on a primary with a replica, behind a host name that follows each failover.
 //!
-//! Each client has a name of its own, which stands for the resolver of its machine. Every second resolver is late, within the
-//! documented limit. The previous primary stays reachable for all clients until it becomes the replica of the new one.
+//! Each client has a name of its own, which stands for the resolver of its machine. Every second
+//! resolver is late, within the documented limit. The previous primary stays reachable for all
+//! clients until it becomes the replica of the new one.
 
 use std::fs;
 use std::io;
@@ -17,13 +18,15 @@ use super::processes::{Job, Processes};
 use super::resharding::Groups;
 use super::{Fault, Kind, Options, Switch, setup, single_server};
 
-/// By how much `max_ttl` exceeds the time to live of the locks. Resolvers may lag by one second more.
+/// By how much `max_ttl` exceeds the time to live of the locks. Resolvers may lag by one second
+/// more.
 pub(crate) const MAX_TTL_MARGIN: Duration = Duration::from_secs(3);
 
 /// The time by which the late resolvers lag. It leaves a second for a busy machine.
 const LAG: Duration = Duration::from_secs(3);
 
-/// The time by which a quarantine after a failover exceeds `max_ttl`, and some time for locks after it.
+/// The time by which a quarantine after a failover exceeds `max_ttl`, and some time for locks after
+/// it.
 const BEYOND_QUARANTINE: Duration = Duration::from_secs(6);
 
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];

@@ -9,38 +9,42 @@ use serde::{Deserialize, Serialize};
 
 use super::Kind;
 
-/// Injects faults into real lock servers while client processes lock, prints a report as JSON, and exits with 1 if a
-/// guarantee was violated.
+/// Injects faults into real lock servers while client processes lock, prints a report as JSON, and
+/// exits with 1 if a guarantee was violated.
 ///
-/// No two clients may hold a key at the same time, a fencing token has to be greater than the earlier ones of its key,
-/// and no key may be left behind.
+/// No two clients may hold a key at the same time, a fencing token has to be greater than the
+/// earlier ones of its key, and no key may be left behind.
 ///
-/// After a change to quarantines, renewal or anything on the servers, run `--seconds 60`, also with `--servers 1`. With
-/// `--guard off`, the plain mode, the run has to find overlaps. Other parts have runs of their own:
+/// After a change to quarantines, renewal or anything on the servers, run `--seconds 60`, also with
+/// `--servers 1`. With `--guard off`, the plain mode, the run has to find overlaps. Other parts
+/// have runs of their own:
 ///
-/// Evictions: `--only evict --servers 1 --every 2s` and `--full-cache volatile-lru --servers 1`, also with `--servers 3`. With
-/// `--eviction-check off` they have to find overlaps. `--full-cache` also leaves entries to expire, and fails unless each server
-/// record is at most 512 KB afterwards.
+/// Evictions: `--only evict --servers 1 --every 2s` and `--full-cache volatile-lru --servers 1`,
+/// also with `--servers 3`. With `--eviction-check off` they have to find overlaps. `--full-cache`
+/// also leaves entries to expire, and fails unless each server record is at most 512 KB afterwards.
 ///
-/// Redis Cluster: `--cluster --seconds 120`, also with `--only new-address`. With `--guard off` it has to find overlaps.
+/// Redis Cluster: `--cluster --seconds 120`, also with `--only new-address`. With `--guard off` it
+/// has to find overlaps.
 ///
 /// Host names: `--name --seconds 120`. With `--guard off` it has to find overlaps.
 ///
 /// Queues, tasks and memory: `--growth --seconds 300`.
 ///
-/// `tower-redlock`: `--client http --seconds 600`. A run of less than five minutes does not check that the recovery ends
-/// each request. With `--lock off` it has to find double charges.
+/// `tower-redlock`: `--client http --seconds 600`. A run of less than five minutes does not check
+/// that the recovery ends each request. With `--lock off` it has to find double charges.
 ///
-/// The stores of records, their queue and `RetryLayer`: `--client http --only overload --seconds 1 --records postgres`, also with
-/// `sqlite` and `redis`, on a quiet machine.
+/// The stores of records, their queue and `RetryLayer`:
+/// `--client http --only overload --seconds 1 --records postgres`, also with `sqlite` and `redis`,
+/// on a quiet machine.
 #[derive(Clone, Debug, Parser, Serialize, Deserialize)]
 #[command(name = "faults")]
 pub struct Options {
     /// The kind of clients.
     #[arg(long, value_enum, default_value_t = Client::Locks)]
     pub client: Client,
-    /// Also check that memory, files, tasks, connections, stored data and latency do not grow. The defaults are then a
-    /// steady load on many keys, and seldom a fault. For an hour: `--seconds 3600`.
+    /// Also check that memory, files, tasks, connections, stored data and latency do not grow. The
+    /// defaults are then a steady load on many keys, and seldom a fault. For an hour:
+    /// `--seconds 3600`.
     #[arg(long, conflicts_with = "reshard")]
     pub growth: bool,
     /// For how many seconds faults are injected.
@@ -49,13 +53,14 @@ pub struct Options {
     /// The number of servers.
     #[arg(long, default_value_t = 3)]
     pub servers: usize,
-    /// Lock on a Redis Cluster of three shards with one replica each, instead of independent servers. Its faults are
-    /// `crash`, `failover`, `takeover`, `failback`, `kill`, `migrate` and `new-address`. The clocks of the clients are
-    /// right.
+    /// Lock on a Redis Cluster of three shards with one replica each, instead of independent
+    /// servers. Its faults are `crash`, `failover`, `takeover`, `failback`, `kill`, `migrate` and
+    /// `new-address`. The clocks of the clients are right.
     #[arg(long, conflicts_with_all = ["client", "growth", "monitor", "reshard", "servers", "skew", "spacing"])]
     pub cluster: bool,
-    /// Lock on a primary with a replica, behind a host name that every second client sees move late. Its faults are `kill`,
-    /// `crash` (the previous primary restarts empty), `failover` and `takeover`. The clocks of the clients are right.
+    /// Lock on a primary with a replica, behind a host name that every second client sees move
+    /// late. Its faults are `kill`, `crash` (the previous primary restarts empty), `failover` and
+    /// `takeover`. The clocks of the clients are right.
     #[arg(long, conflicts_with_all = ["client", "cluster", "growth", "monitor", "reshard", "servers", "skew", "spacing"])]
     pub name: bool,
     /// The number of client processes; 2 for HTTP.
@@ -69,21 +74,23 @@ pub struct Options {
     #[arg(long, default_value_t = 3)]
     #[arg(default_value_ifs = [("client", "http", "1000"), ("growth", "true", "10000")])]
     pub keys: usize,
-    /// The time to live of a lock. With a TTL of minutes, orphaned keys do not expire before they are
-    /// found. Clients are then neither killed nor leave locks behind.
+    /// The time to live of a lock. With a TTL of minutes, orphaned keys do not expire before they
+    /// are found. Clients are then neither killed nor leave locks behind.
     #[arg(long, value_parser = parse_duration, default_value = "600ms")]
     #[arg(default_value_ifs = [("client", "http", "2s"), ("growth", "true", "2s"), ("cluster", "true", "2s"), ("name", "true", "2s")])]
     pub ttl: Duration,
 
-    /// The kinds of faults, separated by commas. By default all except `clock`; for HTTP and growth those that end soon.
+    /// The kinds of faults, separated by commas. By default all except `clock`; for HTTP and growth
+    /// those that end soon.
     #[arg(long, value_enum, value_delimiter = ',', help_heading = "Faults")]
     pub only: Vec<Kind>,
-    /// Instead of other faults, a cache keeps all servers full under this `maxmemory-policy`, such as `volatile-lru`.
+    /// Instead of other faults, a cache keeps all servers full under this `maxmemory-policy`, such
+    /// as `volatile-lru`.
     #[arg(long, value_name = "POLICY", help_heading = "Faults")]
     #[arg(conflicts_with_all = ["cluster", "growth", "only"])]
     pub full_cache: Option<String>,
-    /// The stores of idempotency records that are overloaded, separated by commas. In a debug build, each needs a
-    /// quarter of a processor.
+    /// The stores of idempotency records that are overloaded, separated by commas. In a debug
+    /// build, each needs a quarter of a processor.
     #[arg(long, value_enum, value_delimiter = ',', help_heading = "Faults")]
     #[arg(default_value = "postgres")]
     pub records: Vec<Records>,
@@ -95,22 +102,23 @@ pub struct Options {
     #[arg(long, value_parser = parse_duration, default_value = "0s", help_heading = "Faults")]
     #[arg(default_value_if("client", "http", "2500ms"))]
     pub spacing: Duration,
-    /// Start twice as many servers, and move keys to the second half of them while clients lock. Clients have the
-    /// previous groups, both, or the next ones.
+    /// Start twice as many servers, and move keys to the second half of them while clients lock.
+    /// Clients have the previous groups, both, or the next ones.
     #[arg(long, help_heading = "Faults")]
     pub reshard: bool,
-    /// The largest error of the wall clocks of the clients, in either direction. If a majority of the
-    /// servers forgot the tokens, the order of later ones is random and is not checked.
+    /// The largest error of the wall clocks of the clients, in either direction. If a majority of
+    /// the servers forgot the tokens, the order of later ones is random and is not checked.
     #[arg(long, value_parser = parse_duration, default_value = "10s", help_heading = "Faults")]
     #[arg(default_value_if("client", "http", "0s"))]
     pub skew: Duration,
-    /// The tolerated clock difference between clients and servers; unlimited by default. With this option
-    /// the clocks of the clients are right.
+    /// The tolerated clock difference between clients and servers; unlimited by default. With this
+    /// option the clocks of the clients are right.
     #[arg(long, value_parser = parse_duration, help_heading = "Faults")]
     pub max_clock_skew: Option<Duration>,
-    /// With `--client http`: replace the services in turn by processes of this program, and back. It is this harness, built
-    /// with the libraries of an earlier version. The payments keep to what all versions support: no argument of the handler
-    /// fails, references have 64 digits, and the earlier version aborts no request.
+    /// With `--client http`: replace the services in turn by processes of this program, and back.
+    /// It is this harness, built with the libraries of an earlier version. The payments keep to
+    /// what all versions support: no argument of the handler fails, references have 64 digits, and
+    /// the earlier version aborts no request.
     #[arg(long, value_name = "PROGRAM", requires = "client", conflicts_with_all = ["growth", "reshard"])]
     pub beside: Option<PathBuf>,
     /// The seed of the planned faults. Their effect still depends on the machine.
@@ -125,17 +133,18 @@ pub struct Options {
     #[arg(long, help_heading = "Clients that lock")]
     pub hot: Option<usize>,
 
-    /// Also fail if a renewed lock was lost. Its holder keeps it while the only server loses its data.
+    /// Also fail if a renewed lock was lost. Its holder keeps it while the only server loses its
+    /// data.
     #[arg(long, help_heading = "Checks")]
     pub expect_kept_locks: bool,
-    /// Also fail if new locks were granted during less than this percentage of the run. A run without locks would find
-    /// no overlap.
+    /// Also fail if new locks were granted during less than this percentage of the run. A run
+    /// without locks would find no overlap.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
     #[arg(help_heading = "Checks")]
     pub expect_available: Option<u8>,
-    /// Check tokens by the reports of the locks instead of the counters on the servers. A counter may then
-    /// restart only if a lock of the same key reports the clock as its basis. That client may have been
-    /// killed, so a correct run can fail with this option.
+    /// Check tokens by the reports of the locks instead of the counters on the servers. A counter
+    /// may then restart only if a lock of the same key reports the clock as its basis. That client
+    /// may have been killed, so a correct run can fail with this option.
     #[arg(long, help_heading = "Checks")]
     pub strict_tokens: bool,
     /// Without effect, because the report is always JSON. For commands of earlier versions.
@@ -157,7 +166,8 @@ pub struct Options {
     /// Whether the web services lock.
     #[arg(long, value_enum, default_value_t = Switch::On, help_heading = "Mistakes that the checks have to find")]
     pub lock: Switch,
-    /// Holders of permits or several keys, readers, writers and leaders release a lock as soon as they have it.
+    /// Holders of permits or several keys, readers, writers and leaders release a lock as soon as
+    /// they have it.
     #[arg(long, help_heading = "Mistakes that the checks have to find")]
     pub early_release: bool,
     /// Succeed if clients held a key at the same time at least this many times.
@@ -173,10 +183,11 @@ pub struct Options {
 pub enum Client {
     /// Locks and unlocks in all ways, and records the time in which it relies on each lock.
     Locks,
-    /// A web service that charges accounts under a lock. Callers abort requests, handlers panic, and services are
-    /// killed. Every charge has to be made once, and a lock has to end with its request. The service also takes payments
-    /// through an idempotency layer, with declined cards, a failing argument of the handler, and clients that give up. No
-    /// card may be charged twice, and each final answer has to say whether the card was charged.
+    /// A web service that charges accounts under a lock. Callers abort requests, handlers panic,
+    /// and services are killed. Every charge has to be made once, and a lock has to end with its
+    /// request. The service also takes payments through an idempotency layer, with declined cards,
+    /// a failing argument of the handler, and clients that give up. No card may be charged twice,
+    /// and each final answer has to say whether the card was charged.
     Http,
 }
 
@@ -235,7 +246,8 @@ impl Options {
         kinds.retain(|kind| self.may_leave_locks() || !kind.requires_a_short_ttl());
         // A resharding has epochs of its own.
         kinds.retain(|kind| !self.reshard || *kind != Kind::Epoch);
-        // Growth is measured in one process, and the locks of a killed service would outlive their requests.
+        // Growth is measured in one process, and the locks of a killed service would outlive their
+        // requests.
         kinds.retain(|kind| !is_steady || !matches!(kind, Kind::Epoch | Kind::KillClient));
         kinds
     }
@@ -258,8 +270,8 @@ impl Options {
         if self.reshard { 2 * self.servers } else { self.servers }
     }
 
-    /// Whether no renewed lease may be lost. That holds if fewer than a majority of the servers lose their
-    /// data at a time, and no other fault occurs.
+    /// Whether no renewed lease may be lost. That holds if fewer than a majority of the servers
+    /// lose their data at a time, and no other fault occurs.
     pub(crate) fn keeps_leases(&self) -> bool {
         let is_rolling = self.guard == Switch::On && self.only == [Kind::Rolling] && !self.reshard;
         is_rolling || self.expect_kept_locks

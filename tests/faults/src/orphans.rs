@@ -30,19 +30,20 @@ pub struct Orphan {
 pub(crate) struct Exempt {
     /// The labels of clients that were killed or left locks on purpose.
     pub(crate) labels: Vec<String>,
-    /// Servers that copied the data of another server. A lock may have been released during the copy, on
-    /// this server before the copy and on the other one after it. Its key stays until it expires. A guarded
-    /// lock does not use such a server until then.
+    /// Servers that copied the data of another server. A lock may have been released during the
+    /// copy, on this server before the copy and on the other one after it. Its key stays until it
+    /// expires. A guarded lock does not use such a server until then.
     pub(crate) servers: Vec<usize>,
-    /// When each client ended, by its label. A client waits for a suspended server for one TTL only. The server
-    /// may set a key later.
+    /// When each client ended, by its label. A client waits for a suspended server for one TTL
+    /// only. The server may set a key later.
     pub(crate) ended: HashMap<String, Stamp>,
     /// The time to live of all locks.
     pub(crate) ttl: Duration,
 }
 
 impl Exempt {
-    /// Whether a server set a key after its client had ended. `left` is its time to live, requested at `asked`.
+    /// Whether a server set a key after its client had ended. `left` is its time to live, requested
+    /// at `asked`.
     fn is_late(&self, label: &str, asked: Stamp, left: Duration) -> bool {
         // Servers count in whole milliseconds.
         let ttl = self.ttl + Duration::from_millis(1);
@@ -50,7 +51,8 @@ impl Exempt {
     }
 }
 
-/// The keys that clients failed to release. All servers must be healthy, and all clients must have ended.
+/// The keys that clients failed to release. All servers must be healthy, and all clients must have
+/// ended.
 pub(crate) async fn find(fleet: &Fleet, exempt: &Exempt) -> Vec<Orphan> {
     let before = locks(fleet, exempt).await;
     if before.is_empty() {
@@ -61,7 +63,8 @@ pub(crate) async fn find(fleet: &Fleet, exempt: &Exempt) -> Vec<Orphan> {
     before.intersection(&after).cloned().collect()
 }
 
-/// The number of keys that are left after the time to live of all locks, also of those that nobody released.
+/// The number of keys that are left after the time to live of all locks, also of those that nobody
+/// released.
 pub(crate) async fn outlive(count_keys: impl AsyncFn() -> usize, ttl: Duration) -> usize {
     let deadline = Instant::now() + ttl + SLACK;
     loop {

@@ -1,6 +1,8 @@
-//! Overloads services that have an `IdempotencyLayer` and default settings, and measures how they come back.
+//! Overloads services that have an `IdempotencyLayer` and default settings, and measures how they
+//! come back.
 //!
-//! Each case has its own services, lock server and store, because the other faults would spoil the measurement.
+//! Each case has its own services, lock server and store, because the other faults would spoil the
+//! measurement.
 
 mod payments;
 mod slow_store;
@@ -25,13 +27,15 @@ const EVENT: u64 = 5;
 /// The load of a burst as a multiple of the capacity, and its seconds.
 const BURST: (f64, u64) = (10.0, 5);
 
-/// Payments are judged if they arrive within this many seconds after the event. That is twice the default quarantine.
+/// Payments are judged if they arrive within this many seconds after the event. That is twice the
+/// default quarantine.
 const WATCHED: u64 = 60;
 
 /// Payments are judged in groups that arrive within this many seconds.
 const PERIOD: u64 = 5;
 
-/// The seconds of a lasting overload in which completed payments count. Before them, the queues fill.
+/// The seconds of a lasting overload in which completed payments count. Before them, the queues
+/// fill.
 const LASTING: (u64, u64) = (20, 90);
 
 /// The most seconds in which a service has to be back.
@@ -42,15 +46,16 @@ const LEAST_PERCENT: u64 = 80;
 
 /// How services with one kind of store have fared under overload.
 ///
-/// A service is back from the moment after which 90% of the new payments succeed, with the retries of a default
-/// `RetryLayer`.
+/// A service is back from the moment after which 90% of the new payments succeed, with the retries
+/// of a default `RetryLayer`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Overload {
     /// The store.
     pub records: Records,
     /// The seconds from the end of a burst until the services were back. `None` if they were not.
     pub seconds_after_burst: Option<u64>,
-    /// The seconds from a restart of the lock server until the services were back. `None` if they were not.
+    /// The seconds from a restart of the lock server until the services were back. `None` if they
+    /// were not.
     pub seconds_after_restart: Option<u64>,
     /// The percentage of the capacity that was completed under three times as much load.
     pub percent_of_capacity: u64,
@@ -126,8 +131,8 @@ impl Overload {
     }
 }
 
-/// The seconds from `since` to the end of the last period in which more than 10% of the new payments failed. `None` if
-/// that is the last period before `until`.
+/// The seconds from `since` to the end of the last period in which more than 10% of the new
+/// payments failed. `None` if that is the last period before `until`.
 fn seconds_until_back(payments: &[Payment], since: u64, until: u64) -> Option<u64> {
     let has_failed = |start: &u64| {
         let period = *start..start + PERIOD;

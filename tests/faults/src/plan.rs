@@ -12,13 +12,15 @@ use super::Options;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// A server is killed and restarts immediately without its data. In a cluster, this is the owner of the slot.
+    /// A server is killed and restarts immediately without its data. In a cluster, this is the
+    /// owner of the slot.
     Kill,
     /// A server loses its data.
     Flush,
     /// A server is suspended for a while.
     Stop,
-    /// A majority of the servers is suspended until held locks are lost, because none can be renewed.
+    /// A majority of the servers is suspended until held locks are lost, because none can be
+    /// renewed.
     StopMajority,
     /// A client is suspended for a while.
     PauseClient,
@@ -26,12 +28,13 @@ pub enum Kind {
     KillClient,
     /// The connections to a server break.
     Cut,
-    /// The address of a server leads to another server as well for a while. A process that meets both in turn puts the
-    /// older one into quarantine.
+    /// The address of a server leads to another server as well for a while. A process that meets
+    /// both in turn puts the older one into quarantine.
     OneName,
     /// Messages between clients and a server are delayed for a while, in one direction.
     Delay,
-    /// Requests on open connections are held for a while, and arrive after requests on newer connections.
+    /// Requests on open connections are held for a while, and arrive after requests on newer
+    /// connections.
     Late,
     /// The replies of a server are lost for a while. The connections break afterwards.
     DropReply,
@@ -43,16 +46,17 @@ pub enum Kind {
     ClientKill,
     /// A server becomes the replica of another one, copies its data, and becomes independent again.
     Promote,
-    /// The replica of a server is promoted. Later the server copies the data of that replica and becomes
-    /// the primary again. Its process never ends. In a cluster, the server is promoted again before it has copied
-    /// anything.
+    /// The replica of a server is promoted. Later the server copies the data of that replica and
+    /// becomes the primary again. Its process never ends. In a cluster, the server is promoted
+    /// again before it has copied anything.
     Failback,
     /// An administrator renames or deletes the counters of a server, or its record.
     RenameCounters,
-    /// All servers restart without their data, one after the other. Each one votes again for 2 seconds
-    /// before the next one restarts.
+    /// All servers restart without their data, one after the other. Each one votes again for 2
+    /// seconds before the next one restarts.
     Rolling,
-    /// A server with an append-only file is killed, loses the end of the file, and restarts with the rest.
+    /// A server with an append-only file is killed, loses the end of the file, and restarts with
+    /// the rest.
     Torn,
     /// The user of the clients may not run scripts on a server for a while.
     Acl,
@@ -62,36 +66,40 @@ pub enum Kind {
     PauseWrites,
     /// All clients are replaced, one after the other, by clients with a new epoch.
     Epoch,
-    /// A replica attaches to a server that is in use, or `redis-cli --rdb` copies its data. Nothing is lost, but the
-    /// replication id changes.
+    /// A replica attaches to a server that is in use, or `redis-cli --rdb` copies its data. Nothing
+    /// is lost, but the replication id changes.
     Backup,
-    /// A server loses its data while it has locks, and again a little later. Holders renew their locks in between.
+    /// A server loses its data while it has locks, and again a little later. Holders renew their
+    /// locks in between.
     FlushUnderWork,
-    /// A server restarts while no client can reach it. It is reachable again after all earlier locks have ended.
+    /// A server restarts while no client can reach it. It is reachable again after all earlier
+    /// locks have ended.
     RestartUnnoticed,
-    /// The address of a server leads to another one, which starts after the first one has stopped, and back.
+    /// The address of a server leads to another one, which starts after the first one has stopped,
+    /// and back.
     MovedName,
-    /// The wall clock of a server is wrong by seconds for a while. This kind is off by default, because
-    /// locks tolerate it only with `max_clock_skew`.
+    /// The wall clock of a server is wrong by seconds for a while. This kind is off by default,
+    /// because locks tolerate it only with `max_clock_skew`.
     Clock,
-    /// A cache fills a server until it evicts locks, under `volatile-lru` or `allkeys-lru`. With this kind, all servers
-    /// have a memory limit and an eviction policy from their start.
+    /// A cache fills a server until it evicts locks, under `volatile-lru` or `allkeys-lru`. With
+    /// this kind, all servers have a memory limit and an eviction policy from their start.
     Evict,
-    /// With `--cluster`: the owner of the slot dies, and a replica that lacks the latest locks is elected.
+    /// With `--cluster`: the owner of the slot dies, and a replica that lacks the latest locks is
+    /// elected.
     Crash,
     /// With `--cluster`: a planned failover, by `CLUSTER FAILOVER`.
     Failover,
-    /// With `--cluster`: the owner is cut off together with half of the clients, and its replica takes over without an
-    /// election.
+    /// With `--cluster`: the owner is cut off together with half of the clients, and its replica
+    /// takes over without an election.
     Takeover,
     /// With `--cluster`: the slot moves to another primary, key by key.
     Migrate,
-    /// With `--cluster`: a node comes back at another IP address, without its data. At least half of the time it is the
-    /// owner of the slot.
+    /// With `--cluster`: a node comes back at another IP address, without its data. At least half
+    /// of the time it is the owner of the slot.
     NewAddress,
-    /// With `--client http`: services with a slow store of records get a burst, a restart of their lock server, and three
-    /// times the load that they can handle. This follows the other faults and takes two minutes, so by default only a run
-    /// of at least 60 seconds has it.
+    /// With `--client http`: services with a slow store of records get a burst, a restart of their
+    /// lock server, and three times the load that they can handle. This follows the other faults
+    /// and takes two minutes, so by default only a run of at least 60 seconds has it.
     Overload,
 }
 
@@ -162,7 +170,8 @@ impl Kind {
         )
     }
 
-    /// The time between two faults of a kind that affects all servers or clients. `None` for other kinds.
+    /// The time between two faults of a kind that affects all servers or clients. `None` for other
+    /// kinds.
     fn pause(self) -> Option<Duration> {
         match self {
             Self::Epoch => Some(EPOCH),
@@ -190,8 +199,8 @@ pub struct Fault {
     pub kind: Kind,
     /// The affected server, or the server whose connections are affected.
     pub server: usize,
-    /// The affected client. A fault of the network affects the connections of this client only, or of all
-    /// clients if there is none.
+    /// The affected client. A fault of the network affects the connections of this client only, or
+    /// of all clients if there is none.
     pub client: Option<usize>,
     /// The duration of a fault that lasts.
     pub lasts: Duration,
@@ -219,8 +228,8 @@ impl Plan {
         }
     }
 
-    /// A cluster has few faults, because each one stops the locks for seconds. So the kinds take turns, in a new
-    /// order in each round.
+    /// A cluster has few faults, because each one stops the locks for seconds. So the kinds take
+    /// turns, in a new order in each round.
     pub(crate) fn of_a_cluster(options: &Options) -> Self {
         let mut random = fastrand::Rng::with_seed(options.seed);
         let (mut faults, mut round) = (Vec::new(), Vec::new());
@@ -254,11 +263,12 @@ const FIRST_OF_A_CLUSTER: Duration = Duration::from_secs(2);
 /// The time between two new epochs. Each one puts all servers into quarantine.
 const EPOCH: Duration = Duration::from_secs(10);
 
-/// The time between two rolling restarts, which take a quarantine per server, or two losses of all locks.
+/// The time between two rolling restarts, which take a quarantine per server, or two losses of all
+/// locks.
 const ROLLING: Duration = Duration::from_secs(8);
 
-/// The time after the last lock of a server for which clients can't reach it. Servers count their uptime in whole
-/// seconds.
+/// The time after the last lock of a server for which clients can't reach it. Servers count their
+/// uptime in whole seconds.
 const UNNOTICED: Duration = Duration::from_secs(4);
 
 /// Losses of one server shortly after each other.
@@ -337,8 +347,8 @@ impl<'a> Planner<'a> {
         Some(Fault { at, kind, server, client, lasts, delay, to_server })
     }
 
-    /// A server may lose its data repeatedly, but only for a limited time, so that other servers lose
-    /// theirs too.
+    /// A server may lose its data repeatedly, but only for a limited time, so that other servers
+    /// lose theirs too.
     fn may_lose(&self, server: usize, at: Duration) -> bool {
         let spacing = self.options.spacing;
         self.losses.as_ref().is_none_or(|losses| {

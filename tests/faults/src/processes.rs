@@ -153,7 +153,8 @@ impl Processes {
         slot.start_another(client, &self.program);
     }
 
-    /// For this time, replaces one client after the other by the other version. About half of them are killed.
+    /// For this time, replaces one client after the other by the other version. About half of them
+    /// are killed.
     pub(crate) async fn deploy_in_turn(&self, lasts: Duration) {
         let end = Instant::now() + lasts;
         for client in (0..self.slots.len()).cycle() {

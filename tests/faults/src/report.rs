@@ -56,7 +56,8 @@ pub struct Report {
     pub ineffective_faults: u64,
     /// Holds and overlaps.
     pub exclusion: Verdict,
-    /// The percentage of the run during which new locks were granted, counted in periods of half a time to live.
+    /// The percentage of the run during which new locks were granted, counted in periods of half a
+    /// time to live.
     pub available_percent: usize,
     /// The check of the fencing tokens.
     pub tokens: TokenVerdict,
@@ -174,7 +175,8 @@ impl Report {
     }
 }
 
-/// The percentage of the periods of a run in which a lock was acquired. A period lasts for half of `ttl`.
+/// The percentage of the periods of a run in which a lock was acquired. A period lasts for half of
+/// `ttl`.
 pub(crate) fn available_percent(history: &History, run: Range<Stamp>, ttl: Duration) -> usize {
     let period = |at: Stamp| at.since(run.start).div_duration_f64(ttl / 2) as usize;
     let acquired = history.events().into_iter().filter_map(|event| match event {

@@ -1,8 +1,8 @@
 //! Moves keys to another group of servers while clients lock them.
 //!
-//! The first client keeps the previous groups, and the last one gets the next ones too early. Servers refuse both
-//! until their configuration fits, or for good. The other clients have the previous groups, then both, and at last
-//! the next ones.
+//! The first client keeps the previous groups, and the last one gets the next ones too early.
+//! Servers refuse both until their configuration fits, or for good. The other clients have the
+//! previous groups, then both, and at last the next ones.
 
 use std::time::Duration;
 
@@ -51,8 +51,8 @@ impl Groups {
     }
 }
 
-/// Reshards once, and returns the time until the operator had ended it. All three configurations are in use for a
-/// sixth of the run at least.
+/// Reshards once, and returns the time until the operator had ended it. All three configurations
+/// are in use for a sixth of the run at least.
 pub(crate) async fn reshard(scene: &Scene, options: &Options) -> Duration {
     let (began, part) = (Instant::now(), Duration::from_secs(options.seconds) / 6);
     let last = options.clients - 1;
@@ -74,8 +74,8 @@ pub(crate) async fn reshard(scene: &Scene, options: &Options) -> Duration {
     took
 }
 
-/// If a majority of a group loses its data, it accepts the next groups only after the operator has repeated the last
-/// step.
+/// If a majority of a group loses its data, it accepts the next groups only after the operator has
+/// repeated the last step.
 async fn finish_repeatedly(scene: &Scene, options: &Options) {
     loop {
         finish(scene, options).await;

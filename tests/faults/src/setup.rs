@@ -14,7 +14,8 @@ use super::processes::Job;
 use super::resharding::Groups;
 use super::{Options, Switch, cluster, moving_name};
 
-/// Provisions servers that were just started. Otherwise they would vote only after one time to live.
+/// Provisions servers that were just started. Otherwise they would vote only after one time to
+/// live.
 pub(crate) async fn provision(options: &Options, fleet: &Fleet) {
     if options.guard == Switch::Off {
         return;
@@ -37,7 +38,8 @@ pub(crate) async fn provision_cluster(options: &Options, cluster: &RedisCluster)
     }
 }
 
-/// Whether a quarantine has ended while the servers were provisioned, so that clocks set the counters of one.
+/// Whether a quarantine has ended while the servers were provisioned, so that clocks set the
+/// counters of one.
 async fn begins_by_clock(fleet: &Fleet) -> bool {
     for server in fleet {
         let floor = server.try_run::<Option<u64>>("HGET {redlock}:node floor").await;
@@ -60,8 +62,8 @@ pub(crate) fn client(job: &Job) -> Redlock {
 
 fn redlock(config: ConfigBuilder, options: &Options, label: &str, ahead: f64) -> Redlock {
     let ttl = options.ttl;
-    // The deadline is long enough for a busy machine. The fleet has a name, because each client reaches the
-    // servers through its own proxies.
+    // The deadline is long enough for a busy machine. The fleet has a name, because each client
+    // reaches the servers through its own proxies.
     let config = config
         .safety(if options.guard == Switch::On { Safety::Guarded } else { Safety::Plain })
         .clock(WrongClock { right: SystemClock::new(), ahead })
@@ -107,7 +109,8 @@ impl Clock for WrongClock {
     }
 }
 
-/// Waits until a majority of the servers answers. Servers may refuse the configuration of a client for any time.
+/// Waits until a majority of the servers answers. Servers may refuse the configuration of a client
+/// for any time.
 pub(crate) async fn answers(redlock: &Redlock) {
     while redlock.ready().await.is_err() {
         sleep(Duration::from_millis(10)).await;

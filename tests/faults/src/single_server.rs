@@ -1,9 +1,11 @@
 //! A run on a service that counts as one server, such as a cluster or a primary with its replica.
 //!
-//! The service has one fault at a time, and has all its nodes again before the next one. It may still be in quarantine then.
+//! The service has one fault at a time, and has all its nodes again before the next one. It may
+//! still be in quarantine then.
 //!
-//! With one server, clocks order the tokens after each loss of data. The clocks of the clients are right, and the check excuses
-//! no token. The run does not look for keys that are left behind, because a failover may lose a release. All keys have to expire.
+//! With one server, clocks order the tokens after each loss of data. The clocks of the clients are
+//! right, and the check excuses no token. The run does not look for keys that are left behind,
+//! because a failover may lose a release. All keys have to expire.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +31,8 @@ pub(crate) trait Service {
     async fn keys(&self) -> usize;
 }
 
-/// Runs the clients and injects the faults for the configured time, and checks the outcome. `start` gets the folder of the run.
+/// Runs the clients and injects the faults for the configured time, and checks the outcome. `start`
+/// gets the folder of the run.
 pub(crate) async fn run<S: Service>(
     options: &Options,
     program: &Path,

@@ -1,5 +1,6 @@
 //! Compares the compiler errors for common mistakes with the recorded ones. Update them with
-//! `TRYBUILD=overwrite cargo test -p redlock-messages -- --ignored`, and check that they are still helpful.
+//! `TRYBUILD=overwrite cargo test -p redlock-messages -- --ignored`, and check that they are still
+//! helpful.
 
 #[test]
 #[ignore = "the messages are those of one version of the compiler: run by .ci/full"]

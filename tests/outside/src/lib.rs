@@ -1,7 +1,7 @@
 //! TLS servers for tests outside of the workspace.
 //!
-//! The test kit of the workspace would enable features of redlock-core and rustls. `openssl` creates the
-//! certificates, because a crate for that would add a crypto provider.
+//! The test kit of the workspace would enable features of redlock-core and rustls. `openssl`
+//! creates the certificates, because a crate for that would add a crypto provider.
 
 #[allow(dead_code, reason = "the test kit of the workspace uses more of it")]
 #[path = "../../src/testkit/postgres.rs"]

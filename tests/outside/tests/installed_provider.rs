@@ -1,4 +1,5 @@
-//! Locks over TLS in a process with a default crypto provider, with two providers among its dependencies.
+//! Locks over TLS in a process with a default crypto provider, with two providers among its
+//! dependencies.
 
 use std::time::Duration;
 

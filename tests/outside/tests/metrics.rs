@@ -8,7 +8,8 @@ use redlock_outside::{Redis, block_on};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::{OnUnavailable, RedlockLayer, key};
 
-/// Holds a lock, and runs a request while its server is down. `render` returns the page of the exporter.
+/// Holds a lock, and runs a request while its server is down. `render` returns the page of the
+/// exporter.
 fn assert_is_exported(name: &'static str, render: impl Fn() -> String) {
     let stopped = Redis::start().url();
     let (lines, page) = block_on(async {

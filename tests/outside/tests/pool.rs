@@ -1,4 +1,5 @@
-//! Locks on the Redis pool of an application, with the versions of `redis` and `bb8-redis` that it chooses.
+//! Locks on the Redis pool of an application, with the versions of `redis` and `bb8-redis` that it
+//! chooses.
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;

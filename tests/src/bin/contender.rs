@@ -1,10 +1,12 @@
 //! A process that competes for locks, or does something else that a test needs a process for.
 //!
-//! - `sound` and `broken` take a directory, a number of seconds, and the URLs of the servers. Both record
-//!   their holds in `history` in the directory, increment a ledger for each key, and print the number of
-//!   increments. `broken` uses a single random server for each lock, which the checker must detect.
+//! - `sound` and `broken` take a directory, a number of seconds, and the URLs of the servers. Both
+//!   record their holds in `history` in the directory, increment a ledger for each key, and print
+//!   the number of increments. `broken` uses a single random server for each lock, which the
+//!   checker must detect.
 //! - `fleet` starts three servers, prints their process ids, and waits to be killed.
-//! - `environment` acquires twenty locks on the servers that the environment names, and leaves them.
+//! - `environment` acquires twenty locks on the servers that the environment names, and leaves
+//!   them.
 //! - `stopped` acquires a lock, and then blocks its only thread until it reads a line.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -26,7 +28,8 @@ use tokio::task::spawn_blocking;
 const TASKS: usize = 64;
 const KEYS: usize = 8;
 
-/// A process with fewer locks than this continues for up to `MORE_TIME`, because the machine may be slow.
+/// A process with fewer locks than this continues for up to `MORE_TIME`, because the machine may be
+/// slow.
 const ENOUGH: u64 = 100;
 const MORE_TIME: Duration = Duration::from_secs(60);
 

@@ -7,8 +7,8 @@ use std::time::Instant;
 use clap::Parser;
 use redlock_tests::differential::Differential;
 
-/// Compares the answers of a real server with those of its in-memory double. Exits with 1 at the first
-/// difference.
+/// Compares the answers of a real server with those of its in-memory double. Exits with 1 at the
+/// first difference.
 #[derive(Debug, Parser)]
 #[command(name = "differential")]
 struct Options {

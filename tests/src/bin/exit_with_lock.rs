@@ -1,7 +1,8 @@
 //! `exit_with_lock RUNTIME END SAFETY URL...`
 //!
 //! A program whose `main` returns immediately after it dropped a lock. The tests in
-//! `tests/library/release_at_exit.rs` then check the keys on the servers. It prints how many milliseconds its end took.
+//! `tests/library/release_at_exit.rs` then check the keys on the servers. It prints how many
+//! milliseconds its end took.
 
 use std::env;
 use std::error::Error;

@@ -1,8 +1,9 @@
 //! `fork_with_lock RUNTIME URL...`
 //!
-//! Locks the key `parent` and forks. The child prints what happens to locks of its parent's `Redlock` and to one of its
-//! own, and drops its copy of the guard. Without URLs, the locks are in memory. With the runtime `ended`, the parent only
-//! calls `ready`, as a daemon does. The tests in `tests/library/fork.rs` check the result.
+//! Locks the key `parent` and forks. The child prints what happens to locks of its parent's
+//! `Redlock` and to one of its own, and drops its copy of the guard. Without URLs, the locks are in
+//! memory. With the runtime `ended`, the parent only calls `ready`, as a daemon does. The tests in
+//! `tests/library/fork.rs` check the result.
 
 use std::env;
 use std::error::Error;
@@ -72,7 +73,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             drop(guard);
             let redlock = Redlock::new(config);
             println!("a Redlock of the child locks: {}", locks(&redlock, &own));
-            // The end of a runtime waits only briefly for releases, and a key that is left blocks the next run.
+            // The end of a runtime waits only briefly for releases, and a key that is left blocks
+            // the next run.
             own.block_on(redlock.close(HANG));
             drop(own);
             // Without the destructors of the parent's runtime, which would wait for its threads.

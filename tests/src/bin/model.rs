@@ -1,8 +1,8 @@
 //! `cargo run --release -p redlock-tests --bin model -- --quick`
 //!
-//! Searches small models of the algorithm for all reachable states. A correct model must have no bad state,
-//! and every deliberate mistake must lead to one. `--mutant M4` prints the steps to it. `docs/model.md`
-//! describes the models and their limits.
+//! Searches small models of the algorithm for all reachable states. A correct model must have no
+//! bad state, and every deliberate mistake must lead to one. `--mutant M4` prints the steps to it.
+//! `docs/model.md` describes the models and their limits.
 //!
 //! Exits with 1 if a correct model is violated or a mistake is not detected.
 
@@ -81,7 +81,8 @@ fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Prints a row, and the steps to an unexpected result. `in_full` prints the steps of expected results too.
+/// Prints a row, and the steps to an unexpected result. `in_full` prints the steps of expected
+/// results too.
 fn print_row(outcome: &Outcome, in_full: bool) {
     let steps = match outcome.trace.len() {
         0 => String::new(),

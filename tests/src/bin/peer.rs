@@ -1,7 +1,8 @@
 //! A process that competes for locks until its standard input ends: `peer NAME URL…`.
 //!
-//! It prints each hold as the lines of a history. The tests of the released version compile this file twice, with this
-//! version of the library and with the released one. So it uses nothing else of this package.
+//! It prints each hold as the lines of a history. The tests of the released version compile this
+//! file twice, with this version of the library and with the released one. So it uses nothing else
+//! of this package.
 #![allow(clippy::unwrap_used)]
 
 use std::env::args;

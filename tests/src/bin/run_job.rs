@@ -1,7 +1,7 @@
 //! `run_job MIN_HOLD_MILLIS URL...`
 //!
-//! Locks the key `job` with `min_hold`, prints `locked`, and returns from `main` when standard input ends.
-//! The tests in `tests/library/min_hold.rs` end or kill it before that time is over.
+//! Locks the key `job` with `min_hold`, prints `locked`, and returns from `main` when standard
+//! input ends. The tests in `tests/library/min_hold.rs` end or kill it before that time is over.
 
 use std::env;
 use std::error::Error;

@@ -7,9 +7,9 @@ use std::time::Instant;
 use clap::Parser;
 use redlock_tests::simulation::{Mistake, Simulation};
 
-/// Clients lock keys on simulated servers that fail. Exits with 1 if two clients held a key at the same
-/// time, a fencing token was not larger than an earlier one, a key was left behind, or no lock could be
-/// acquired at the end. The same seed always gives the same run.
+/// Clients lock keys on simulated servers that fail. Exits with 1 if two clients held a key at the
+/// same time, a fencing token was not larger than an earlier one, a key was left behind, or no lock
+/// could be acquired at the end. The same seed always gives the same run.
 #[derive(Debug, Parser)]
 #[command(name = "sim")]
 struct Options {
@@ -22,8 +22,8 @@ struct Options {
     /// The number of servers. By default the seed selects three, five or seven.
     #[arg(long)]
     servers: Option<usize>,
-    /// A deliberate mistake of the clients, m1 to m18. The search stops at the first run that detects it,
-    /// and fails if no run does.
+    /// A deliberate mistake of the clients, m1 to m18. The search stops at the first run that
+    /// detects it, and fails if no run does.
     #[arg(long)]
     mutant: Option<Mistake>,
     /// Print only the totals, as JSON.

@@ -17,11 +17,13 @@ use self::network::Network;
 pub use self::options::ClusterOptions;
 use crate::RedisServer;
 
-/// A cluster of [`RedisServer`]s on free ports of 127.0.0.1. It needs Redis 7.0 or newer, or Valkey.
+/// A cluster of [`RedisServer`]s on free ports of 127.0.0.1. It needs Redis 7.0 or newer, or
+/// Valkey.
 ///
-/// Nodes have numbers. At the start, the nodes `0..shards` are the primaries, and the other nodes are their replicas
-/// in turn. `cluster[n]` is the server of a node. The start takes about two seconds, because a new primary accepts no
-/// write before that time. As by default in Redis, no node has `cluster-announce-ip`.
+/// Nodes have numbers. At the start, the nodes `0..shards` are the primaries, and the other nodes
+/// are their replicas in turn. `cluster[n]` is the server of a node. The start takes about two
+/// seconds, because a new primary accepts no write before that time. As by default in Redis, no
+/// node has `cluster-announce-ip`.
 ///
 /// # Examples
 ///
@@ -76,9 +78,9 @@ impl RedisCluster {
         self.url_with(&self.options.credentials(), nodes)
     }
 
-    /// The URL for a client that is on the side of the nodes that [`partition`](Self::partition) cuts off. Clients
-    /// with other URLs reach both sides. The relays recognize such a client by its login, so this does not work with
-    /// TLS.
+    /// The URL for a client that is on the side of the nodes that [`partition`](Self::partition)
+    /// cuts off. Clients with other URLs reach both sides. The relays recognize such a client by
+    /// its login, so this does not work with TLS.
     #[must_use]
     pub fn url_on_cut_off_side(&self) -> String {
         assert!(self.network.is_some() && !self.options.has_tls(), "needs relays, and no TLS");
@@ -136,8 +138,9 @@ impl RedisCluster {
         self[0].ca_path()
     }
 
-    /// Cuts these nodes off from all other nodes, until [`heal`](Self::heal). Connections stay open and carry nothing.
-    /// Clients still reach all nodes, except for those with [`url_on_cut_off_side`](Self::url_on_cut_off_side).
+    /// Cuts these nodes off from all other nodes, until [`heal`](Self::heal). Connections stay open
+    /// and carry nothing. Clients still reach all nodes, except for those with
+    /// [`url_on_cut_off_side`](Self::url_on_cut_off_side).
     pub fn partition(&self, nodes: &[usize]) {
         self.network().partition(nodes);
     }

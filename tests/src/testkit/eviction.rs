@@ -5,7 +5,8 @@ use tokio::time::timeout;
 
 use crate::{HANG, LONG_TTL, RedisServer, all_vote, eventually};
 
-/// Moves the start of the quarantine after an eviction to 1970. Returns 1 when that quarantine is over.
+/// Moves the start of the quarantine after an eviction to 1970. Returns 1 when that quarantine is
+/// over.
 const SKIP_QUARANTINE: &str = "local notice = redis.call('HGET', KEYS[1], 'evicted') or '' \
     local earlier, count = string.gsub(notice, 'quarantine=%d+', 'quarantine=1') \
     if count > 0 then redis.call('HSET', KEYS[1], 'evicted', earlier, 'begun', 1) end \
@@ -24,8 +25,8 @@ pub async fn crowd_out_locks(server: &RedisServer) {
     timeout(HANG, fill).await.expect("the locks are evicted");
 }
 
-/// Makes the servers of `redlock` evict a key, and returns when they vote again and keep entries. No lock may be held.
-/// In a cluster, pass only the owner of the slot.
+/// Makes the servers of `redlock` evict a key, and returns when they vote again and keep entries.
+/// No lock may be held. In a cluster, pass only the owner of the slot.
 pub async fn keep_entries(servers: impl IntoIterator<Item = &RedisServer>, redlock: &Redlock) {
     let prefix = String::from_utf8_lossy(redlock.config().key_prefix());
     for server in servers {

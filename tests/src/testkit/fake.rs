@@ -14,8 +14,8 @@ use redis::{Parser, Value};
 pub use self::resp::Reply;
 use crate::RedisServer;
 
-/// A listener on a free port of 127.0.0.1 with scripted answers. It runs in plain threads, so it works
-/// under a paused clock. It stops when it is dropped.
+/// A listener on a free port of 127.0.0.1 with scripted answers. It runs in plain threads, so it
+/// works under a paused clock. It stops when it is dropped.
 #[derive(Debug)]
 pub struct FakeServer {
     port: u16,
@@ -100,8 +100,8 @@ impl FakeServer {
         Self::start(Behavior::Silence)
     }
 
-    /// Speaks the Redis protocol and answers with `script`. If `script` returns `None`, PING, SELECT and
-    /// CLIENT succeed, and every other command is unknown.
+    /// Speaks the Redis protocol and answers with `script`. If `script` returns `None`, PING,
+    /// SELECT and CLIENT succeed, and every other command is unknown.
     #[must_use]
     pub fn scripted(script: impl Fn(&Command) -> Option<Reply> + Send + Sync + 'static) -> Self {
         Self::start(Behavior::Script { script: Box::new(script), upstream: None })
@@ -166,7 +166,8 @@ impl FakeServer {
 impl Drop for FakeServer {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::SeqCst);
-        // The connection wakes the acceptor, which then ends. If it fails, the acceptor has already ended.
+        // The connection wakes the acceptor, which then ends. If it fails, the acceptor has already
+        // ended.
         let _ = TcpStream::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)));
         if let Some(acceptor) = self.acceptor.take() {
             let _ = acceptor.join();

@@ -92,7 +92,8 @@ impl Fleet {
         self.keys().await.values().map(Vec::len).sum()
     }
 
-    /// Waits until no server that answers has a key. Panics at the deadline, and names the remaining keys.
+    /// Waits until no server that answers has a key. Panics at the deadline, and names the
+    /// remaining keys.
     pub async fn eventually_empty(&self, deadline: Duration) {
         eventually(deadline, "all servers to be empty", async || {
             let mut left = self.keys().await;
@@ -102,8 +103,9 @@ impl Fleet {
         .await;
     }
 
-    /// The calls of each command on all servers that answer. Commands that only connect or inspect (HELLO,
-    /// CLIENT, PING, INFO, KEYS, …) are left out. GET, PTTL, SET and DEL of the test kit are counted.
+    /// The calls of each command on all servers that answer. Commands that only connect or inspect
+    /// (HELLO, CLIENT, PING, INFO, KEYS, …) are left out. GET, PTTL, SET and DEL of the test kit
+    /// are counted.
     pub async fn commands(&self) -> BTreeMap<String, u64> {
         let mut sums = BTreeMap::new();
         for stats in join_all(self.iter().map(RedisServer::try_command_stats)).await {

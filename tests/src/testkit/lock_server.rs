@@ -4,8 +4,8 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use redlock_core::Server;
 
-/// The server with this URL. With `REDLOCK_TEST_POOL=1` its connections come from a pool, so that the same tests show
-/// that locks work on both kinds.
+/// The server with this URL. With `REDLOCK_TEST_POOL=1` its connections come from a pool, so that
+/// the same tests show that locks work on both kinds.
 ///
 /// # Panics
 ///

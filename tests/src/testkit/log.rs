@@ -12,8 +12,8 @@ use super::own_process::is_own_process;
 
 /// The events of this thread, including those of dependencies.
 ///
-/// `tracing` caches for the whole process whether an event is enabled. So a test that listens begins with
-/// [`own_process!`](crate::own_process).
+/// `tracing` caches for the whole process whether an event is enabled. So a test that listens
+/// begins with [`own_process!`](crate::own_process).
 #[derive(Debug)]
 pub struct Log {
     file: NamedTempFile,

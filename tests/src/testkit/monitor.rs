@@ -14,8 +14,8 @@ use crate::Fleet;
 /// A text that no other client sends. It ends the count.
 const END: &str = "end of the monitor";
 
-/// Counts the commands that arrive over the network from now on. Unlike [`Fleet::commands`], it leaves out
-/// commands that scripts run.
+/// Counts the commands that arrive over the network from now on. Unlike [`Fleet::commands`], it
+/// leaves out commands that scripts run.
 ///
 /// It works with servers without a password and TLS, and makes every command a little slower.
 #[derive(Debug)]
@@ -37,8 +37,8 @@ impl Monitor {
         Self(watching)
     }
 
-    /// The number of calls of each command so far, by its lower-case name. Commands that only connect or
-    /// inspect are left out.
+    /// The number of calls of each command so far, by its lower-case name. Commands that only
+    /// connect or inspect are left out.
     pub async fn commands(self, fleet: &Fleet) -> BTreeMap<String, u64> {
         let ends = fleet.iter().map(async |server| {
             server.try_ask::<String>(cmd("ECHO").arg(END)).await.expect("the server answers");

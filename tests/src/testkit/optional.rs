@@ -13,8 +13,9 @@ pub enum Optional {
     Chromium,
     /// The pooler for PostgreSQL.
     PgBouncer,
-    /// Redis 7.0 or later, or Valkey, as the server of the tests. [`RedisCluster`](crate::RedisCluster)
-    /// uses settings and commands that Redis 6.2 lacks, such as `cluster-port`.
+    /// Redis 7.0 or later, or Valkey, as the server of the tests.
+    /// [`RedisCluster`](crate::RedisCluster) uses settings and commands that Redis 6.2 lacks, such
+    /// as `cluster-port`.
     Redis7,
     /// The server and its client.
     Valkey,
@@ -34,8 +35,9 @@ impl Optional {
 
 /// Declares that a test needs an optional program, and panics if the program is missing.
 ///
-/// Write `needs(Optional::Valkey);` at the start of the test itself, not in a function that it calls. A running test can't
-/// report itself as skipped, so `scripts/test` searches the sources for that line, and does not start the test.
+/// Write `needs(Optional::Valkey);` at the start of the test itself, not in a function that it
+/// calls. A running test can't report itself as skipped, so `scripts/test` searches the sources for
+/// that line, and does not start the test.
 #[track_caller]
 pub fn needs(program: Optional) {
     if matches!(program, Optional::Redis7) {

@@ -1,5 +1,5 @@
-//! A process of its own for a test that uses or measures what all threads of a process share: the log, signals, the
-//! memory, or the list of threads.
+//! A process of its own for a test that uses or measures what all threads of a process share: the
+//! log, signals, the memory, or the list of threads.
 
 use std::{env, thread};
 
@@ -8,7 +8,8 @@ use super::environment::{clean_command, inherited_settings};
 /// Set in the process that [`own_process!`](crate::own_process) starts.
 const VARIABLE: &str = "REDLOCK_TEST_OWN_PROCESS";
 
-/// Continues the test in a process that runs no other test. It has to be the first statement of the test.
+/// Continues the test in a process that runs no other test. It has to be the first statement of the
+/// test.
 ///
 /// The test program starts itself again with [`clean_command`]. cargo-nextest gives each test a
 /// process anyway, so there this only happens if the shell has settings to remove.

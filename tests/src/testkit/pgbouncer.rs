@@ -7,7 +7,8 @@ use tempfile::TempDir;
 use super::optional::{find, not_found};
 use super::postgres::{Postgres, socket_url};
 
-/// Runs the pooler `$1` in the folder `$0` until standard input ends. The pooler refuses to run as root.
+/// Runs the pooler `$1` in the folder `$0` until standard input ends. The pooler refuses to run as
+/// root.
 const LEASH: &str = r#"
 trap : HUP INT TERM PIPE
 as=
@@ -31,7 +32,8 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Starts a pooler with this `pool_mode`, which may not accept connections yet. Panics if the setup fails.
+    /// Starts a pooler with this `pool_mode`, which may not accept connections yet. Panics if the
+    /// setup fails.
     #[must_use]
     pub fn start(server: &Postgres, pool_mode: &str) -> Self {
         let program = find("pgbouncer").unwrap_or_else(|| panic!("{}", not_found("pgbouncer")));

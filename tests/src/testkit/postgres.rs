@@ -10,9 +10,10 @@ use tempfile::TempDir;
 use super::wait::eventually;
 use crate::{HANG, clean_command};
 
-/// Creates a cluster, runs it until standard input ends, and removes it, even if the test panics or is
-/// killed. PostgreSQL refuses to run as root. `$2` is a port for TLS, `$3` a certificate and `$4` its key;
-/// all three are optional together. `$PRIMARY` is the directory of a server to copy and to follow.
+/// Creates a cluster, runs it until standard input ends, and removes it, even if the test panics or
+/// is killed. PostgreSQL refuses to run as root. `$2` is a port for TLS, `$3` a certificate and
+/// `$4` its key; all three are optional together. `$PRIMARY` is the directory of a server to copy
+/// and to follow.
 const LEASH: &str = r#"
 trap : HUP INT TERM PIPE
 as=
@@ -50,8 +51,8 @@ fi
 cd / && rm -rf "$1"
 "#;
 
-/// A server with an empty database `postgres`, on a Unix socket or with TLS. It ends when it is dropped, or
-/// with the process.
+/// A server with an empty database `postgres`, on a Unix socket or with TLS. It ends when it is
+/// dropped, or with the process.
 #[derive(Debug)]
 pub struct Postgres {
     directory: PathBuf,
@@ -66,7 +67,8 @@ impl Postgres {
         Self::launch(None, None)
     }
 
-    /// Starts a standby of this server, which has to accept connections already. Panics if the setup fails.
+    /// Starts a standby of this server, which has to accept connections already. Panics if the
+    /// setup fails.
     #[must_use]
     pub fn start_standby(&self) -> Self {
         Self::launch(None, Some(&self.directory))
@@ -179,8 +181,8 @@ impl PostgresAddress {
         std::fs::rename(new, self.directory.path().join("server")).unwrap();
     }
 
-    /// Replaces a server by a standby with the same data, and returns that. Open connections stay on the old server,
-    /// which is read-only from now on. Panics if this fails.
+    /// Replaces a server by a standby with the same data, and returns that. Open connections stay
+    /// on the old server, which is read-only from now on. Panics if this fails.
     pub async fn fail_over(&self, old: &Postgres) -> Postgres {
         let new = old.start_standby();
         let written = old.run("SELECT pg_current_wal_lsn()");

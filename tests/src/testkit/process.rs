@@ -1,8 +1,8 @@
 //! A server process that ends with the process of the test.
 //!
-//! A shell starts the server and waits for its own standard input to end. Standard input ends when the test
-//! closes it, and also when the test process is killed. The shell then kills the server and reaps it, so
-//! that no zombie is left.
+//! A shell starts the server and waits for its own standard input to end. Standard input ends when
+//! the test closes it, and also when the test process is killed. The shell then kills the server
+//! and reaps it, so that no zombie is left.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -12,9 +12,9 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// `$0` is the binary of the server. `read` is a built-in, so the shell does not reap a server that ended
-/// early. Its process id stays reserved, and `kill` cannot hit another process. A signal ends `read` but
-/// not the shell. `echo` gets SIGPIPE if the test process has already ended.
+/// `$0` is the binary of the server. `read` is a built-in, so the shell does not reap a server that
+/// ended early. Its process id stays reserved, and `kill` cannot hit another process. A signal ends
+/// `read` but not the shell. `echo` gets SIGPIPE if the test process has already ended.
 const LEASH: &str = r#"
 trap : HUP INT TERM PIPE
 command -v "$0" >/dev/null || exit 127
@@ -44,7 +44,8 @@ impl Process {
         let mut shell = Command::new("sh")
             .args(["-c", LEASH, binary])
             .args(arguments)
-            // Valkey and current versions of Redis do not start if the shell's locale is not installed.
+            // Valkey and current versions of Redis do not start if the shell's locale is not
+            // installed.
             .env("LC_ALL", "C")
             .envs(environment.iter().copied())
             .stdin(Stdio::piped())

@@ -17,11 +17,12 @@ use self::pump::{Counts, Flow, Treatment};
 use super::server::free_port;
 use crate::{HANG, RedisServer, eventually};
 
-/// A TCP proxy on a port of its own. By default it forwards everything. It stops when it is dropped.
+/// A TCP proxy on a port of its own. By default it forwards everything. It stops when it is
+/// dropped.
 ///
-/// It does only what a network can do. The bytes of a connection arrive late but in order, or they are
-/// lost. A connection that lost bytes never carries another one, and is closed when the traffic flows
-/// again.
+/// It does only what a network can do. The bytes of a connection arrive late but in order, or they
+/// are lost. A connection that lost bytes never carries another one, and is closed when the traffic
+/// flows again.
 #[derive(Debug)]
 pub struct Proxy {
     url: String,
@@ -85,16 +86,17 @@ impl Proxy {
         self.address.port()
     }
 
-    /// Closes the connection to the server as soon as the client closes its own, and drops the bytes in
-    /// flight. By default the server still receives them, however long the client has been gone.
+    /// Closes the connection to the server as soon as the client closes its own, and drops the
+    /// bytes in flight. By default the server still receives them, however long the client has been
+    /// gone.
     #[must_use]
     pub fn severing(self) -> Self {
         self.flow.send_modify(|flow| flow.severs = true);
         self
     }
 
-    /// Forwards everything again: delivers held bytes, closes connections that lost bytes, and removes the
-    /// delays.
+    /// Forwards everything again: delivers held bytes, closes connections that lost bytes, and
+    /// removes the delays.
     pub fn pass(&self) {
         self.flow.send_modify(|flow| *flow = Flow { severs: flow.severs, ..Flow::default() });
     }
@@ -149,7 +151,8 @@ impl Proxy {
         self.cut().await;
     }
 
-    /// Sends new connections to these servers in turn, as a name does that was moved. Open ones stay.
+    /// Sends new connections to these servers in turn, as a name does that was moved. Open ones
+    /// stay.
     pub fn lead_new_connections_to(&self, servers: &[&RedisServer]) {
         *self.upstreams.lock() = servers.iter().map(|server| server.port()).collect();
     }

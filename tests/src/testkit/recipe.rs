@@ -6,8 +6,8 @@ const END: &str = "// The recipe ends.";
 /// Panics unless a code block of `page` shows the recipe in `tested`, line by line.
 ///
 /// - `page` is Markdown, or Rust source with doc comments. Lines that rustdoc hides don't count.
-/// - `tested` is Rust source. Each part between the lines `// The recipe begins.` and `// The recipe ends.` is a recipe.
-///   Without these lines, the whole text is one.
+/// - `tested` is Rust source. Each part between the lines `// The recipe begins.` and
+///   `// The recipe ends.` is a recipe. Without these lines, the whole text is one.
 ///
 /// Indentation and empty lines may differ.
 #[track_caller]

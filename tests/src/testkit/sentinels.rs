@@ -16,8 +16,8 @@ const PRIMARY: &str = "mymaster";
 /// The password of the Sentinels. The servers have none.
 const PASSWORD: &str = "sentinel";
 
-/// A primary and its replica, which three Sentinels monitor as `mymaster`. Two of them begin a failover two seconds
-/// after the primary stopped answering.
+/// A primary and its replica, which three Sentinels monitor as `mymaster`. Two of them begin a
+/// failover two seconds after the primary stopped answering.
 #[derive(Debug)]
 pub struct Sentinels {
     servers: [RedisServer; 2],
@@ -85,14 +85,15 @@ impl Sentinels {
         self.servers.iter().find(|server| server.port() == port).expect("one of both servers")
     }
 
-    /// Makes the replica the primary by `SENTINEL FAILOVER`. The previous primary still runs, and accepts writes for
-    /// six seconds.
+    /// Makes the replica the primary by `SENTINEL FAILOVER`. The previous primary still runs, and
+    /// accepts writes for six seconds.
     pub async fn fail_over(&self) {
         self.can_fail_over().await;
         self.fail_over_now().await;
     }
 
-    /// Makes the other server the primary, even if it has not become a replica since it was the primary itself.
+    /// Makes the other server the primary, even if it has not become a replica since it was the
+    /// primary itself.
     pub async fn fail_over_now(&self) {
         let before = self.primary().await.port();
         eventually(HANG, "a failover to begin", async || {
@@ -107,8 +108,8 @@ impl Sentinels {
         self.sentinels[i].process = None;
     }
 
-    /// Shortens the periods in which Sentinels notice other Sentinels and replicas. Versions before 7.0 keep the
-    /// longer ones.
+    /// Shortens the periods in which Sentinels notice other Sentinels and replicas. Versions before
+    /// 7.0 keep the longer ones.
     async fn hasten(&self) {
         for sentinel in &self.sentinels {
             let hastened = eventually(HANG, "a Sentinel to answer", async || {

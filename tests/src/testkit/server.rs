@@ -22,8 +22,8 @@ pub use options::{ServerOptions, StartError, free_port};
 
 /// A `redis-server` process on a free port of 127.0.0.1, in a temporary folder.
 ///
-/// It does not persist data. It ends when it is dropped, even if the test panics or the test process is
-/// killed.
+/// It does not persist data. It ends when it is dropped, even if the test panics or the test
+/// process is killed.
 ///
 /// # Examples
 ///
@@ -81,8 +81,8 @@ impl RedisServer {
         ServerOptions::default()
     }
 
-    /// The URL for the configuration of a client, including the password. The scheme is `rediss://` if the
-    /// server accepts TLS only.
+    /// The URL for the configuration of a client, including the password. The scheme is `rediss://`
+    /// if the server accepts TLS only.
     #[must_use]
     pub fn url(&self) -> String {
         if self.options.is_tls_only() {
@@ -124,7 +124,8 @@ impl RedisServer {
         self.certificates().ca_path()
     }
 
-    /// The port in [`url`](Self::url): the plain one, or the TLS port if the server accepts TLS only.
+    /// The port in [`url`](Self::url): the plain one, or the TLS port if the server accepts TLS
+    /// only.
     #[must_use]
     pub fn port(&self) -> u16 {
         match self.address.tls_port {
@@ -152,7 +153,8 @@ impl RedisServer {
         options::read_log(self.dir.path())
     }
 
-    /// Kills the server with SIGKILL and waits for its end. Does nothing if the server has already ended.
+    /// Kills the server with SIGKILL and waits for its end. Does nothing if the server has already
+    /// ended.
     pub fn kill(&self) {
         let dead = std::mem::take(&mut *self.state.lock());
         drop(dead);
@@ -179,7 +181,8 @@ impl RedisServer {
         let (process, admin) = loop {
             match options.launch(&self.address, self.dir.path()).await {
                 Ok(started) => break started,
-                // A killed server may leave a child that copies its data to a replica. It has the port for a moment.
+                // A killed server may leave a child that copies its data to a replica. It has the
+                // port for a moment.
                 Err(StartError::PortTaken) if Instant::now() < deadline => {
                     sleep(Duration::from_millis(5)).await;
                 }
@@ -190,16 +193,16 @@ impl RedisServer {
             State { process: Some(process), paused: false, admin: Some(Admin(admin)) };
     }
 
-    /// Sets the wall clock of a server that was started with `own_clock`, in milliseconds ahead of the
-    /// right time. A negative number sets it back. The difference survives restarts.
+    /// Sets the wall clock of a server that was started with `own_clock`, in milliseconds ahead of
+    /// the right time. A negative number sets it back. The difference survives restarts.
     pub fn set_clock(&self, ahead_millis: i64) {
         assert!(self.options.has_own_clock(), "the server was started with a clock of its own");
         clock::set(self.dir.path(), ahead_millis).expect("the file of the clock can be written");
     }
 
-    /// Kills the server, cuts up to this many bytes off the end of its append-only file, and restarts it
-    /// with the rest. `CONFIG SET appendonly yes` must have been run before. The restarted server does not
-    /// persist data.
+    /// Kills the server, cuts up to this many bytes off the end of its append-only file, and
+    /// restarts it with the rest. `CONFIG SET appendonly yes` must have been run before. The
+    /// restarted server does not persist data.
     pub async fn restart_torn(&self, bytes: u64) {
         self.kill();
         options::tear(self.dir.path(), bytes).expect("the append-only file can be cut");
@@ -228,7 +231,8 @@ impl RedisServer {
         state.paused = false;
     }
 
-    /// The certificates of a server started with TLS. Clients may use the one of the server as their own.
+    /// The certificates of a server started with TLS. Clients may use the one of the server as
+    /// their own.
     #[must_use]
     pub fn certificates(&self) -> &Certificates {
         self.address.certificates.as_ref().expect("the server was started with TLS")

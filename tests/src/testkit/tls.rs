@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 
-/// The files that a TLS server needs, valid for `localhost` and `127.0.0.1`. The files are deleted with their
-/// folder.
+/// The files that a TLS server needs, valid for `localhost` and `127.0.0.1`. The files are deleted
+/// with their folder.
 #[derive(Clone, Debug)]
 pub struct Certificates {
     ca_pem: String,

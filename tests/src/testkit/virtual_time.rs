@@ -1,6 +1,8 @@
-//! Virtual time for tests on real servers, so that what depends on tokio's timers does not depend on the machine.
+//! Virtual time for tests on real servers, so that what depends on tokio's timers does not depend
+//! on the machine.
 //!
-//! It needs a runtime with one thread. Leases and the `wait` of a request still follow the real clock.
+//! It needs a runtime with one thread. Leases and the `wait` of a request still follow the real
+//! clock.
 
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -12,7 +14,8 @@ use tokio::time::{advance, pause, resume};
 
 use crate::{Fleet, HANG};
 
-/// Runs `work` while tokio's time stands still. Panics after [`HANG`] of real time, as when `work` waits for a timer.
+/// Runs `work` while tokio's time stands still. Panics after [`HANG`] of real time, as when `work`
+/// waits for a timer.
 pub async fn frozen<T>(work: impl IntoFuture<Output = T>) -> T {
     let (_running, ended) = channel::<()>();
     // While a blocking task runs, tokio does not skip to the next timer.
@@ -26,8 +29,8 @@ pub async fn frozen<T>(work: impl IntoFuture<Output = T>) -> T {
     output
 }
 
-/// Runs `work` in a time that advances by a millisecond whenever all servers have answered a few times. To `work`, the
-/// servers are fast however busy the machine is. All of them must run.
+/// Runs `work` in a time that advances by a millisecond whenever all servers have answered a few
+/// times. To `work`, the servers are fast however busy the machine is. All of them must run.
 pub async fn in_step_with<T>(fleet: &Fleet, work: impl IntoFuture<Output = T>) -> T {
     const ROUND_TRIPS: usize = 3;
     let ticks = async {

@@ -14,15 +14,15 @@ pub const HANG: Duration = Duration::from_secs(5 * 60);
 /// [`HANG`] was released, and did not expire.
 pub const LONG_TTL: Duration = HANG.saturating_mul(10);
 
-/// The pause between two probes is a tenth of the wait so far, within these limits. So a short wait ends promptly, and a
-/// test that waits out a quarantine leaves the CPU to the other tests.
+/// The pause between two probes is a tenth of the wait so far, within these limits. So a short wait
+/// ends promptly, and a test that waits out a quarantine leaves the CPU to the other tests.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(50);
 
 /// Repeats `probe` until it succeeds, and returns its value.
 ///
-/// `false`, `None` and `Err` mean "not yet". The panic message contains the last `Err`. A probe that hangs
-/// is cancelled at the deadline.
+/// `false`, `None` and `Err` mean "not yet". The panic message contains the last `Err`. A probe
+/// that hangs is cancelled at the deadline.
 ///
 /// Probes are up to 50 ms apart, so work that takes many steps belongs in a loop of its own.
 ///
@@ -65,14 +65,14 @@ pub async fn eventually<P: ProbeResult>(
     }
 }
 
-/// Calls [`Redlock::provision`] until it succeeds, and returns its result. A single call needs an answer of every
-/// server, and on a busy machine the first connection to one may take too long.
+/// Calls [`Redlock::provision`] until it succeeds, and returns its result. A single call needs an
+/// answer of every server, and on a busy machine the first connection to one may take too long.
 pub async fn provision(redlock: &Redlock) -> Provisioned {
     eventually(HANG, "the servers to be provisioned", async || redlock.provision().await).await
 }
 
-/// Waits until every server of the group answers. Otherwise a later test step could miss a server only
-/// because it was not connected yet.
+/// Waits until every server of the group answers. Otherwise a later test step could miss a server
+/// only because it was not connected yet.
 pub async fn all_answer(redlock: &Redlock) {
     eventually(HANG, "every server to answer", async || {
         let servers = redlock.inspect("never locked").await;

@@ -30,8 +30,9 @@ pub struct Overlap {
     pub second: Hold,
 }
 
-/// The time in which a client could rely on the lock. It begins when the acquisition returns. It ends when
-/// the release is called, or at the end of the last validity that the client read, if that is earlier.
+/// The time in which a client could rely on the lock. It begins when the acquisition returns. It
+/// ends when the release is called, or at the end of the last validity that the client read, if
+/// that is earlier.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Hold {
     /// The client that held the lock.
@@ -52,11 +53,11 @@ impl Verdict {
     }
 }
 
-/// Finds holds of the same key that overlap. A hold that ends at the instant at which the next one begins
-/// does not overlap it.
+/// Finds holds of the same key that overlap. A hold that ends at the instant at which the next one
+/// begins does not overlap it.
 ///
-/// A release ends the latest earlier acquisition of the key by the same client. A hold without a release
-/// ends with its validity, also if its client acquires the key again.
+/// A release ends the latest earlier acquisition of the key by the same client. A hold without a
+/// release ends with its validity, also if its client acquires the key again.
 #[must_use]
 pub fn check(history: &History) -> Verdict {
     let mut verdict = Verdict { holds: 0, overlaps: Vec::new() };
@@ -84,8 +85,8 @@ pub fn check(history: &History) -> Verdict {
 /// The holds by key. An acquisition that returned after the end of its validity is no hold.
 fn holds(history: &History) -> BTreeMap<String, Vec<Hold>> {
     let mut events = history.events();
-    // Events of a client in the same instant keep their order: a release may end a hold that began with it, or precede the
-    // next one.
+    // Events of a client in the same instant keep their order: a release may end a hold that began
+    // with it, or precede the next one.
     events.sort_by_key(Event::at);
     let mut holds: BTreeMap<String, Vec<Hold>> = BTreeMap::new();
     let mut current: BTreeMap<(String, String), usize> = BTreeMap::new();

@@ -1,8 +1,8 @@
 //! Compares a real server with its in-memory double under the same random commands.
 //!
-//! The memory backend and the simulated servers use the double. Their results apply to real servers only if
-//! the double behaves like the scripts. The scripts, the encoding and the decoding are those of the
-//! library.
+//! The memory backend and the simulated servers use the double. Their results apply to real servers
+//! only if the double behaves like the scripts. The scripts, the encoding and the decoding are
+//! those of the library.
 
 mod plan;
 
@@ -21,8 +21,8 @@ use plan::{FREE_PAGE, Plan, RECORD, Step, clients};
 /// The tolerance for times in whole milliseconds.
 const PRECISION: Duration = Duration::from_millis(2);
 
-/// The tolerance for times to live. The machine may have been suspended between reading the clock and
-/// setting the key. All times to live are ten minutes and more.
+/// The tolerance for times to live. The machine may have been suspended between reading the clock
+/// and setting the key. All times to live are ten minutes and more.
 const SLACK: Duration = Duration::from_secs(10);
 
 /// A server, its double, and the latest commands.
@@ -116,7 +116,8 @@ impl Differential {
                 self.double.evict();
             }
             Step::Foreign => {
-                // As if the data came from another server: everything is the same except for the identity.
+                // As if the data came from another server: everything is the same except for the
+                // identity.
                 let found: bool =
                     cmd("EXISTS").arg(RECORD).query_async(&mut self.connection).await.unwrap();
                 if found {
@@ -177,8 +178,9 @@ impl Differential {
         Err(difference.unwrap_or_default())
     }
 
-    /// Keeps the server's sweep on pages without the keys of the plan. The sweep follows the real clock and the double has
-    /// none, so on a slow machine only the server would drop the entries that no longer count.
+    /// Keeps the server's sweep on pages without the keys of the plan. The sweep follows the real
+    /// clock and the double has none, so on a slow machine only the server would drop the entries
+    /// that no longer count.
     async fn hold_the_sweep_back(&mut self) {
         let swept: Option<String> =
             cmd("HGET").arg(RECORD).arg("swept").query_async(&mut self.connection).await.unwrap();
@@ -189,8 +191,8 @@ impl Differential {
         }
     }
 
-    /// Copies the starts of the quarantines to the double. Both count whole milliseconds from different
-    /// origins, so later times would otherwise differ.
+    /// Copies the starts of the quarantines to the double. Both count whole milliseconds from
+    /// different origins, so later times would otherwise differ.
     async fn adopt_times(&mut self, tolerance: Duration) -> Result<(), String> {
         let mut ask = cmd("HMGET");
         ask.arg(RECORD).arg("begun").arg("evicted");

@@ -1,38 +1,44 @@
 //! Models of the algorithm that are small enough to search all their states.
 //!
-//! [`cases`] lists the searches, and the [mistakes](mutant) that they must detect. `docs/model.md` explains the results and their
-//! limits.
+//! [`cases`] lists the searches, and the [mistakes](mutant) that they must detect. `docs/model.md`
+//! explains the results and their limits.
 //!
-//! - [`lease`] checks that no two clients hold a lock on three servers. Clocks run at different rates, attempts are abandoned
-//!   and repeated, releases arrive late, and leases are extended. Servers lose their data, and vote again after a quarantine.
-//! - [`fence`] checks that no two locks have the same token, and that a later lock has a larger one. Servers lose their
-//!   counters or return to an old copy, and any process may restore them at any moment. The only allowed exception is a token
-//!   whose `fence_basis()` is `Clock`, after a majority has lost its data.
-//! - [`order`] checks that tokens follow the order in which locks are granted, even if they were requested in another order.
-//! - [`clocks`] checks that tokens grow across a loss of data on a single server, even if the request or the reply from which a
-//!   process learns the server's time is late.
-//! - [`reclaim`] checks that a holder can set its key again on a single server in quarantine without creating a second holder,
-//!   even after a failover by Sentinels.
-//! - [`evictions`] checks that a server that evicts keys grants no lock that it may have forgotten, and that holders keep their
-//!   locks. It covers the change to locks with entries, also beside processes of version 0.2.2, which write no entries. It also
-//!   checks when a durable server may stop keeping entries, while its operator restarts it, changes its policy and resets its
+//! - [`lease`] checks that no two clients hold a lock on three servers. Clocks run at different
+//!   rates, attempts are abandoned and repeated, releases arrive late, and leases are extended.
+//!   Servers lose their data, and vote again after a quarantine.
+//! - [`fence`] checks that no two locks have the same token, and that a later lock has a larger
+//!   one. Servers lose their counters or return to an old copy, and any process may restore them at
+//!   any moment. The only allowed exception is a token whose `fence_basis()` is `Clock`, after a
+//!   majority has lost its data.
+//! - [`order`] checks that tokens follow the order in which locks are granted, even if they were
+//!   requested in another order.
+//! - [`clocks`] checks that tokens grow across a loss of data on a single server, even if the
+//!   request or the reply from which a process learns the server's time is late.
+//! - [`reclaim`] checks that a holder can set its key again on a single server in quarantine
+//!   without creating a second holder, even after a failover by Sentinels.
+//! - [`evictions`] checks that a server that evicts keys grants no lock that it may have forgotten,
+//!   and that holders keep their locks. It covers the change to locks with entries, also beside
+//!   processes of version 0.2.2, which write no entries. It also checks when a durable server may
+//!   stop keeping entries, while its operator restarts it, changes its policy and resets its
 //!   statistics.
-//! - [`cluster`] checks that a failover or a migration in a Redis Cluster gives no second holder, although the old owner of the
-//!   slot may still accept writes. It also checks when a holder may renew its lock after a new config epoch, and when an old
-//!   epoch may be ignored.
-//! - [`names`] checks that a primary that is cut off grants no second lock if resolvers follow its name in time, even if either
-//!   primary restarts. The limit for resolvers in the guide to failovers comes from this model.
-//! - [`marks`] and [`dates`] check the shortcut that lets unused servers skip their first quarantine, for one server and for
-//!   three. A server may vote at once only if it proves that it has granted no lock since its start, and has run for longer
-//!   than any lock lasts.
-//! - [`lifetimes`] checks that two jobs with long locks exclude each other after a loss of data, although a service with a
-//!   shorter `max_ttl` ends the quarantine early.
-//! - [`holds`] checks that a job whose `min_hold` is longer than `max_ttl` has no second run while its lease is valid, and runs
-//!   twice within its hold only after a loss of data.
+//! - [`cluster`] checks that a failover or a migration in a Redis Cluster gives no second holder,
+//!   although the old owner of the slot may still accept writes. It also checks when a holder may
+//!   renew its lock after a new config epoch, and when an old epoch may be ignored.
+//! - [`names`] checks that a primary that is cut off grants no second lock if resolvers follow its
+//!   name in time, even if either primary restarts. The limit for resolvers in the guide to
+//!   failovers comes from this model.
+//! - [`marks`] and [`dates`] check the shortcut that lets unused servers skip their first
+//!   quarantine, for one server and for three. A server may vote at once only if it proves that it
+//!   has granted no lock since its start, and has run for longer than any lock lasts.
+//! - [`lifetimes`] checks that two jobs with long locks exclude each other after a loss of data,
+//!   although a service with a shorter `max_ttl` ends the quarantine early.
+//! - [`holds`] checks that a job whose `min_hold` is longer than `max_ttl` has no second run while
+//!   its lease is valid, and runs twice within its hold only after a loss of data.
 //! - [`settings`] checks that two services with different lists of servers never both get a lock.
-//! - [`resharding`] checks that a key that moves to another group has one holder and growing tokens, while processes with the
-//!   old, the new and both configurations use it. [`stages`] adds servers that lose their data during the move, and with it the
-//!   record of the configurations that they accept.
+//! - [`resharding`] checks that a key that moves to another group has one holder and growing
+//!   tokens, while processes with the old, the new and both configurations use it. [`stages`] adds
+//!   servers that lose their data during the move, and with it the record of the configurations
+//!   that they accept.
 
 pub mod cases;
 pub mod clients;

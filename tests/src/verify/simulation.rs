@@ -1,8 +1,8 @@
 //! Simulates several clients on servers that fail. A single seed determines each run.
 //!
-//! The library is the one that ships, including the mailboxes of its lanes. The servers, the network and
-//! the clocks are simulated ([`redlock_core::testing`]). Time is the paused time of tokio, so half a minute
-//! takes milliseconds, and the same seed gives the same run.
+//! The library is the one that ships, including the mailboxes of its lanes. The servers, the
+//! network and the clocks are simulated ([`redlock_core::testing`]). Time is the paused time of
+//! tokio, so half a minute takes milliseconds, and the same seed gives the same run.
 
 mod bursts;
 mod client;
@@ -48,10 +48,12 @@ const GRACE: Duration = Duration::from_secs(5);
 /// The largest error in the rate of client and server clocks, in either direction.
 const RATE_PPM: i64 = 10_000;
 
-/// The time that a message takes in each direction, in a run with bursts. At this distance a whole burst is in flight at once.
+/// The time that a message takes in each direction, in a run with bursts. At this distance a whole
+/// burst is in flight at once.
 const FAR: Duration = Duration::from_millis(10);
 
-/// The same in the other runs with bursts. At this distance the size of the window changes with the delays of faults.
+/// The same in the other runs with bursts. At this distance the size of the window changes with the
+/// delays of faults.
 const NEAR: Duration = Duration::from_millis(1);
 
 const KEYS: [&str; 2] = ["order", "report"];
@@ -78,7 +80,8 @@ pub struct Outcome {
     pub faults: usize,
     /// The number of quarantines that ended early, because all servers were fresh.
     pub early_openings: usize,
-    /// The largest number of batches that were seen in flight on one connection. Only bursts measure it.
+    /// The largest number of batches that were seen in flight on one connection. Only bursts
+    /// measure it.
     pub widest_window: usize,
     /// A hash of all events and their times, equal for equal runs.
     pub trace: u64,
@@ -109,8 +112,8 @@ impl Simulation {
         [3, 3, 3, 5, 7][(seed % 5) as usize]
     }
 
-    /// Whether the clocks of servers are set during the run. Servers lose no data in such a run, because
-    /// these clocks measure their quarantines.
+    /// Whether the clocks of servers are set during the run. Servers lose no data in such a run,
+    /// because these clocks measure their quarantines.
     const fn sets_clocks(&self) -> bool {
         self.seed % 8 == 6
     }
@@ -121,7 +124,8 @@ impl Simulation {
         self.seed % 8 == 3
     }
 
-    /// Whether the servers are far away, and two clients also send bursts of requests, which fill the windows of their lanes.
+    /// Whether the servers are far away, and two clients also send bursts of requests, which fill
+    /// the windows of their lanes.
     #[must_use]
     pub const fn has_bursts(&self) -> bool {
         matches!(self.seed % 16, 9 | 10)
@@ -186,9 +190,9 @@ impl Simulation {
             .map(|redlock| Bursts::new(world.clone(), redlock.clone(), rng.fork()))
             .map(|bursts| tokio::spawn(bursts.send(stopping.clone())))
             .collect();
-        // Whether a majority may lose its data at once. Locks may then be unavailable for a while, but they
-        // still exclude each other. Fencing counters restart, possibly by a lock whose client never
-        // received it.
+        // Whether a majority may lose its data at once. Locks may then be unavailable for a while,
+        // but they still exclude each other. Fencing counters restart, possibly by a lock whose
+        // client never received it.
         let any_loss = rng.u8(..4) == 0;
         let mode = match (self.sets_clocks(), any_loss) {
             (true, _) => FaultMode::ClockSteps,

@@ -62,8 +62,8 @@ impl Service {
         self.resolver.1.notify_all();
     }
 
-    /// Connects again and again, until connections no longer share the last answer of the resolver. They do that for a
-    /// second, which begins with the next connection if the lookup was late.
+    /// Connects again and again, until connections no longer share the last answer of the resolver.
+    /// They do that for a second, which begins with the next connection if the lookup was late.
     async fn outlives_the_last_answer(&self) {
         let mut first_connection = None;
         eventually(HANG, "the last answer to be too old", async || {
@@ -74,7 +74,8 @@ impl Service {
         .await;
     }
 
-    /// Breaks connections until a new one fails with this reason. On a busy machine any lookup can be late.
+    /// Breaks connections until a new one fails with this reason. On a busy machine any lookup can
+    /// be late.
     async fn is_refused(&self, reason: &str) {
         eventually(HANG, reason, async || {
             self.proxy.cut().await;
@@ -85,7 +86,8 @@ impl Service {
     }
 }
 
-/// A new connection goes to the last known address. It counts only if the same server process answers there.
+/// A new connection goes to the last known address. It counts only if the same server process
+/// answers there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_outlives_broken_connections_while_the_resolver_gives_no_answer() {
     let outlives = async |host: &str, safety, reply| {

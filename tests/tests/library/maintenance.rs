@@ -1,7 +1,7 @@
 //! Whether locks are interrupted while servers are restarted, replaced or promoted.
 //!
-//! A quarantine is far longer than a test waits, and ends when the test sets the clock of the server forward.
-//! `virtual_time.rs` asserts the times.
+//! A quarantine is far longer than a test waits, and ends when the test sets the clock of the
+//! server forward. `virtual_time.rs` asserts the times.
 
 use std::time::Duration;
 
@@ -37,7 +37,8 @@ async fn start(servers: usize) -> Fleet {
     Fleet::start_with(servers, RedisServer::options().own_clock()).await
 }
 
-/// Waits until the server at this place of the list reports a quarantine, which lasts one `MAX_TTL`.
+/// Waits until the server at this place of the list reports a quarantine, which lasts one
+/// `MAX_TTL`.
 async fn is_in_one_quarantine(redlock: &Redlock, server: usize) {
     let ready_in = eventually(HANG, "a quarantine", async || {
         let health = redlock.health().await.map_err(|error| error.to_string())?;
@@ -50,7 +51,8 @@ async fn is_in_one_quarantine(redlock: &Redlock, server: usize) {
     assert!(ready_in > MAX_TTL / 2 && ready_in <= QUARANTINE, "{ready_in:?}");
 }
 
-/// Lets one quarantine pass on these servers, each with its place in the list, and waits until all servers vote.
+/// Lets one quarantine pass on these servers, each with its place in the list, and waits until all
+/// servers vote.
 async fn pass_one_quarantine(redlock: &Redlock, servers: &[(usize, &RedisServer)]) {
     for (place, _) in servers {
         is_in_one_quarantine(redlock, *place).await;
@@ -166,7 +168,8 @@ async fn replacing_one_of_three_servers_interrupts_no_lock() {
     assert_eq!(new_load.longest_gap().await, Duration::ZERO);
 }
 
-/// Expects that the load gets no lock during one quarantine of all servers, and gets locks after it.
+/// Expects that the load gets no lock during one quarantine of all servers, and gets locks after
+/// it.
 async fn is_interrupted_once<'a>(
     load: Load,
     redlock: &Redlock,

@@ -1,7 +1,8 @@
 //! A key with `min_hold` stays locked for this time, however its guard and its process end.
 //!
-//! A test can't show that a key is locked at a certain moment, because the machine may be slow. It therefore
-//! shows that the next lock is acquired no sooner than `min_hold` after the request for the first one.
+//! A test can't show that a key is locked at a certain moment, because the machine may be slow. It
+//! therefore shows that the next lock is acquired no sooner than `min_hold` after the request for
+//! the first one.
 
 use std::future::IntoFuture;
 use std::io::{BufRead, BufReader};

@@ -111,7 +111,8 @@ enum Reply {
     Hang,
 }
 
-/// The resolver of one host name. Processes with different names stand for machines with different resolvers.
+/// The resolver of one host name. Processes with different names stand for machines with different
+/// resolvers.
 struct Resolver {
     reply: Mutex<Reply>,
     changed: Condvar,
@@ -208,7 +209,8 @@ async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name(
     );
 }
 
-/// The new primary restarts before the holder has reached it. The holder loses its lock before the old primary grants it again.
+/// The new primary restarts before the holder has reached it. The holder loses its lock before the
+/// old primary grants it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_loses_its_lock_on_a_new_primary_that_has_forgotten_its_promotion() {
     let pair = Pair::start().await;
@@ -330,7 +332,8 @@ async fn all_connections_follow_the_name_of_a_server_that_gets_its_replica_later
     let follows = async |host: &str, config: fn([String; 1]) -> ConfigBuilder| {
         let (pair, resolver) = (Pair::without_replication().await, Resolver::of(host));
         let redlock = connected(config(pair.url(host))).await;
-        // A renewed lock opens the standby, and a request that waits for another process opens the watcher.
+        // A renewed lock opens the standby, and a request that waits for another process opens the
+        // watcher.
         let _held = redlock.lock("held").renew(true).wait(HANG).await.unwrap();
         pair.primary.set_foreign("foreign", "another process", LONG_TTL).await;
         let waiting = tokio::spawn(redlock.lock("foreign").wait(LONG_TTL).into_future());

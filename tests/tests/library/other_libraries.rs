@@ -30,8 +30,8 @@ impl Contest {
     }
 }
 
-/// Locks the key again and again, without a pause between. Each request tries four times, with up to 200 ms
-/// between. Returns how many requests got the key, and how many there were.
+/// Locks the key again and again, without a pause between. Each request tries four times, with up
+/// to 200 ms between. Returns how many requests got the key, and how many there were.
 async fn other_library(fleet: &Fleet, contest: &Contest) -> (usize, usize) {
     let locks = LockManager::new(fleet.urls());
     let (mut locked, mut requests) = (0, 0);
@@ -47,8 +47,8 @@ async fn other_library(fleet: &Fleet, contest: &Contest) -> (usize, usize) {
     (locked, requests)
 }
 
-/// Checks the share of this library in `locks` locks. On a busy machine it also depends on the scheduler, so one of
-/// six contests is enough.
+/// Checks the share of this library in `locks` locks. On a busy machine it also depends on the
+/// scheduler, so one of six contests is enough.
 async fn all_get_a_share(wake_up: WakeUp, locks: usize, expected: RangeInclusive<f64>) {
     let mut outcomes = Vec::new();
     for _ in 0..6 {
@@ -63,8 +63,9 @@ async fn all_get_a_share(wake_up: WakeUp, locks: usize, expected: RangeInclusive
     panic!("the share of ours, and locks and requests of the others: {outcomes:?}");
 }
 
-/// Eight tasks of this library lock the key again and again, beside two processes with the other one. Returns
-/// the share of this library in `locks` locks, and the locks and requests of each other process.
+/// Eight tasks of this library lock the key again and again, beside two processes with the other
+/// one. Returns the share of this library in `locks` locks, and the locks and requests of each
+/// other process.
 async fn contest(wake_up: WakeUp, locks: usize) -> (f64, Vec<(usize, usize)>) {
     let fleet = Fleet::start(3).await;
     let config = Config::servers(fleet.urls())

@@ -1,5 +1,5 @@
-//! Locks that are held while the application blocks its runtime: with renewals on a thread of their own, which is the
-//! default, and with everything there.
+//! Locks that are held while the application blocks its runtime: with renewals on a thread of their
+//! own, which is the default, and with everything there.
 
 use std::mem::replace;
 use std::sync::{Arc, Barrier};
@@ -36,8 +36,8 @@ fn runtime(workers: usize) -> Runtime {
     }
 }
 
-/// Blocks all threads of a runtime for longer than three leases last, while another client wants the lock. Returns
-/// whether it was kept.
+/// Blocks all threads of a runtime for longer than three leases last, while another client wants
+/// the lock. Returns whether it was kept.
 fn keeps_its_lock(servers: &Runtime, fleet: &Fleet, workers: usize, config: ConfigBuilder) -> bool {
     let rival = Redlock::new(config.clone().build().unwrap());
     servers.block_on(async { provision(&rival).await });
@@ -76,7 +76,8 @@ fn a_lease_is_renewed_while_a_handler_blocks_the_runtime() {
         let fleet = servers.block_on(Fleet::start(3));
         for (workers, own_thread) in [(0, false), (2, false), (0, true)] {
             let config = config(&fleet, TTL, own_thread).safety(safety);
-            // A machine that stalls for longer than the lease may lose it as well, but not each time.
+            // A machine that stalls for longer than the lease may lose it as well, but not each
+            // time.
             let is_kept = (0..3).any(|_| keeps_its_lock(&servers, &fleet, workers, config.clone()));
             assert!(is_kept, "{safety:?}, {workers} workers, own_thread {own_thread}");
         }

@@ -9,11 +9,12 @@ use tokio::task::spawn_blocking;
 
 const ROUNDS: usize = 10;
 
-/// The shortest time in milliseconds for which a process waits for a server. All servers share a quarter of a second.
+/// The shortest time in milliseconds for which a process waits for a server. All servers share a
+/// quarter of a second.
 const SHARE: u64 = 50;
 
-/// The number of keys after `main` has returned. A busy machine may need longer than a process waits, so a process that
-/// has waited and left keys runs again.
+/// The number of keys after `main` has returned. A busy machine may need longer than a process
+/// waits, so a process that has waited and left keys runs again.
 async fn left_behind(
     flavor: &'static str,
     end: &'static str,
@@ -43,8 +44,8 @@ async fn left_behind(
     left
 }
 
-/// A busy machine may need longer than the quarter of a second for which a process waits. So a tenth of the keys may
-/// be left, and the best of several series counts.
+/// A busy machine may need longer than the quarter of a second for which a process waits. So a
+/// tenth of the keys may be left, and the best of several series counts.
 async fn nothing_is_left_behind(flavor: &'static str, end: &'static str) {
     let fleet = Fleet::start(3).await;
     let mut series = Vec::new();
@@ -129,7 +130,8 @@ impl Waiting {
 async fn a_silent_server_does_not_prevent_the_release_on_other_servers_at_exit() {
     for flavor in ["multi_thread", "current_thread", "none"] {
         for silent in 0..3 {
-            // A busy machine may need longer than the quarter of a second for which a process waits.
+            // A busy machine may need longer than the quarter of a second for which a process
+            // waits.
             let mut left = [usize::MAX; 20];
             for left in &mut left {
                 *left = left_on_other_servers(flavor, silent).await;

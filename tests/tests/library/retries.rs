@@ -208,7 +208,8 @@ async fn the_first_lock_waits_for_the_connections_to_distant_servers() {
                 proxy.delay_requests(one_way);
                 proxy.delay_replies(one_way);
             }
-            // Enough for the round trip of a vote, but less than the two round trips of a connection.
+            // Enough for the round trip of a vote, but less than the two round trips of a
+            // connection.
             let config = config.server_deadline(one_way * 39 / 10).build().unwrap();
             // On a busy machine an answer may be late, so one of several clients is enough.
             let mut errors = Vec::new();

@@ -1,5 +1,5 @@
-//! A `Redlock` can be used on several runtimes, one after the other. The end of a runtime closes only its
-//! connections.
+//! A `Redlock` can be used on several runtimes, one after the other. The end of a runtime closes
+//! only its connections.
 
 use std::time::Duration;
 

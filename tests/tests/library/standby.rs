@@ -1,4 +1,5 @@
-//! Locks that only the standby can renew, because the runtime of the application is blocked or has ended.
+//! Locks that only the standby can renew, because the runtime of the application is blocked or has
+//! ended.
 
 use std::fs;
 use std::mem::replace;
@@ -16,7 +17,8 @@ use tracing::Level;
 /// The standby begins after half of this time, and has the other half to succeed.
 const TTL: Duration = Duration::from_secs(14);
 
-/// Holds a lock, runs `before`, and blocks the runtime of the lock until `meanwhile` has ended. The lock has to survive.
+/// Holds a lock, runs `before`, and blocks the runtime of the lock until `meanwhile` has ended. The
+/// lock has to survive.
 fn blocks(
     before: impl AsyncFnOnce(&RedisServer),
     meanwhile: impl AsyncFnOnce(&RedisServer) + Send,
@@ -73,7 +75,8 @@ fn a_handler_that_blocks_keeps_its_lock_while_the_log_is_stalled() {
     };
     tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_writer(writer).init();
     let stall = STALL.lock();
-    // The standby logs its first renewal at the latest, so only the second one shows that it goes on.
+    // The standby logs its first renewal at the latest, so only the second one shows that it goes
+    // on.
     blocks(
         async |_| {},
         async |server| {
@@ -101,7 +104,8 @@ fn a_handler_that_blocks_keeps_its_lock_when_the_server_restarts() {
 
 #[test]
 fn a_handler_that_blocks_keeps_its_lock_while_the_server_accepts_no_connection() {
-    // Each connection of the library ends its handshake with this command, and the first one has locked since.
+    // Each connection of the library ends its handshake with this command, and the first one has
+    // locked since.
     let standby_is_connected = async |server: &RedisServer| {
         eventually(HANG, "the connection of the standby", async || {
             let clients: String = server.try_run("CLIENT LIST").await.unwrap();

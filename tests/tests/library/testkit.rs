@@ -87,8 +87,8 @@ async fn a_server_ends_when_its_shell_is_killed() {
     }
 }
 
-/// Whether this process ignores `signal`, as after `nohup`. Its shells then ignore it too, and continue.
-/// Rust ignores SIGPIPE, but does not pass that on.
+/// Whether this process ignores `signal`, as after `nohup`. Its shells then ignore it too, and
+/// continue. Rust ignores SIGPIPE, but does not pass that on.
 fn is_ignored(signal: Signal) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();

@@ -1,4 +1,5 @@
-//! How long things take, on simulated servers and with paused time, so that a busy machine changes nothing.
+//! How long things take, on simulated servers and with paused time, so that a busy machine changes
+//! nothing.
 //!
 //! The tests on real servers check the states of the same events.
 

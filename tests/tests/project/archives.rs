@@ -73,7 +73,8 @@ fn binstall_finds_the_program_in_the_archive_of_each_released_target() {
     }
 }
 
-/// Otherwise a dependency could pass `scripts/audit`, and stop the archives after the crates are published.
+/// Otherwise a dependency could pass `scripts/audit`, and stop the archives after the crates are
+/// published.
 #[test]
 fn the_notices_accept_the_same_licenses_as_the_audit() {
     assert_eq!(table(".config/about.toml")["accepted"], table("deny.toml")["licenses"]["allow"]);

@@ -1,5 +1,6 @@
-//! The modules of the libraries import each other as their tables say. ARCHITECTURE.md has the table of each library, and this
-//! file those of the largest modules. A table lists its modules from top to bottom.
+//! The modules of the libraries import each other as their tables say. ARCHITECTURE.md has the
+//! table of each library, and this file those of the largest modules. A table lists its modules
+//! from top to bottom.
 
 use std::fs;
 use std::path::Path;
@@ -144,7 +145,8 @@ fn modules_import_only_what_the_architecture_allows() {
                     || modules.iter().position(|(module, _)| defines(&folder, module, name));
                 let is_allowed = match floor(name) {
                     Some(other) => other == own || other > own && is_listed,
-                    // `lib.rs` defines these itself. Its other names would hide the module that they come from.
+                    // `lib.rs` defines these itself. Its other names would hide the module that
+                    // they come from.
                     None if room.is_empty() => ["BoxError", "BoxFuture"].contains(&name),
                     None => owner().is_none_or(|other| other >= own),
                 };

@@ -1,4 +1,5 @@
-//! The project as a whole: its docs, its public API, its released versions, its models and its simulation.
+//! The project as a whole: its docs, its public API, its released versions, its models and its
+//! simulation.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod archives;

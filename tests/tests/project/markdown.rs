@@ -4,7 +4,8 @@ use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The pages outside of the repository to which the docs may link. Tests have no network, so open a page before you add it.
+/// The pages outside of the repository to which the docs may link. Tests have no network, so open a
+/// page before you add it.
 const KNOWN_PAGES: [&str; 4] = [
     "https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/",
     "https://martin.kleppmann.com/2016/02/08/how-to-do-distributed-locking.html",
@@ -99,7 +100,8 @@ fn references_in_markdown_are_defined_in_their_file() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-/// A repository browser shows rustdoc as source code. Only the page of the models is for readers of that code.
+/// A repository browser shows rustdoc as source code. Only the page of the models is for readers of
+/// that code.
 #[test]
 fn the_manual_sends_no_reader_into_the_source_of_a_library() {
     let mut faults = Vec::new();
@@ -187,7 +189,8 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(end.unwrap_or(text.len()))
 }
 
-/// Rustdoc checks the module of a link such as `crate::guide::servers#downtime`, but not its heading.
+/// Rustdoc checks the module of a link such as `crate::guide::servers#downtime`, but not its
+/// heading.
 #[test]
 fn links_from_the_libraries_to_guides_lead_to_headings() {
     let (core, tower) = (root().join("crates/redlock-core"), root().join("crates/tower-redlock"));

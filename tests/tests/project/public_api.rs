@@ -1,13 +1,14 @@
 //! The public API of the published crates, item by item.
 //!
-//! Every change needs a decision: check the difference, describe it in the CHANGELOG, and update the listing
-//! with `UPDATE_EXPECT=1 scripts/test --test project public_api -- --ignored`.
+//! Every change needs a decision: check the difference, describe it in the CHANGELOG, and update
+//! the listing with `UPDATE_EXPECT=1 scripts/test --test project public_api -- --ignored`.
 
 use expect_test::{ExpectFile, expect_file};
 use redlock_core::{Config, FencingToken, Guard, Key, Lease, LockError, Redlock, Token};
 use tower_redlock::{LockScope, RedlockLayer};
 
-/// The public items of a crate, one per line. Automatic and derived trait implementations are left out.
+/// The public items of a crate, one per line. Automatic and derived trait implementations are left
+/// out.
 fn public_api(name: &str) -> String {
     let workspace = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let json = rustdoc_json::Builder::default()

@@ -1,6 +1,7 @@
 //! Processes of each released version and of this one, on the same servers.
 //!
-//! `scripts/build-released` builds their programs beforehand, so that no compiler runs beside these tests.
+//! `scripts/build-released` builds their programs beforehand, so that no compiler runs beside these
+//! tests.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -223,7 +224,8 @@ async fn locks_of_version_0_2_6_and_of_this_version_exclude_each_other() {
     exclude_each_other(&released("8fcd7ee1")).await;
 }
 
-/// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one `max_ttl` after it has left.
+/// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one
+/// `max_ttl` after it has left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn locks_of_version_0_2_2_and_of_this_version_exclude_each_other_through_evictions() {

@@ -1,4 +1,5 @@
-//! Simulated runs. `cargo run --release -p redlock-tests --bin sim -- --seeds N` runs any number of them.
+//! Simulated runs. `cargo run --release -p redlock-tests --bin sim -- --seeds N` runs any number of
+//! them.
 
 use std::time::Duration;
 
@@ -62,7 +63,8 @@ fn simulated_full_caches_grant_locks_and_violate_no_guarantee() {
     }
 }
 
-/// Returns the whole seconds until a server votes, for a client that comes 20 s after the loss. `max_ttl` is 30 s.
+/// Returns the whole seconds until a server votes, for a client that comes 20 s after the loss.
+/// `max_ttl` is 30 s.
 async fn wait_after(cluster: &Cluster, lose: impl Fn(&Cluster)) -> u64 {
     let connect =
         || cluster.redlock_with(|builder| builder.max_ttl(Duration::from_secs(30))).unwrap();

@@ -17,7 +17,8 @@ async fn two_processes(safety: Safety) -> (Fleet, Redlock, Redlock) {
     };
     let (sender, receiver) = (process(), process());
     provision(&sender).await;
-    // It may have connected before, and then sees the quarantine of new servers for a moment longer.
+    // It may have connected before, and then sees the quarantine of new servers for a moment
+    // longer.
     all_vote(&receiver).await;
     (fleet, sender, receiver)
 }
@@ -43,7 +44,8 @@ async fn a_token_that_is_sent_twice_is_adopted_once() {
         for number in 0..20 {
             let key = format!("order:{number}");
             let token = sender.lock(&*key).await.unwrap().into_token();
-            // A majority grants the lock. If the third server has no token yet, each of the two may get one vote.
+            // A majority grants the lock. If the third server has no token yet, each of the two may
+            // get one vote.
             eventually(HANG, "the token on every server", async || {
                 for server in &fleet {
                     if server.get(&key).await.as_deref() != Some(token.as_str()) {

@@ -1,4 +1,5 @@
-//! Connections to a Redis Cluster: its URL, logins, TLS, the check of the owner, and rings of clusters.
+//! Connections to a Redis Cluster: its URL, logins, TLS, the check of the owner, and rings of
+//! clusters.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -250,7 +251,8 @@ async fn a_lock_on_a_cluster_is_renewed_while_the_runtime_is_blocked() {
     let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
     let owner = redis::Client::open(cluster.node_url(cluster.owner(DEFAULT).await)).unwrap();
     let mut owner = owner.get_connection().unwrap();
-    // Blocks the only thread of the runtime, for longer than a lease and than a confirmation of the owner.
+    // Blocks the only thread of the runtime, for longer than a lease and than a confirmation of the
+    // owner.
     let blocked_at = Instant::now();
     while blocked_at.elapsed() < ttl + Duration::from_secs(2) {
         let is_locked: bool = redis::cmd("EXISTS").arg("{locks}:order").query(&mut owner).unwrap();

@@ -60,7 +60,8 @@ impl Load {
                             _ => redlock.try_lock(key),
                         };
                         let guard = request.await.expect("no lock fails");
-                        // `Indeterminate` if the test closed a connection with the release in flight.
+                        // `Indeterminate` if the test closed a connection with the release in
+                        // flight.
                         assert_ne!(guard.release().await, Released::AlreadyExpired);
                         locks += 1;
                     }
@@ -123,8 +124,8 @@ async fn no_lock_fails_while_the_password_is_rotated_three_times() {
     fleet.eventually_empty(HANG).await;
 }
 
-/// Tokens that are users of their own. When one ends, its user is deleted, and the server closes all
-/// connections that still use it.
+/// Tokens that are users of their own. When one ends, its user is deleted, and the server closes
+/// all connections that still use it.
 #[derive(Clone, Default)]
 struct Tokens {
     issued: Arc<AtomicUsize>,
@@ -179,8 +180,8 @@ async fn open_connections_log_in_again_before_the_server_closes_them() {
     let mut at_first = Vec::new();
     for server in fleet.iter() {
         let mut admin = server.connection().await;
-        // Each handle has one for locks and one for notifications. The one that renews a lock has a third.
-        // Those that only compare the server's addresses end without a second login.
+        // Each handle has one for locks and one for notifications. The one that renews a lock has a
+        // third. Those that only compare the server's addresses end without a second login.
         let mut first_users = BTreeMap::new();
         let all = eventually(HANG, "all connections", async || {
             let users = users(&mut admin).await;
@@ -270,7 +271,8 @@ fn the_end_of_a_runtime_releases_keys_over_a_new_connection_with_credentials() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("password");
     std::fs::write(&path, "s3cret").unwrap();
-    // `None`: the time was up. A busy machine may need longer than the quarter of a second for which the runtime waits.
+    // `None`: the time was up. A busy machine may need longer than the quarter of a second for
+    // which the runtime waits.
     let keys_left = |round: usize| {
         let redlock = plain(match round % 2 {
             0 => at(&server).password_file(&path),

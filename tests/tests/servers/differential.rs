@@ -1,5 +1,6 @@
-//! The in-memory double of a server answers like a real one. `cargo run --release -p redlock-tests --bin
-//! differential -- --ops N` compares any number of operations.
+//! The in-memory double of a server answers like a real one.
+//! `cargo run --release -p redlock-tests --bin differential -- --ops N` compares any number of
+//! operations.
 
 use redlock_tests::differential::Differential;
 

@@ -1,4 +1,5 @@
-//! Every request that waits for a key reports why there is no lock, not only the first one in the queue.
+//! Every request that waits for a key reports why there is no lock, not only the first one in the
+//! queue.
 
 use std::time::Duration;
 

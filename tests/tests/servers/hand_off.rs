@@ -1,5 +1,5 @@
-//! A lock is handed off between tasks of a process in one message, with a new token, and other processes
-//! get their share.
+//! A lock is handed off between tasks of a process in one message, with a new token, and other
+//! processes get their share.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -311,8 +311,8 @@ async fn a_process_that_hands_off_a_key_yields_to_another_process() {
     }
 }
 
-/// On a single thread, a task that locks the key again immediately leaves no moment at which it is free,
-/// because the release and the next attempt reach a server together.
+/// On a single thread, a task that locks the key again immediately leaves no moment at which it is
+/// free, because the release and the next attempt reach a server together.
 #[tokio::test]
 async fn two_processes_that_lock_a_key_repeatedly_both_make_progress() {
     const ENOUGH: usize = 60;

@@ -1,5 +1,5 @@
-//! The health report for a readiness endpoint: whether a majority of each group votes, and which servers do
-//! not.
+//! The health report for a readiness endpoint: whether a majority of each group votes, and which
+//! servers do not.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! If one server has lost a key and another one is silent, the lock may or may not be held. The library
-//! reports that the outcome is unknown.
+//! If one server has lost a key and another one is silent, the lock may or may not be held. The
+//! library reports that the outcome is unknown.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! A command that was abandoned after a timeout arrives later, after the command that should undo it.
+//! A command that was abandoned after a timeout arrives later, after the command that should undo
+//! it.
 //!
-//! The order of two connections is not guaranteed. Commands on the first one may arrive long after the
-//! client has connected again. For each test there is another one with a naive client, which shows that the
-//! harm is certain without the defense.
+//! The order of two connections is not guaranteed. Commands on the first one may arrive long after
+//! the client has connected again. For each test there is another one with a naive client, which
+//! shows that the harm is certain without the defense.
 
 use std::time::Duration;
 

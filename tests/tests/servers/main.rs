@@ -1,4 +1,5 @@
-//! Locks on real servers, where the result may depend on the kind of server. These tests also run on Valkey.
+//! Locks on real servers, where the result may depend on the kind of server. These tests also run
+//! on Valkey.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod adopt;

@@ -1,5 +1,5 @@
-//! Processes with many tasks compete for the same keys, and no two hold one at the same time. The checker
-//! detects a broken lock.
+//! Processes with many tasks compete for the same keys, and no two hold one at the same time. The
+//! checker detects a broken lock.
 
 use std::path::Path;
 use std::process::Stdio;

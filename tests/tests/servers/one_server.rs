@@ -20,7 +20,8 @@ const LAG: Duration = SECOND;
 fn redlock(url: &str, safety: Safety) -> Redlock {
     let ttl = match safety {
         Safety::Guarded => TTL,
-        // Without a quarantine, a busy machine has to promote the replica and lock within this time.
+        // Without a quarantine, a busy machine has to promote the replica and lock within this
+        // time.
         _ => 5 * TTL,
     };
     let config = Config::servers([lock_server(url)])
@@ -101,8 +102,8 @@ async fn a_restored_snapshot_grants_no_lock_that_it_does_not_contain() {
     assert!(has_two_holders(Safety::Plain, restores).await);
 }
 
-/// Whether two processes hold a lock that is renewed on a primary without its replica. The replica is
-/// promoted a few seconds later.
+/// Whether two processes hold a lock that is renewed on a primary without its replica. The replica
+/// is promoted a few seconds later.
 async fn cut_off_primary_has_two_holders(settings: &[(&str, &str)]) -> bool {
     let deployment = Deployment::start(settings).await;
     let holder = redlock(&deployment.primary.url(), Safety::Guarded);
@@ -170,7 +171,8 @@ async fn locks_need_no_command_that_elasticache_or_memorystore_blocks() {
     }
 }
 
-/// The server loses its data after `max_ttl` was lowered. Unless every TTL was lowered first, two holders are possible.
+/// The server loses its data after `max_ttl` was lowered. Unless every TTL was lowered first, two
+/// holders are possible.
 #[tokio::test]
 async fn a_smaller_max_ttl_is_safe_only_after_every_ttl_is_as_small() {
     const SMALL: Duration = Duration::from_secs(3);

@@ -49,7 +49,8 @@ async fn fifty_thousand_locks_leave_no_key() {
     fleet.eventually_empty(HANG).await;
 }
 
-/// A failover gives a server keys that it never granted, and an extension extends them there as well.
+/// A failover gives a server keys that it never granted, and an extension extends them there as
+/// well.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_copied_and_extended_a_lock_keeps_no_key() {
     let fleet = Fleet::start(3).await;
@@ -106,8 +107,8 @@ async fn an_acquisition_dropped_at_any_await_point_leaves_no_key() {
     assert_eq!(fleet.total_keys().await, 0);
 }
 
-/// Two processes lock and release 1600 times, each time with a random time limit, and close. Returns how often the limit
-/// was reached.
+/// Two processes lock and release 1600 times, each time with a random time limit, and close.
+/// Returns how often the limit was reached.
 async fn drop_at_random_times(redlock: Redlock, other: Redlock) -> u32 {
     // Few at a time, so that most are dropped during an attempt and not in the wait queue.
     let tasks = (0..16_u32).map(|task| {
@@ -117,7 +118,8 @@ async fn drop_at_random_times(redlock: Redlock, other: Redlock) -> u32 {
             for _ in 0..100 {
                 let locking = redlock.lock(format!("key:{}", fastrand::u8(..12))).wait(HANG);
                 let cycle = async { locking.await.unwrap().release().await };
-                // From 32 µs to a quarter of a second, so that some end in the middle on any machine.
+                // From 32 µs to a quarter of a second, so that some end in the middle on any
+                // machine.
                 let patience = Duration::from_micros(1 << fastrand::u32(5..=18));
                 dropped += u32::from(timeout(patience, cycle).await.is_err());
             }
@@ -355,7 +357,8 @@ async fn a_server_that_hangs_during_acquisitions_and_releases_keeps_no_key() {
     for number in 0..20 {
         redlock.lock(format!("key:{number}")).await.unwrap().release().await;
     }
-    // The resumed server finds the commands in its sockets, including those of abandoned connections.
+    // The resumed server finds the commands in its sockets, including those of abandoned
+    // connections.
     fleet.resume(1);
     redlock.lock("last").wait(HANG).await.unwrap().release().await;
     assert_eq!(redlock.close(HANG).await.unreleased, 0);

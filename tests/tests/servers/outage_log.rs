@@ -1,4 +1,5 @@
-//! The log of an outage has one warning when it begins and one line when it ends, but none per request.
+//! The log of an outage has one warning when it begins and one line when it ends, but none per
+//! request.
 
 use std::time::Duration;
 
@@ -82,7 +83,8 @@ async fn a_quarantine_logs_one_line_per_server_with_its_reason_and_one_at_its_en
     own_process!();
     let log = Log::listen(Level::INFO);
     let fleet = Fleet::start(3).await;
-    // All requests below have to end within the quarantine. A server that is late must not count as an outage.
+    // All requests below have to end within the quarantine. A server that is late must not count as
+    // an outage.
     let ttl = Duration::from_secs(12);
     let settings = settings(&fleet).ttl(ttl).max_ttl(ttl).server_deadline(Duration::from_secs(5));
     let redlock = Redlock::new(settings.build().unwrap());

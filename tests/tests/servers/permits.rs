@@ -405,7 +405,8 @@ async fn a_lock_does_not_read_each_of_100_permits() {
             }
         });
     }
-    // On a real clock, a busy machine makes the holds longer, and the waiting requests read more often.
+    // On a real clock, a busy machine makes the holds longer, and the waiting requests read more
+    // often.
     in_step_with(&fleet, tasks.join_all()).await;
     let commands = fleet.commands().await;
     assert!(commands["get"] < 50 * HOLDS, "{commands:?}");

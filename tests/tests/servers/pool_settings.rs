@@ -57,7 +57,8 @@ async fn refusal(redlock: &Redlock, text: &str) -> String {
     .await
 }
 
-/// Checks that a process with the pool and one with the URL of database 2 exclude each other, whichever comes first.
+/// Checks that a process with the pool and one with the URL of database 2 exclude each other,
+/// whichever comes first.
 async fn locks_in_database_2(path: &str, selected: Option<u32>, set: Option<u32>) {
     for is_first in [true, false] {
         let server = RedisServer::start().await;

@@ -1,4 +1,5 @@
-//! Locks on connections that the pool of the application makes. `REDLOCK_TEST_POOL=1` runs other suites on them.
+//! Locks on connections that the pool of the application makes. `REDLOCK_TEST_POOL=1` runs other
+//! suites on them.
 
 use std::future::IntoFuture;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Runs the scenarios of `tests/data/quarantine/` against the quarantine script on a real server, and against its double
-//! in memory. The README there has their language.
+//! Runs the scenarios of `tests/data/quarantine/` against the quarantine script on a real server,
+//! and against its double in memory. The README there has their language.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -14,7 +14,8 @@ use redlock_core::{Config, Key, Moment};
 use redlock_tests::RedisServer;
 use serde_json::json;
 
-/// Answers `TIME` and `INFO` from the last argument. It has no line break, so errors have the line numbers of the file.
+/// Answers `TIME` and `INFO` from the last argument. It has no line break, so errors have the line
+/// numbers of the file.
 const PREFIX: &str = "local real, fake = redis, cjson.decode(table.remove(ARGV)) \
     local redis = {pcall = real.pcall, sha1hex = real.sha1hex, call = function(command, ...) \
       if command == 'TIME' then return fake.time elseif command == 'INFO' then return fake.info end \

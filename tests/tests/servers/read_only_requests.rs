@@ -1,4 +1,5 @@
-//! Requests that only read write nothing: neither to locks, nor to foreign keys, nor to unused servers.
+//! Requests that only read write nothing: neither to locks, nor to foreign keys, nor to unused
+//! servers.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use redis::cmd;
 use redlock_core::{Config, Redlock, Safety};
 use redlock_tests::{Fleet, LONG_TTL, RedisServer, provision};
 
-/// Possible values of other programs: an empty one, as from `SET key ""` in a shell script, and invalid
-/// tokens.
+/// Possible values of other programs: an empty one, as from `SET key ""` in a shell script, and
+/// invalid tokens.
 const VALUES: [&str; 3] = ["", "1", ":"];
 
 fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {

@@ -27,7 +27,8 @@ fn settings(urls: Vec<String>) -> ConfigBuilder {
     plain_config(urls).retry_interval(NEVER, NEVER)
 }
 
-/// A client that is connected to every server. If an attempt fails because it is not, the next one comes after `NEVER`.
+/// A client that is connected to every server. If an attempt fails because it is not, the next one
+/// comes after `NEVER`.
 async fn redlock(fleet: &Fleet) -> Redlock {
     let redlock = Redlock::new(settings(fleet.urls()).build().unwrap());
     all_answer(&redlock).await;
@@ -260,8 +261,8 @@ async fn a_waiter_polls_servers_if_the_user_may_not_use_key_notifications() {
     drop(acquired(waiting).await);
 }
 
-/// Every second, the busy process leaves the key to others for a tenth of a second. In real time, each stall between
-/// two of its locks would count as a pause, and start that second again.
+/// Every second, the busy process leaves the key to others for a tenth of a second. In real time,
+/// each stall between two of its locks would count as a pause, and start that second again.
 #[tokio::test]
 async fn a_process_that_polls_gets_a_key_that_another_one_locks_again_and_again() {
     let fleet = Fleet::start(1).await;

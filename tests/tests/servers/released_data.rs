@@ -1,4 +1,5 @@
-//! Locks that version 0.2.0 left on its servers. The files are in `data/released-0.2.0`. Their locks end in the year 2100.
+//! Locks that version 0.2.0 left on its servers. The files are in `data/released-0.2.0`. Their
+//! locks end in the year 2100.
 
 use std::path::Path;
 use std::time::Duration;

@@ -32,8 +32,8 @@ fn redlock(fleet: &Fleet, scheme: RingScheme) -> Redlock {
     Redlock::new(settings(groups(fleet)).ring(scheme).build().unwrap())
 }
 
-/// The group of each key. Waits until every server has voted. A key must be on exactly the servers of one
-/// group.
+/// The group of each key. Waits until every server has voted. A key must be on exactly the servers
+/// of one group.
 async fn places(fleet: &Fleet, keys: usize) -> BTreeMap<String, usize> {
     eventually(HANG, "every vote", async || {
         let mut servers = BTreeMap::<String, Vec<usize>>::new();

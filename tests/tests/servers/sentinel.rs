@@ -142,8 +142,8 @@ async fn a_process_that_reaches_no_sentinel_loses_its_lock_before_the_new_primar
     assert!(next.fencing_token() > guard.fencing_token());
 }
 
-/// A process that hears nothing of the failover still uses the previous primary. The key of the holder expires there, while
-/// its renewals reach the new one.
+/// A process that hears nothing of the failover still uses the previous primary. The key of the
+/// holder expires there, while its renewals reach the new one.
 #[tokio::test]
 async fn a_short_lock_has_no_second_holder_on_the_previous_primary() {
     let sentinels = Sentinels::start().await;

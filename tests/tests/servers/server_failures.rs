@@ -85,7 +85,8 @@ impl Servers {
 }
 
 async fn locks_work_with_failed_servers(n: usize, bad: usize, failure: Failure) {
-    // Much longer than all steps together, so that the test fails if one of them waits for the deadline.
+    // Much longer than all steps together, so that the test fails if one of them waits for the
+    // deadline.
     let deadline = Duration::from_secs(20);
     let servers = Servers::start(n).await;
     let redlock = servers.redlock(deadline);

@@ -1,7 +1,8 @@
 //! Which ordinary events cost a quarantine, with one server or three.
 //!
-//! A quarantine is far longer than a test waits, and ends when the test sets the clocks of the servers forward. So a lock
-//! proves that there is none. `library/virtual_time.rs` asserts the times.
+//! A quarantine is far longer than a test waits, and ends when the test sets the clocks of the
+//! servers forward. So a lock proves that there is none. `library/virtual_time.rs` asserts the
+//! times.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -71,7 +72,8 @@ fn set_ahead(server: &RedisServer, quarantines: u32) {
     server.set_clock((quarantines * (QUARANTINE + SECONDS)).as_millis().try_into().unwrap());
 }
 
-/// Servers with the data of other programs that are older than any lock. Their clocks are one quarantine ahead.
+/// Servers with the data of other programs that are older than any lock. Their clocks are one
+/// quarantine ahead.
 async fn servers_in_use(count: usize) -> Fleet {
     let fleet = Fleet::start_with(count, RedisServer::options().own_clock()).await;
     for server in &fleet {
@@ -154,7 +156,8 @@ async fn promote(server: &RedisServer) {
     server.promote().await;
 }
 
-/// A backup attaches as a replica, which gives the dataset another id. So does the end of the backlog.
+/// A backup attaches as a replica, which gives the dataset another id. So does the end of the
+/// backlog.
 #[tokio::test]
 async fn backups_cost_nothing() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
@@ -182,7 +185,8 @@ async fn backups_cost_nothing() {
         for server in &fleet {
             let replica = RedisServer::start().await;
             replica.follow(server.port()).await;
-            // Read while the replica is attached, because the id changes again a second after it has left.
+            // Read while the replica is attached, because the id changes again a second after it
+            // has left.
             with_backlog.push(replication_id(server).await);
         }
         assert!(before.iter().zip(&with_backlog).all(|(before, now)| before != now));
@@ -268,7 +272,8 @@ impl Clock for Sleeper {
     }
 }
 
-/// The name of the server leads to another run of it, which is much older than the last answer but not than the sleep.
+/// The name of the server leads to another run of it, which is much older than the last answer but
+/// not than the sleep.
 #[tokio::test]
 async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
@@ -285,8 +290,8 @@ async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
     gets_a_lock("after the sleep", &laptop).await;
 }
 
-/// A replica takes over the name of the server. The old server becomes its replica, and closes no connection. One process
-/// only reads there before it notices that.
+/// A replica takes over the name of the server. The old server becomes its replica, and closes no
+/// connection. One process only reads there before it notices that.
 #[tokio::test]
 async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
@@ -333,8 +338,8 @@ async fn the_first_use_of_several_groups_costs_nothing() {
     eventually(HANG, "all groups", async || redlock.ready().await).await;
 }
 
-/// A process with other settings is refused by two servers, and reaches the third one before the service does, after all of
-/// them have lost their data.
+/// A process with other settings is refused by two servers, and reaches the third one before the
+/// service does, after all of them have lost their data.
 #[tokio::test]
 async fn a_refused_process_takes_no_server_from_a_service_after_an_empty_restart() {
     let fleet = servers_in_use(3).await;
@@ -459,7 +464,8 @@ async fn a_long_max_ttl_of_a_process_without_long_locks_costs_nothing() {
     gets_a_lock("after the quarantine", &redlock).await;
 }
 
-/// The holder keeps its lock while the only server is in quarantine, and the next one has a larger token.
+/// The holder keeps its lock while the only server is in quarantine, and the next one has a larger
+/// token.
 async fn goes_on(event: &str, loss: impl AsyncFn(&RedisServer)) {
     let fleet = servers_in_use(1).await;
     let [holder, rival] = [(); 2].map(|()| Redlock::new(short(&fleet.urls()).build().unwrap()));

@@ -8,7 +8,8 @@ use redlock_core::{CauseKind, Config, ServerAnswer, ServerFacts, ServerReport};
 pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the primary, and not to its replicas. If \
                                           Sentinels choose the primary, use redis+sentinel://s1,s2,s3/NAME.";
 
-/// Follows the advice for a quarantine if the server knows only other key prefixes, for which it may vote.
+/// Follows the advice for a quarantine if the server knows only other key prefixes, for which it
+/// may vote.
 pub(super) const OWN_QUARANTINE: &str = " Each key prefix has a quarantine of its own.";
 
 /// Advises a longer server deadline if a round trip takes more than half of the deadline.
@@ -25,8 +26,8 @@ pub(super) fn advice_on_distance(round_trip: Duration, config: &Config) -> Optio
     })
 }
 
-/// Advice for an epoch that is higher than the server's. A higher epoch would start a quarantine, but this command is
-/// read-only, so the reported quarantine would never end.
+/// Advice for an epoch that is higher than the server's. A higher epoch would start a quarantine,
+/// but this command is read-only, so the reported quarantine would never end.
 pub(super) fn advice_on_epoch(facts: &ServerFacts, ours: u32) -> Option<String> {
     let theirs = facts.epoch.filter(|theirs| ours > *theirs)?;
     Some(format!(
@@ -34,7 +35,8 @@ pub(super) fn advice_on_epoch(facts: &ServerFacts, ours: u32) -> Option<String> 
     ))
 }
 
-/// Returns the operator's next step. Returns `None` if the server votes, or if its reason already includes the step.
+/// Returns the operator's next step. Returns `None` if the server votes, or if its reason already
+/// includes the step.
 pub(super) fn advice(server: &ServerReport, may_be_new: bool) -> Option<String> {
     let advice = match &server.answer {
         ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld => return None,

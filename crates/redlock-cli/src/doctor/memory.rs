@@ -64,7 +64,8 @@ pub(super) fn json(memory: MemoryFacts) -> Value {
 pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
     let has_evicted = match facts.is_quarantined {
         true => facts.has_evicted,
-        // The server record does not show a quarantine yet, because no process with write access has noticed the eviction.
+        // The server record does not show a quarantine yet, because no process with write access
+        // has noticed the eviction.
         false => {
             let memory = facts.memory?;
             facts.epoch.is_some() && memory.evicts && memory.evicted_keys > Some(0)

@@ -9,7 +9,8 @@ use tower_redlock::idempotency::{Listing, RedisRecords};
 
 use crate::records::{age, without_aliases};
 
-/// The name of the size of the index of attempts among the details of a server. That size includes aliases.
+/// The name of the size of the index of attempts among the details of a server. That size includes
+/// aliases.
 pub(super) const INDEX_SIZE: &str = "unfinished records";
 
 /// Younger requests may still be running, or be about to get their retry.
@@ -53,7 +54,8 @@ impl Unfinished {
     }
 }
 
-/// Adds the warnings of the store to the facts of a server that has records. Returns `None` if the store can't list them.
+/// Adds the warnings of the store to the facts of a server that has records. Returns `None` if the
+/// store can't list them.
 pub(super) async fn examine(
     facts: &mut ServerFacts,
     server: &str,

@@ -1,11 +1,13 @@
 //! Checks that the servers are prepared before keys move to other groups.
 //!
-//! A server learns of a resharding from the first process that has `REDLOCK_PREVIOUS` and write access. Until then, the
-//! server also accepts a process that has the new groups but lacks `REDLOCK_PREVIOUS`. Such a process could hold the
-//! same lock as a process that still uses the previous groups.
+//! A server learns of a resharding from the first process that has `REDLOCK_PREVIOUS` and write
+//! access. Until then, the server also accepts a process that has the new groups but lacks
+//! `REDLOCK_PREVIOUS`. Such a process could hold the same lock as a process that still uses the
+//! previous groups.
 //!
-//! `redlock doctor` only reports this, and does not prepare the servers itself. Servers keep the settings of that first
-//! process even if the settings are wrong, and a diagnosis must not have that effect.
+//! `redlock doctor` only reports this, and does not prepare the servers itself. Servers keep the
+//! settings of that first process even if the settings are wrong, and a diagnosis must not have
+//! that effect.
 
 use std::collections::HashMap;
 
@@ -36,8 +38,8 @@ const BYPASSED: Danger = Danger {
 /// The conclusion of the report if [`refuse_unprepared`] has found unprepared servers.
 pub(super) const RESULT: &str = "do not deploy these settings yet";
 
-/// Marks as refused each server that would let an old and a new process hold the same lock. Returns the dangers by the
-/// addresses of these servers.
+/// Marks as refused each server that would let an old and a new process hold the same lock. Returns
+/// the dangers by the addresses of these servers.
 pub(super) fn refuse_unprepared(
     groups: &mut [GroupHealth],
     seen: &HashMap<String, Seen>,
@@ -56,8 +58,8 @@ pub(super) fn refuse_unprepared(
     if old_epoch.is_some_and(|epoch| epoch >= ours) {
         return dangers;
     }
-    // A server that votes may have been too slow to report its facts. Its server record is then unknown, which does not mean
-    // that it is missing.
+    // A server that votes may have been too slow to report its facts. Its server record is then
+    // unknown, which does not mean that it is missing.
     let mut servers = groups.iter().flat_map(|group| &group.servers);
     let is_unsure = servers.any(|one| votes(&one.answer) && facts(&one.server).is_none());
     let reason = |server: &str| match epoch(server) {
@@ -71,8 +73,8 @@ pub(super) fn refuse_unprepared(
         }
         _ => Some(UNPREPARED),
     };
-    // Skip the groups that only the previous configuration has, which come last. A process without `REDLOCK_PREVIOUS`
-    // does not use them.
+    // Skip the groups that only the previous configuration has, which come last. A process without
+    // `REDLOCK_PREVIOUS` does not use them.
     for group in groups.iter_mut().take(config.groups().count()) {
         let prepared = group.servers.iter().filter(|server| reason(&server.server).is_none());
         if prepared.count() > group.servers.len() / 2 {

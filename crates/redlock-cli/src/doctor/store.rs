@@ -1,4 +1,5 @@
-//! The store of records that `IDEMPOTENCY_STORE` names. Locks work without it, so it gives only warnings.
+//! The store of records that `IDEMPOTENCY_STORE` names. Locks work without it, so it gives only
+//! warnings.
 
 use std::time::Duration;
 

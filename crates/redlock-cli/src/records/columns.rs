@@ -1,14 +1,17 @@
 //! Finds the status of a charge in the columns after an id.
 //!
-//! An operator may pass a provider's whole export to `settle`, in the belief that the command reads the status of each row.
-//! It gives all rows the same outcome, so a paid request would be charged again, or a declined one stored as paid.
+//! An operator may pass a provider's whole export to `settle`, in the belief that the command reads
+//! the status of each row. It gives all rows the same outcome, so a paid request would be charged
+//! again, or a declined one stored as paid.
 
 use http::StatusCode;
 
-/// These separate columns wherever they occur. `psql` and `sqlite3` draw their tables with the bars.
+/// These separate columns wherever they occur. `psql` and `sqlite3` draw their tables with the
+/// bars.
 const SEPARATORS: [char; 3] = ['\t', '|', '│'];
 
-/// These also occur in notes and amounts, so they separate columns only if one of them follows the id.
+/// These also occur in notes and amounts, so they separate columns only if one of them follows the
+/// id.
 const CSV_SEPARATORS: [char; 2] = [',', ';'];
 
 const QUOTES: [char; 7] = ['"', '\'', '“', '”', '„', '‘', '’'];
@@ -38,7 +41,8 @@ impl Contradictions {
         }
     }
 
-    /// Fails if a column consists of one of the statuses. `rest` is the part of a line after its id.
+    /// Fails if a column consists of one of the statuses. `rest` is the part of a line after its
+    /// id.
     pub(super) fn check(self, rest: &str) -> Result<(), String> {
         let Some(status) = find(rest, self.statuses) else { return Ok(()) };
         Err(format!(
@@ -77,8 +81,8 @@ fn split(rest: &str) -> Vec<&str> {
     if rest.trim_start().starts_with(CSV_SEPARATORS) {
         return rest.split(CSV_SEPARATORS).collect();
     }
-    // A single space separates columns in "1200 paid", but not in a note such as "was not paid". A note has several words
-    // without a digit.
+    // A single space separates columns in "1200 paid", but not in a note such as "was not paid". A
+    // note has several words without a digit.
     let words = rest.split_whitespace().flat_map(|word| word.split(CSV_SEPARATORS));
     let is_text =
         |word: &&str| word.contains(char::is_alphabetic) && !word.contains(char::is_numeric);
@@ -89,7 +93,8 @@ fn split(rest: &str) -> Vec<&str> {
 }
 
 fn unquoted(column: &str) -> &str {
-    // Outside of UTF-8, typographic quotes and no-break spaces are read as the replacement character.
+    // Outside of UTF-8, typographic quotes and no-break spaces are read as the replacement
+    // character.
     column.trim_matches(|one: char| {
         one.is_whitespace() || QUOTES.contains(&one) || one == char::REPLACEMENT_CHARACTER
     })

@@ -47,7 +47,8 @@ async fn input() -> Result<Vec<u8>, Failure> {
 
 /// Reads the first word of each line, so that lines of `redlock records list` work too.
 ///
-/// A line of CSV is refused and not split, because another column may say that this request had the opposite outcome.
+/// A line of CSV is refused and not split, because another column may say that this request had the
+/// opposite outcome.
 fn of_file(bytes: &[u8], contradictions: Contradictions) -> Result<Vec<Name>, String> {
     let text = String::from_utf8_lossy(bytes);
     let text = text.trim_start_matches('\u{feff}');
@@ -105,7 +106,8 @@ fn fault_of_format(bytes: &[u8], line: &str) -> Option<&'static str> {
     })
 }
 
-/// Explains a line that does not begin with an id. `is_before_ids` if it is the first line of a file that has ids.
+/// Explains a line that does not begin with an id. `is_before_ids` if it is the first line of a
+/// file that has ids.
 fn fault_of_line(line: &str, is_before_ids: bool) -> String {
     let first = line.split_whitespace().next().unwrap_or_default().trim_matches('"');
     let is_separator = |one: char| one.is_whitespace() || [',', ';', '|'].contains(&one);

@@ -1,7 +1,8 @@
-//! The signals that end `settle` between two requests, so that it can report each request that it has settled.
+//! The signals that end `settle` between two requests, so that it can report each request that it
+//! has settled.
 //!
-//! A write to a full pipe blocks the command's thread, which then never acts on a signal. So a watchdog thread ends the process
-//! if it outlives a signal for too long.
+//! A write to a full pipe blocks the command's thread, which then never acts on a signal. So a
+//! watchdog thread ends the process if it outlives a signal for too long.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,10 +17,12 @@ use crate::failure::Failure;
 use crate::ignored::is_ignored;
 use crate::report::print_message;
 
-/// Signals within this time count as one. Under `timeout`, one Ctrl-C arrives from both the terminal and `timeout`.
+/// Signals within this time count as one. Under `timeout`, one Ctrl-C arrives from both the
+/// terminal and `timeout`.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(2);
 
-/// The time after a signal to finish the current request and print the results. It outlasts the wait for a silent store.
+/// The time after a signal to finish the current request and print the results. It outlasts the
+/// wait for a silent store.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The time that the watchdog allows for its own messages.
@@ -68,7 +71,8 @@ impl Interruption {
         self.settled.lock().unwrap_or_else(PoisonError::into_inner).push(request);
     }
 
-    /// Names the settled requests on standard error, for when standard output may have reached nobody.
+    /// Names the settled requests on standard error, for when standard output may have reached
+    /// nobody.
     pub(super) fn print_settled(&self) {
         let settled = mem::take(&mut *self.settled.lock().unwrap_or_else(PoisonError::into_inner));
         for request in settled {
@@ -76,7 +80,8 @@ impl Interruption {
         }
     }
 
-    /// Waits for a signal, and ends the process by that signal if it still runs after [`GRACE_PERIOD`].
+    /// Waits for a signal, and ends the process by that signal if it still runs after
+    /// [`GRACE_PERIOD`].
     fn end_if_stuck(self) {
         let ended = loop {
             match self.signal() {

@@ -1,4 +1,5 @@
-//! The request that an id or a reference names. A reference is the first half of an id, which a payment provider has.
+//! The request that an id or a reference names. A reference is the first half of an id, which a
+//! payment provider has.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -44,7 +45,8 @@ pub(super) struct Named {
 }
 
 impl Named {
-    /// Returns the id of the request. Without exactly one, it returns a state for scripts and a sentence for people.
+    /// Returns the id of the request. Without exactly one, it returns a state for scripts and a
+    /// sentence for people.
     pub(super) fn id(&self, store: &Store) -> Result<RecordId, (&'static str, String)> {
         let name = self.name;
         match &*self.ids {

@@ -49,17 +49,19 @@ const YOUNG: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("outcome").args(["done", "not_done"]).required(true))]
 pub(super) struct Settle {
-    /// The ids of the records, or their first 32 digits [default: the first word of each line of standard input]
+    /// The ids of the records, or their first 32 digits
+    /// [default: the first word of each line of standard input]
     ///
-    /// All lines get the same outcome, and their other columns are ignored. As a safeguard, the command settles nothing if a
-    /// column plainly contradicts that outcome. --not-done refuses `paid`, `succeeded`, `refunded`,
-    /// `pending`, `authorized` and `authorised`. --done refuses `declined` and `failed` with a 2xx
-    /// status, refuses `paid` and `succeeded` with --status 402, and warns of `pending`. The
-    /// command knows no other statuses, so select the rows yourself. If such a column is not the
-    /// provider's status of the charge, pass only the ids.
+    /// All lines get the same outcome, and their other columns are ignored. As a safeguard, the
+    /// command settles nothing if a column plainly contradicts that outcome. --not-done refuses
+    /// `paid`, `succeeded`, `refunded`, `pending`, `authorized` and `authorised`. --done refuses
+    /// `declined` and `failed` with a 2xx status, refuses `paid` and `succeeded` with --status 402,
+    /// and warns of `pending`. The command knows no other statuses, so select the rows yourself. If
+    /// such a column is not the provider's status of the charge, pass only the ids.
     #[arg(value_name = "ID")]
     ids: Vec<String>,
-    /// The work was done: retries are not handled, and get a 410 that names --status, or that status if they are webhooks. This can't be undone
+    /// The work was done: retries are not handled, and get a 410 that names --status, or that
+    /// status if they are webhooks. This can't be undone
     ///
     /// Settle a declined charge with --done --status 402, but only if the request's latest attempt
     /// began so long before your search that the search shows all of its charges. `records list`
@@ -78,24 +80,28 @@ pub(super) struct Settle {
     /// find only the old decline. For a webhook that was not handled, use --not-done even if its
     /// event reports a decline.
     ///
-    /// A retry may have called the provider since your search, and a killed process may have sent a call that has not
-    /// arrived yet. Add --older-than to rule both out. Without it, the command asks you to confirm that you have ruled them
-    /// out, and warns of each request whose latest attempt was younger than 15 minutes.
+    /// A retry may have called the provider since your search, and a killed process may have sent a
+    /// call that has not arrived yet. Add --older-than to rule both out. Without it, the command
+    /// asks you to confirm that you have ruled them out, and warns of each request whose latest
+    /// attempt was younger than 15 minutes.
     #[arg(long)]
     not_done: bool,
-    /// With --not-done, settle only requests whose latest attempt began at least this long ago, and ask no question
+    /// With --not-done, settle only requests whose latest attempt began at least this long ago, and
+    /// ask no question
     ///
-    /// The time has to reach back to before your search at the provider. If that search began 20 minutes ago, and a charge
-    /// can take 15 minutes to appear in it, pass 35m or more. Raise the time if you repeat the command later.
+    /// The time has to reach back to before your search at the provider. If that search began 20
+    /// minutes ago, and a charge can take 15 minutes to appear in it, pass 35m or more. Raise the
+    /// time if you repeat the command later.
     ///
-    /// Other requests stay unfinished, and get the result `recent`. If the time of the latest attempt is unknown, the
-    /// command assumes the latest time that is possible.
+    /// Other requests stay unfinished, and get the result `recent`. If the time of the latest
+    /// attempt is unknown, the command assumes the latest time that is possible.
     ///
-    /// Only a request counts as an attempt, and a run of a recovery task does not. If your recovery task sends charges, stop it
-    /// first, and wait until its last charge can appear in your search.
+    /// Only a request counts as an attempt, and a run of a recovery task does not. If your recovery
+    /// task sends charges, stop it first, and wait until its last charge can appear in your search.
     #[arg(long, value_name = "TIME", value_parser = age, conflicts_with = "done")]
     older_than: Option<Duration>,
-    /// Confirm without a question that no call to the provider is missing from your search, or still on its way
+    /// Confirm without a question that no call to the provider is missing from your search, or
+    /// still on its way
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -172,7 +178,8 @@ impl Settle {
         view::tell_if_nothing_was_found(&results, store).await;
         match (interruption.signal(), failure.or(printed)) {
             (Some(signal), failure) => {
-                // Ctrl-C also ends the reader of a pipe, such as `tee` or `jq`, which may not have shown the results.
+                // Ctrl-C also ends the reader of a pipe, such as `tee` or `jq`, which may not have
+                // shown the results.
                 if prints_into_a_pipe() {
                     interruption.print_settled();
                 }
@@ -190,7 +197,8 @@ impl Settle {
         }
     }
 
-    /// Settles one request after the other, and prints each result at once, because the process may be killed.
+    /// Settles one request after the other, and prints each result at once, because the process may
+    /// be killed.
     async fn settle_all(
         &self,
         requests: &[Named],
@@ -234,8 +242,9 @@ impl Settle {
         recovery: &Recovery<impl RecordStore>,
         store: &Store,
     ) -> Result<Outcome, Failure> {
-        // The lock would give a recent attempt a new fencing token, so its own process could no longer store its response.
-        // An attempt without a time needs the lock, which stores a time from which the attempt can age.
+        // The lock would give a recent attempt a new fencing token, so its own process could no
+        // longer store its response. An attempt without a time needs the lock, which stores a time
+        // from which the attempt can age.
         if self.older_than.is_some()
             && let Some(attempt) = attempt_of(id, store).await?
             && attempt.latest_at.is_some()
@@ -329,8 +338,8 @@ fn json_of(requests: &[Named], results: &[&str]) -> Vec<Value> {
     requests.iter().enumerate().map(request).collect()
 }
 
-/// Under another prefix than that of the service, the lock of a running request would be free. This check writes nothing, so
-/// it refuses a second try too.
+/// Under another prefix than that of the service, the lock of a running request would be free. This
+/// check writes nothing, so it refuses a second try too.
 async fn check_prefix(config: &Config, servers: &Servers) -> Result<(), Failure> {
     let prefix = Prefix::look_up(config).await;
     prefix.print_notice();

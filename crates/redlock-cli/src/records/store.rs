@@ -1,4 +1,5 @@
-//! Opens the store of the records. It never creates a file or a table, and never deletes expired records.
+//! Opens the store of the records. It never creates a file or a table, and never deletes expired
+//! records.
 
 use std::env;
 use std::error::Error;
@@ -18,7 +19,8 @@ use crate::failure::{Failure, UNAVAILABLE, USAGE};
 use crate::prefix::{self, Prefix};
 use crate::servers::Servers;
 
-/// Its name does not begin with `REDLOCK_`, because services refuse such a variable unless they know it.
+/// Its name does not begin with `REDLOCK_`, because services refuse such a variable unless they
+/// know it.
 pub(crate) const VARIABLE: &str = "IDEMPOTENCY_STORE";
 
 /// The deadline for a connection, and for each read.
@@ -27,13 +29,15 @@ const STORE_WAIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Store of the records")]
 pub(crate) struct StoreOptions {
-    /// URL of the store: postgres://…, sqlite://… or redis://… [default: $IDEMPOTENCY_STORE, or the lock server]
+    /// URL of the store: postgres://…, sqlite://… or redis://…
+    /// [default: $IDEMPOTENCY_STORE, or the lock server]
     ///
-    /// If the URL contains a password, use the variable instead, because other users of the machine can read
-    /// command-line arguments.
+    /// If the URL contains a password, use the variable instead, because other users of the machine
+    /// can read command-line arguments.
     #[arg(long, global = true, value_name = "URL")]
     store: Option<String>,
-    /// Key prefix of records in Redis, if the service calls `RedisRecords::key_prefix` [default: that of the locks]
+    /// Key prefix of records in Redis, if the service calls `RedisRecords::key_prefix`
+    /// [default: that of the locks]
     #[arg(long, global = true, value_name = "PREFIX")]
     store_prefix: Option<String>,
 }
@@ -55,7 +59,8 @@ pub(crate) enum Backend {
 }
 
 impl StoreOptions {
-    /// Returns the URL of the option or the variable. It is empty if the records are on the lock server.
+    /// Returns the URL of the option or the variable. It is empty if the records are on the lock
+    /// server.
     pub(crate) fn url(&self) -> String {
         let variable = || Some(env::var_os(VARIABLE)?.to_string_lossy().into_owned());
         let url = self.store.clone().or_else(variable).unwrap_or_default();
@@ -112,7 +117,8 @@ impl StoreOptions {
 }
 
 impl Store {
-    /// Returns up to `limit` unfinished requests, the oldest first. Aliases come last in a store, so they hide none.
+    /// Returns up to `limit` unfinished requests, the oldest first. Aliases come last in a store,
+    /// so they hide none.
     pub(crate) async fn list(&self, limit: usize) -> Result<Listing, Failure> {
         // Each 10,000 requests count as one read, up to a minute in all.
         let wait = STORE_WAIT * (limit / 10_000).clamp(1, 6) as u32;
@@ -141,7 +147,8 @@ impl Store {
         }
     }
 
-    /// Returns a sentence about where else the records of the service may be. In Redis, this scans the keys.
+    /// Returns a sentence about where else the records of the service may be. In Redis, this scans
+    /// the keys.
     pub(super) async fn keyspace_advice(&self) -> String {
         let settings = match &self.records {
             Backend::Redis(_) => "--store, REDLOCK_KEY_PREFIX or --store-prefix",
@@ -152,8 +159,8 @@ impl Store {
         self.prefix_advice().await.unwrap_or_else(elsewhere)
     }
 
-    /// Returns advice if no process has used the key prefix of this command, and other prefixes are in use. It scans the keys
-    /// only if the prefix is unused.
+    /// Returns advice if no process has used the key prefix of this command, and other prefixes are
+    /// in use. It scans the keys only if the prefix is unused.
     pub(super) async fn wrong_prefix_advice(&self) -> Option<String> {
         match Box::pin(Prefix::is_unused(self.locks.as_ref()?)).await {
             true => self.prefix_advice().await,
@@ -196,8 +203,8 @@ pub(crate) fn without_aliases(mut listing: Listing) -> Listing {
     listing
 }
 
-/// Names a store by the part of its URL between the login and the parameters. Only call this for a URL that has worked,
-/// because a mistyped one may have its password anywhere.
+/// Names a store by the part of its URL between the login and the parameters. Only call this for a
+/// URL that has worked, because a mistyped one may have its password anywhere.
 fn name_at(kind: &str, url: &str) -> String {
     let rest = url.split_once(':').unwrap_or_default().1;
     let rest = rest.strip_prefix("//").unwrap_or(rest);
@@ -247,8 +254,8 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
     Ok(Backend::Sql(in_time(database, STORE_WAIT, connect).await?.keep_expired()))
 }
 
-/// Says why PostgreSQL gave no connection. The server and the driver quote the user, the database or a parameter, and in a
-/// mistyped URL each of those may contain the password.
+/// Says why PostgreSQL gave no connection. The server and the driver quote the user, the database
+/// or a parameter, and in a mistyped URL each of those may contain the password.
 #[cfg(feature = "sql")]
 fn without_the_url(error: &sqlx::Error, url: &str) -> String {
     match error {

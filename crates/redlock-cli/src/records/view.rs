@@ -88,7 +88,8 @@ pub(super) async fn show(store: &Store, name: Name, format: &Format) -> Result<u
     Ok(code)
 }
 
-/// Says on standard error where the command has looked, if these states show that the store or the key prefix may be wrong.
+/// Says on standard error where the command has looked, if these states show that the store or the
+/// key prefix may be wrong.
 pub(super) async fn tell_if_nothing_was_found(states: &[&str], store: &Store) {
     if !states.is_empty() && states.iter().all(|state| [MISSING, UNMATCHED].contains(state)) {
         print_message(&format!("looked in {store}. {}", store.keyspace_advice().await));

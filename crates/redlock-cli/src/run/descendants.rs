@@ -1,4 +1,5 @@
-//! The processes that the command has started, in any process group or session. Only Linux lists them, in `/proc`.
+//! The processes that the command has started, in any process group or session. Only Linux lists
+//! them, in `/proc`.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,8 @@ use rustix::process::{Pid, getpid};
 
 #[derive(Debug)]
 pub(super) struct Descendants {
-    /// The children that `redlock` had before the command, such as the `tee` of a script that ends with `exec redlock`.
+    /// The children that `redlock` had before the command, such as the `tee` of a script that ends
+    /// with `exec redlock`.
     inherited: Vec<Pid>,
 }
 
@@ -23,8 +25,9 @@ pub(super) struct Descendant {
 }
 
 impl Descendants {
-    /// Makes `redlock` the parent of orphaned processes from now on, so that they stay its descendants. In a container
-    /// whose first process does not reap children, they would otherwise also stay forever as zombies.
+    /// Makes `redlock` the parent of orphaned processes from now on, so that they stay its
+    /// descendants. In a container whose first process does not reap children, they would otherwise
+    /// also stay forever as zombies.
     pub(super) fn adopt() -> Self {
         #[cfg(target_os = "linux")]
         let _adopts = rustix::process::set_child_subreaper(Some(getpid()));
@@ -63,7 +66,8 @@ fn processes() -> impl Iterator<Item = Descendant> {
 fn stat(folder: &Path) -> Option<(String, [String; 3])> {
     let stat = fs::read(folder.join("stat")).ok()?;
     let stat = String::from_utf8_lossy(&stat);
-    // The ids come after the name and the state. The name is in parentheses, and may contain any character.
+    // The ids come after the name and the state. The name is in parentheses, and may contain any
+    // character.
     let (name, fields) = stat.split_once(" (")?.1.rsplit_once(") ")?;
     let mut ids = fields.split(' ').skip(1).map(str::to_owned);
     Some((name.to_owned(), [ids.next()?, ids.next()?, ids.next()?]))

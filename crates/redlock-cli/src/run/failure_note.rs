@@ -1,5 +1,6 @@
-//! The note that a scheduled job has failed. The key looks the same whether the job failed or succeeded, so after a
-//! failure the machine locks a second key, `KEY#failed`, for the rest of `--min-hold`.
+//! The note that a scheduled job has failed. The key looks the same whether the job failed or
+//! succeeded, so after a failure the machine locks a second key, `KEY#failed`, for the rest of
+//! `--min-hold`.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::inspect::holder;
 use crate::release::tokens;
 use crate::report::print_message;
 
-/// How long to wait for the note of a previous failure to expire. That note expires a moment after the job's key.
+/// How long to wait for the note of a previous failure to expire. That note expires a moment after
+/// the job's key.
 const NOTE_WAIT: Duration = Duration::from_millis(250);
 
 fn failure_key(key: &str) -> String {
@@ -27,7 +29,8 @@ pub(super) async fn note_failure(key: &str, rest: Duration, redlock: &Redlock) {
     }
 }
 
-/// Removes the failure note of an earlier run. The note still exists if the job's key was released by hand.
+/// Removes the failure note of an earlier run. The note still exists if the job's key was released
+/// by hand.
 pub(super) async fn forget_failure(key: &str, redlock: &Redlock) {
     let Some(holder) = failed_on(key, redlock).await else { return };
     let note = failure_key(key);

@@ -9,7 +9,8 @@ use super::failure_note::failed_on;
 use crate::failure::{Failure, LOCKED};
 use crate::report::{print_message, printable, readable};
 
-/// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may follow.
+/// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may
+/// follow.
 pub(crate) const RESTART_WAIT: Duration = Duration::from_secs(30);
 
 impl Run {
@@ -22,7 +23,8 @@ impl Run {
             true => failed_on(&self.key, redlock).await,
             false => None,
         };
-        // The note of a failure is also read first, because it may expire between the last denial and the next read.
+        // The note of a failure is also read first, because it may expire between the last denial
+        // and the next read.
         let (locked, failed_before) = tokio::select! {
             biased;
             locked = &mut locked => (locked, None),
@@ -46,7 +48,8 @@ impl Run {
         }
         let left = error.retry_after().unwrap_or_default();
         let message = match error.holder() {
-            // The exit code stays, because the longer hold may be intended, and a scheduler would then retry in vain.
+            // The exit code stays, because the longer hold may be intended, and a scheduler would
+            // then retry in vain.
             Some(holder) if self.is_left_by_another_schedule(left, redlock.config()) => format!(
                 "{key} is locked by {holder} for another {}, which is longer than --min-hold. If an earlier schedule has \
                  left this hold and its command has ended, free the key with `redlock release --force`",
@@ -86,19 +89,22 @@ impl Run {
         }
     }
 
-    /// Whether this is a scheduled job: one machine runs the command, and the other machines skip it.
+    /// Whether this is a scheduled job: one machine runs the command, and the other machines skip
+    /// it.
     fn is_scheduled(&self) -> bool {
         !self.min_hold.is_zero()
     }
 
-    /// Whether a job finds its key locked for longer than any run with the same options can have locked it.
+    /// Whether a job finds its key locked for longer than any run with the same options can have
+    /// locked it.
     fn is_left_by_another_schedule(&self, left: Duration, config: &Config) -> bool {
         // The plain mode allows a time to live above `max_ttl`.
         let lease = config.max_ttl().max(self.ttl.unwrap_or_default());
         self.is_scheduled() && self.permits.is_none() && left > self.min_hold.saturating_add(lease)
     }
 
-    /// Releases the lock of a command that did not start. `--min-hold` would keep the key from other machines.
+    /// Releases the lock of a command that did not start. `--min-hold` would keep the key from
+    /// other machines.
     pub(super) async fn release_now(&self, guard: Guard, redlock: &Redlock) {
         let key = match guard.slot() {
             Some(slot) => format!("{}#{slot}", self.key),
@@ -113,8 +119,8 @@ fn report_outage(error: &LockError, left: Duration) {
     print_message(&format!("waiting for the lock servers, {left:.0?} at most: {error}"));
 }
 
-/// Whether another process holds the key, or all permits are taken. A value that never expires does not count as a
-/// lock, and neither do votes that are split between machines.
+/// Whether another process holds the key, or all permits are taken. A value that never expires does
+/// not count as a lock, and neither do votes that are split between machines.
 fn is_conflict(error: &LockError) -> bool {
     error.retry_after().is_some() && (error.servers().is_empty() || error.has_holder())
 }
@@ -132,7 +138,8 @@ mod tests {
 
     const JOB: [&str; 4] = ["--min-hold", "30s", "-E", "0"];
 
-    /// Starts `redlock run` on another machine. Returns its exit code if it does not run the command.
+    /// Starts `redlock run` on another machine. Returns its exit code if it does not run the
+    /// command.
     async fn run(cluster: &Cluster, options: &[&str]) -> Result<(), u8> {
         let arguments =
             [&["redlock", "run", "--quiet"], options, &["report", "--", "true"]].concat();

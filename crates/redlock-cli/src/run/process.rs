@@ -48,15 +48,17 @@ pub(crate) struct Process {
     status: Option<WaitStatus>,
     /// Receives a signal when a child has ended.
     ended: unix::Signal,
-    /// The process group of the command. `None` if standard input is a terminal: the command then shares the group of
-    /// `redlock`, because only the foreground group can read from a terminal and gets Ctrl-C.
+    /// The process group of the command. `None` if standard input is a terminal: the command then
+    /// shares the group of `redlock`, because only the foreground group can read from a terminal
+    /// and gets Ctrl-C.
     group: Option<Pid>,
     descendants: Descendants,
     /// Whether the command got a signal that usually ends a program.
     was_asked_to_end: bool,
     /// Whether `redlock` got TERM or loses its lock. Daemons end too then.
     ends_all: bool,
-    /// Whether the processes got TERM. Many programs take a second one as the order to drop their work.
+    /// Whether the processes got TERM. Many programs take a second one as the order to drop their
+    /// work.
     got_term: bool,
     /// The [`names`] of the processes that got it, except for the command.
     stopped: String,
@@ -89,7 +91,8 @@ impl Process {
             }
             command.spawn()
         };
-        // If the caller ignores CHLD, the system discards the exit codes of commands until there is a handler.
+        // If the caller ignores CHLD, the system discards the exit codes of commands until there is
+        // a handler.
         let ended = unix::signal(SignalKind::child())?;
         let descendants = Descendants::adopt();
         let child = match spawn(program, None) {
@@ -119,9 +122,10 @@ impl Process {
 
     /// Waits for the end of the command, and returns its exit code.
     ///
-    /// After a signal, the processes that the command started get TERM, and KILL after `kill_after`, and it waits for them
-    /// too. A signal ends a shell at once, while the program that the shell runs may still finish its work. Daemons
-    /// are left alone if the command ends with 0 after another signal than TERM, because starting them was its purpose.
+    /// After a signal, the processes that the command started get TERM, and KILL after
+    /// `kill_after`, and it waits for them too. A signal ends a shell at once, while the program
+    /// that the shell runs may still finish its work. Daemons are left alone if the command ends
+    /// with 0 after another signal than TERM, because starting them was its purpose.
     ///
     /// After the future was dropped, the next call continues the same wait.
     pub(crate) async fn ended(&mut self, kill_after: Duration) -> Result<u8, Failure> {
@@ -169,7 +173,8 @@ impl Process {
         }
     }
 
-    /// Names the daemons that an interrupted command leaves behind, because one of them may be a worker that needs the lock.
+    /// Names the daemons that an interrupted command leaves behind, because one of them may be a
+    /// worker that needs the lock.
     fn report_daemons(&self) {
         if !self.keeps_daemons() {
             return;
@@ -204,8 +209,9 @@ impl Process {
         }
     }
 
-    /// Collects the exit codes of all children that have ended. As the first process of a container, `redlock` also
-    /// inherits orphaned processes, which would otherwise remain as zombies.
+    /// Collects the exit codes of all children that have ended. As the first process of a
+    /// container, `redlock` also inherits orphaned processes, which would otherwise remain as
+    /// zombies.
     fn reap(&mut self) -> io::Result<()> {
         loop {
             match wait(WaitOptions::NOHANG) {
@@ -229,17 +235,19 @@ impl Process {
         self.got_term |= signal == Signal::TERM;
         // While the command runs, it decides what the other signals mean for its processes.
         let to_all = signal == Signal::TERM || self.status.is_some();
-        // A terminal sends these to the whole group. It sends HUP only to the first process of its session.
+        // A terminal sends these to the whole group. It sends HUP only to the first process of its
+        // session.
         let is_of_terminal = matches!(signal, Signal::INT | Signal::QUIT);
         if self.group.is_some() || !is_of_terminal {
             let _sent = self.signal(signal, to_all);
         }
-        // A stopped process can't handle the signal. The system stops a command in a group of its own if it
-        // reads from the terminal.
+        // A stopped process can't handle the signal. The system stops a command in a group of its
+        // own if it reads from the terminal.
         let _sent = self.signal(Signal::CONT, to_all);
     }
 
-    /// Sends TERM, and then KILL at the end of the lease if any process is left. Returns the outcome as a sentence.
+    /// Sends TERM, and then KILL at the end of the lease if any process is left. Returns the
+    /// outcome as a sentence.
     pub(crate) async fn stop(&mut self, lease: &Lease) -> String {
         self.forward(Signal::TERM);
         let has_ended = tokio::select! {
@@ -258,7 +266,8 @@ impl Process {
     /// Returns `false` if the remaining processes belong to other users.
     async fn kill(&mut self) -> bool {
         let began = Instant::now();
-        // At once, because the lease may have ended, and listing the processes of a busy machine takes time.
+        // At once, because the lease may have ended, and listing the processes of a busy machine
+        // takes time.
         let _killed = self.signal(Signal::KILL, false);
         // Repeated, because a process may start another one just before it is killed.
         loop {
@@ -283,8 +292,8 @@ impl Process {
         }
     }
 
-    /// Sends a signal to the command with its process group, or `to_all` its processes. An error means that they have
-    /// ended, or that all of them belong to other users.
+    /// Sends a signal to the command with its process group, or `to_all` its processes. An error
+    /// means that they have ended, or that all of them belong to other users.
     fn signal(&mut self, signal: Signal, to_all: bool) -> Result<(), Errno> {
         // Listed first, so that the programs with which a process cleans up do not get the signal.
         let mut others = if to_all { self.to_end() } else { Vec::new() };
@@ -309,7 +318,8 @@ impl Process {
     }
 }
 
-/// The first of the processes in parentheses, daemons before others. Empty if there are none, or the system does not list them.
+/// The first of the processes in parentheses, daemons before others. Empty if there are none, or
+/// the system does not list them.
 fn names<'p>(processes: impl IntoIterator<Item = &'p Descendant>) -> String {
     let mut processes: Vec<_> = processes.into_iter().collect();
     processes.sort_by_key(|process| !process.is_daemon);

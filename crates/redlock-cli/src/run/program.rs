@@ -10,7 +10,8 @@ use rustix::io::Errno;
 
 use crate::failure::Failure;
 
-/// Returns the path of a program that exists and is executable. It searches `PATH` as the system does.
+/// Returns the path of a program that exists and is executable. It searches `PATH` as the system
+/// does.
 pub(super) fn find(program: &OsStr) -> Result<PathBuf, Failure> {
     search(program).map_err(|error| Failure::of_start(program, &error.into()))
 }

@@ -17,7 +17,8 @@ const PASSED_ON: [Signal; 6] =
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Receives signals from now on, except those that the caller of `redlock` ignores, as `nohup` does.
+    /// Receives signals from now on, except those that the caller of `redlock` ignores, as `nohup`
+    /// does.
     pub(crate) fn listen() -> io::Result<Self> {
         let signals = PASSED_ON.into_iter().filter(|signal| is_ignored(*signal) != Some(true));
         let listen =
@@ -37,20 +38,21 @@ impl Signals {
     }
 }
 
-/// Catches TTIN from now on. The whole process group gets this signal if the command reads from the terminal in the
-/// background. Uncaught, it would suspend `redlock` and stop the renewals of the lock.
+/// Catches TTIN from now on. The whole process group gets this signal if the command reads from the
+/// terminal in the background. Uncaught, it would suspend `redlock` and stop the renewals of the
+/// lock.
 pub(crate) fn background_reads() -> io::Result<unix::Signal> {
     unix::signal(SignalKind::from_raw(Signal::TTIN.as_raw()))
 }
 
-/// Catches TSTP, the signal of Ctrl-Z, from now on. Uncaught, it would suspend `redlock` and stop the renewals of the
-/// lock.
+/// Catches TSTP, the signal of Ctrl-Z, from now on. Uncaught, it would suspend `redlock` and stop
+/// the renewals of the lock.
 pub(crate) fn suspensions() -> io::Result<unix::Signal> {
     unix::signal(SignalKind::from_raw(Signal::TSTP.as_raw()))
 }
 
-/// Continues all processes in the group of `redlock` after Ctrl-Z: the command if it shares the group, and the other
-/// programs of a pipeline, for which the command may wait.
+/// Continues all processes in the group of `redlock` after Ctrl-Z: the command if it shares the
+/// group, and the other programs of a pipeline, for which the command may wait.
 pub(crate) fn resume_group() {
     let _sent = kill_current_process_group(Signal::CONT);
 }

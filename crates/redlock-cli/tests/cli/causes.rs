@@ -1,4 +1,5 @@
-//! The advice of `doctor` and the patience of `run` follow the kind of a failure, and not the words in its message.
+//! The advice of `doctor` and the patience of `run` follow the kind of a failure, and not the words
+//! in its message.
 
 use std::process::Stdio;
 use std::time::UNIX_EPOCH;

@@ -1,4 +1,5 @@
-//! The files in `deploy/` start servers that grant locks. Neither Docker nor Kubernetes nor systemd takes part.
+//! The files in `deploy/` start servers that grant locks. Neither Docker nor Kubernetes nor systemd
+//! takes part.
 
 use std::mem::replace;
 use std::os::unix::fs::PermissionsExt;
@@ -143,8 +144,9 @@ impl<'c> Probe<'c> {
     }
 }
 
-/// Replaces the pods like the controller of a `StatefulSet`: from the last to the first, each as soon as the one
-/// before it is ready. With `podManagementPolicy: Parallel`, the controller may ignore `minReadySeconds`.
+/// Replaces the pods like the controller of a `StatefulSet`: from the last to the first, each as
+/// soon as the one before it is ready. With `podManagementPolicy: Parallel`, the controller may
+/// ignore `minReadySeconds`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_update_of_the_kubernetes_manifest_interrupts_no_lock() {
     needs(Optional::Valkey);

@@ -1,4 +1,5 @@
-//! `redlock` as the first process of a container, which becomes the parent of all processes whose parents have ended.
+//! `redlock` as the first process of a container, which becomes the parent of all processes whose
+//! parents have ended.
 
 use std::env;
 use std::os::unix::process::CommandExt;

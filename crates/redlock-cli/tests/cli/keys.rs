@@ -87,7 +87,8 @@ async fn ls_lists_the_locks_of_all_groups() {
     let listed = list(&fleets[0], &["--json", "--servers", &servers]).await;
     assert_eq!(keys(&listed), ["job", "report"], "{listed:?}");
 
-    // During a resharding a moved key is locked on both groups, and an old process uses only the retired one.
+    // During a resharding a moved key is locked on both groups, and an old process uses only the
+    // retired one.
     let _moved = holders[0].lock("report").ttl(LONG_TTL).wait(HANG).await.unwrap();
     let servers = format!("us={}", fleets[1][0].url());
     let arguments = ["ls", "--json", "--key-prefix", "app:", "--epoch", "1", "--servers", &servers];
@@ -156,7 +157,8 @@ async fn watch_prints_a_line_for_each_change_until_it_is_interrupted() {
     let guard = service.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     assert_eq!(watch.line().await, "job is locked by web-1");
     fleet.reset_stats().await;
-    // Each refresh sends at most three commands for a key to a server, and one for each of the 1033 slots of a free key.
+    // Each refresh sends at most three commands for a key to a server, and one for each of the 1033
+    // slots of a free key.
     eventually(HANG, "three refreshes without a change", async || {
         fleet.commands().await.values().sum::<u64>() >= 3 * 3 * (2 * 3 + 1_033)
     })

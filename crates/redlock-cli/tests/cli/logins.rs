@@ -1,4 +1,5 @@
-//! `ls` and `release --force` read keys with the login, the certificates and the rights of services.
+//! `ls` and `release --force` read keys with the login, the certificates and the rights of
+//! services.
 
 use redlock_core::{Config, Guard, Redlock, Safety};
 use redlock_tests::{FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply};
@@ -8,8 +9,8 @@ use super::{DEADLINE, SECRET, answered, ended, redlock};
 
 const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
 
-/// A lock that a service holds on the server with this URL. It outlasts all tries to release it, so that an expired key
-/// does not look like a released one.
+/// A lock that a service holds on the server with this URL. It outlasts all tries to release it, so
+/// that an expired key does not look like a released one.
 async fn lock(url: &str) -> (Redlock, Guard) {
     let config = Config::servers([url]).safety(Safety::Plain).key_prefix("app:").label("web-1");
     let redlock = Redlock::new(config.server_deadline(DEADLINE).build().unwrap());

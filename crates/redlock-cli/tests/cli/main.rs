@@ -121,7 +121,8 @@ async fn ended(mut command: Command) -> Ended {
     Ended { code: code(output.status), stdout, stderr }
 }
 
-/// Runs `redlock` until the servers answer in time. Each run gives them only 2 seconds for the first connection.
+/// Runs `redlock` until the servers answer in time. Each run gives them only 2 seconds for the
+/// first connection.
 async fn answered(command: impl Fn() -> Command) -> Ended {
     eventually(HANG, "the answers of the servers", async || {
         let ended = ended(command()).await;
@@ -130,8 +131,8 @@ async fn answered(command: impl Fn() -> Command) -> Ended {
     .await
 }
 
-/// Waits until a majority of three servers has no key. A release can miss a slow server, which then keeps its key until
-/// it expires.
+/// Waits until a majority of three servers has no key. A release can miss a slow server, which then
+/// keeps its key until it expires.
 async fn eventually_released(fleet: &Fleet) {
     eventually(RELEASED, "the release", async || fleet.total_keys().await <= 1).await;
 }

@@ -89,7 +89,8 @@ async fn the_output_has_only_the_answer_if_another_application_shares_the_server
     }
 }
 
-/// After a restart without data, the first application to connect is the only one that the server knows.
+/// After a restart without data, the first application to connect is the only one that the server
+/// knows.
 #[tokio::test]
 async fn doctor_advises_neither_another_prefix_nor_provision_on_a_server_that_is_in_use() {
     let fleet = Fleet::start(1).await;

@@ -198,13 +198,15 @@ async fn a_crash_with_200_requests_in_flight_is_settled_in_sqlite() {
     settles_a_crash(&format!("sqlite://{}/records.db", directory.path().display())).await;
 }
 
-/// Under `Unfinished::Refuse`, `redlock records` settles the requests, and only the undone ones are handled again.
+/// Under `Unfinished::Refuse`, `redlock records` settles the requests, and only the undone ones are
+/// handled again.
 #[tokio::test]
 async fn a_crash_with_200_requests_in_flight_is_settled_in_postgresql() {
     settles_a_crash(&Postgres::start().url("postgres")).await;
 }
 
-/// A service with records in Redis. The key `running` waits at the gate, `paid` gets a 201, and others stay unfinished.
+/// A service with records in Redis. The key `running` waits at the gate, `paid` gets a 201, and
+/// others stay unfinished.
 struct Shop {
     fleet: Fleet,
     redlock: Redlock,

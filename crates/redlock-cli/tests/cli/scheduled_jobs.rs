@@ -60,7 +60,8 @@ fn start(command: &str, fleet: &Fleet, log: &Path) -> Command {
     with_servers(fleet, &options.chain(job).collect::<Vec<_>>())
 }
 
-/// Runs the job on two machines whose clocks agree, and then on one whose clock is late. Returns how often it ran.
+/// Runs the job on two machines whose clocks agree, and then on one whose clock is late. Returns
+/// how often it ran.
 async fn night(command: &str, fleet: &Fleet) -> usize {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");

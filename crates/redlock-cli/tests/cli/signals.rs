@@ -13,8 +13,8 @@ use super::{
     started_by, with_servers,
 };
 
-/// Prints the signals that it gets, and ends at TERM. It also ends after 15 minutes, because a test that fails
-/// leaves it behind.
+/// Prints the signals that it gets, and ends at TERM. It also ends after 15 minutes, because a test
+/// that fails leaves it behind.
 const PRINTS_SIGNALS: &str = "trap 'echo INT' INT; trap 'echo HUP' HUP; trap 'echo TERM; exit 7' TERM; \
                               echo ready; i=0; while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done";
 
@@ -32,12 +32,13 @@ async fn signals_are_passed_on_and_the_command_decides_about_its_end() {
     eventually_released(&fleet).await;
 }
 
-/// A script whose program outlives it. The program prints the ids of the script and of `redlock`, and works until the
-/// file `$WORK` is deleted.
+/// A script whose program outlives it. The program prints the ids of the script and of `redlock`,
+/// and works until the file `$WORK` is deleted.
 const OUTLIVED: &str = r#"sh -c 'trap "" INT TERM HUP USR1; echo $0 $1; i=0
     while [ -e "$WORK" ] && [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done' $$ $PPID & wait"#;
 
-/// Sends a signal that ends the script of a command with [`OUTLIVED`], and returns the exit code of `redlock`.
+/// Sends a signal that ends the script of a command with [`OUTLIVED`], and returns the exit code of
+/// `redlock`.
 async fn exit_code_after_the_rest_of_the_work(
     fleet: &Fleet,
     mut command: Command,
@@ -110,7 +111,8 @@ fn exists(pid: &str) -> bool {
     fs::exists(format!("/proc/{pid}")).unwrap()
 }
 
-/// The options `run` and a script that starts `$WORKER` in this way, and waits for it. The worker gets the id of the script.
+/// The options `run` and a script that starts `$WORKER` in this way, and waits for it. The worker
+/// gets the id of the script.
 fn with_worker(fleet: &Fleet, run: &[&str], starter: &str, worker: &str) -> Running {
     let script = format!("{starter} sh -c \"$WORKER\" $$ & wait");
     let arguments = [&["run", "--wait", WAIT], run, &["--", "sh", "-c", &script]].concat();
@@ -404,7 +406,8 @@ async fn a_signal_ends_a_command_that_the_system_has_stopped() {
 /// Runs a pipeline in a terminal, types Ctrl-Z and then a line. `$SCRIPT` prints the line.
 async fn goes_on_after_ctrl_z(pipeline: &str, script: &str) {
     let fleet = Fleet::start(3).await;
-    // The terminal can only stop a group that a shell with job control has started. `exit` keeps the shell.
+    // The terminal can only stop a group that a shell with job control has started. `exit` keeps
+    // the shell.
     let mut terminal = in_terminal(&fleet, &format!("bash -mc '{pipeline}; exit'"));
     terminal.env("SCRIPT", script);
     let mut running = Running::start(terminal);

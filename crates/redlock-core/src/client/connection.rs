@@ -1,4 +1,5 @@
-//! A connection to one address: a stream, the login, a buffer for requests and one for replies. It knows nothing of failovers.
+//! A connection to one address: a stream, the login, a buffer for requests and one for replies. It
+//! knows nothing of failovers.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -86,16 +87,16 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Whether the server behaves like a proxy such as twemproxy: it answers `PING` on a new connection, and closes that
-    /// connection at `HELLO`. A port that expects TLS answers neither.
+    /// Whether the server behaves like a proxy such as twemproxy: it answers `PING` on a new
+    /// connection, and closes that connection at `HELLO`. A port that expects TLS answers neither.
     async fn is_proxy(server: &CheckedServer) -> bool {
         let Ok(addresses) = addresses(server).await else { return false };
         let Ok(stream) = Stream::open(server, &addresses).await else { return false };
         let mut connection = Self::over(stream);
         connection.requests.command(1).arg("PING");
         match connection.reply().await {
-            // A server at its connection limit also ends the connection, but sends an error first. It must not be mistaken
-            // for a proxy.
+            // A server at its connection limit also ends the connection, but sends an error first.
+            // It must not be mistaken for a proxy.
             Ok(Frame::Error(error)) if error_code(error) != "NOAUTH" => return false,
             Ok(_) => {}
             Err(_) => return false,
@@ -126,7 +127,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let requests = &mut self.requests;
         match login {
             None => {
-                // Only notifications need RESP3. Otherwise use RESP2, whose strings the crate `redis` parses faster.
+                // Only notifications need RESP3. Otherwise use RESP2, whose strings the crate
+                // `redis` parses faster.
                 let protocol = if server.gets_notifications() { "3" } else { "2" };
                 requests.command(2).arg("HELLO").arg(protocol);
             }
@@ -216,8 +218,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Consumes the next reply if it answers the `AUTH` of a login renewal, for which no caller waits. Returns whether it
-    /// did.
+    /// Consumes the next reply if it answers the `AUTH` of a login renewal, for which no caller
+    /// waits. Returns whether it did.
     fn take_reply_to_login(&mut self) -> bool {
         let Some(mut renewal) = self.renewal.take_if(|renewal| renewal.awaits(self.answered))
         else {
@@ -279,8 +281,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Makes room in `input` for the next read. The buffer doubles only when it is full, and never grows to the length that
-    /// a reply announces, because that length may be wrong.
+    /// Makes room in `input` for the next read. The buffer doubles only when it is full, and never
+    /// grows to the length that a reply announces, because that length may be wrong.
     fn make_room(&mut self) {
         if self.begin == self.end {
             (self.begin, self.end) = (0, 0);

@@ -1,4 +1,5 @@
-//! Gives the errors of servers, of the system and of TLS their kind, and the setting that fixes them.
+//! Gives the errors of servers, of the system and of TLS their kind, and the setting that fixes
+//! them.
 
 use std::io::{self, ErrorKind};
 use std::str;
@@ -54,7 +55,8 @@ pub(crate) fn error_code(error: &[u8]) -> &str {
 /// The code of an error, and the text after it.
 pub(super) fn split_error(error: &[u8]) -> (&str, &str) {
     let text = error.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    // A server repeats the arguments of a command that it does not know, and one of them may be the password.
+    // A server repeats the arguments of a command that it does not know, and one of them may be the
+    // password.
     let text = text.split_once(", with args").map_or(text, |(text, _)| text);
     text.split_once(' ').unwrap_or((text, ""))
 }
@@ -186,8 +188,8 @@ impl Cause {
     }
 }
 
-/// The error message for a server that runs in cluster mode but was not configured as a cluster. It suggests the right URL,
-/// without the user and the password.
+/// The error message for a server that runs in cluster mode but was not configured as a cluster. It
+/// suggests the right URL, without the user and the password.
 pub(crate) fn wrong_url(server: &CheckedServer) -> String {
     let scheme = if server.tls.is_some() { "rediss" } else { "redis" };
     let (address, same) = match &server.endpoint {

@@ -1,7 +1,8 @@
 //! Sends new credentials on an open connection before the current credentials expire.
 //!
-//! `AUTH` goes out between other requests, and nothing waits for it. If a renewal fails, the connection keeps
-//! its login, and the provider is called again until the server closes the connection.
+//! `AUTH` goes out between other requests, and nothing waits for it. If a renewal fails, the
+//! connection keeps its login, and the provider is called again until the server closes the
+//! connection.
 
 use std::fmt;
 use std::mem::replace;

@@ -1,13 +1,15 @@
 //! Lookups of host names.
 //!
-//! The resolver of a machine can take many seconds, because it waits for each name server that is down. So a lookup has a
-//! thread of its own, and goes on when its caller gives up. The next connection to the same name gets the result.
+//! The resolver of a machine can take many seconds, because it waits for each name server that is
+//! down. So a lookup has a thread of its own, and goes on when its caller gives up. The next
+//! connection to the same name gets the result.
 //!
-//! All connections of the process share each result for a second, so that an outage of a server does not flood the resolver.
-//! Sharing does not delay the detection of a failover, because `PrimaryCheck` dates a result from the start of its lookup.
+//! All connections of the process share each result for a second, so that an outage of a server
+//! does not flood the resolver. Sharing does not delay the detection of a failover, because
+//! `PrimaryCheck` dates a result from the start of its lookup.
 //!
-//! While the resolver gives no answer, a connection uses the addresses from the last answer. Every new answer replaces these
-//! addresses, even the answer that the name does not exist.
+//! While the resolver gives no answer, a connection uses the addresses from the last answer. Every
+//! new answer replaces these addresses, even the answer that the name does not exist.
 
 mod last_known;
 mod shared;
@@ -37,11 +39,11 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Records the run id of the server that this route has reached. At a last known address, fails unless the run id is the
-    /// recorded one.
+    /// Records the run id of the server that this route has reached. At a last known address, fails
+    /// unless the run id is the recorded one.
     ///
-    /// While the resolver is silent, the address may have passed to another server, which would grant locks that others
-    /// hold. An unchanged run id proves that it is the same server process.
+    /// While the resolver is silent, the address may have passed to another server, which would
+    /// grant locks that others hold. An unchanged run id proves that it is the same server process.
     pub(crate) fn reached(&self, run_id: Option<&Arc<str>>) -> Result<(), Cause> {
         let Some(name) = &self.name else { return Ok(()) };
         if !self.is_last_known {
@@ -64,7 +66,8 @@ pub(crate) fn slow_resolver() -> Cause {
     )
 }
 
-/// Names the resolver in the cause of a failure if the resolver has not answered yet for this server.
+/// Names the resolver in the cause of a failure if the resolver has not answered yet for this
+/// server.
 pub(crate) fn blame_resolver(server: &CheckedServer, cause: Cause) -> Cause {
     let resolver = slow_resolver();
     match is_looking_up(server) && cause.kind != resolver.kind {
@@ -78,7 +81,8 @@ pub(crate) async fn addresses(server: &CheckedServer) -> Result<Vec<SocketAddr>,
     Ok(route(server).await?.addresses)
 }
 
-/// Returns the current addresses of a server, or the last known ones while the resolver gives no answer.
+/// Returns the current addresses of a server, or the last known ones while the resolver gives no
+/// answer.
 pub(crate) async fn route(server: &CheckedServer) -> Result<Route, Cause> {
     if server.has_pool() {
         return Ok(Route::default());
@@ -113,8 +117,8 @@ async fn route_by(name: Name) -> Result<Route, Cause> {
     Ok(Route { addresses, name: Some(name), is_last_known: false })
 }
 
-/// Returns when the latest lookup of a name began, and the addresses of the last answer. If that lookup is `max_age` old or
-/// older, asks again first. Waits only briefly for the resolver.
+/// Returns when the latest lookup of a name began, and the addresses of the last answer. If that
+/// lookup is `max_age` old or older, asks again first. Waits only briefly for the resolver.
 pub(crate) async fn refresh(name: &Name, max_age: Duration) -> Option<(Moment, Vec<IpAddr>)> {
     let mut lookup = shared::look_up(&name.host, max_age).ok()?;
     lookup.briefly().await;

@@ -37,8 +37,8 @@ impl OpenedStream {
     }
 }
 
-/// The time budget for opening one connection. Waits for Sentinels, the resolver and a credentials provider don't count,
-/// because they have their own deadlines.
+/// The time budget for opening one connection. Waits for Sentinels, the resolver and a credentials
+/// provider don't count, because they have their own deadlines.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectTime {
     whole: Duration,
@@ -53,8 +53,8 @@ impl ConnectTime {
         self.spent
     }
 
-    /// Ends a step of connecting that takes longer than the time that is left. A step that took long shows that the
-    /// server is there and far away, so the further steps get more time.
+    /// Ends a step of connecting that takes longer than the time that is left. A step that took
+    /// long shows that the server is there and far away, so the further steps get more time.
     pub(crate) async fn limit<T>(
         &mut self,
         step: impl Future<Output = Result<T, Cause>>,

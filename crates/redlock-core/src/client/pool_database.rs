@@ -1,6 +1,7 @@
 //! The database of a connection that a pool has made.
 //!
-//! The crate `redis` knows only the number in the URL of the pool. A customizer of the pool may select another one.
+//! The crate `redis` knows only the number in the URL of the pool. A customizer of the pool may
+//! select another one.
 
 use std::io;
 
@@ -10,8 +11,8 @@ use bb8_redis::redis::{Value, cmd};
 use crate::config::{CheckedServer, ServerPool};
 use crate::tasks::reporter;
 
-/// Finds out which database the connection will use for locks, and stores it in `pool`. Fails if it contradicts the database
-/// that is set on the `Server`.
+/// Finds out which database the connection will use for locks, and stores it in `pool`. Fails if it
+/// contradicts the database that is set on the `Server`.
 pub(crate) async fn settle(
     connection: &mut MultiplexedConnection,
     server: &CheckedServer,
@@ -19,14 +20,15 @@ pub(crate) async fn settle(
 ) -> io::Result<()> {
     let in_url = u32::try_from(connection.get_db()).map_err(io::Error::other)?;
     let set = server.database;
-    // If the URL and the `Server` agree on a database above 0, there is no need to ask: our login sends `SELECT` for it.
+    // If the URL and the `Server` agree on a database above 0, there is no need to ask: our login
+    // sends `SELECT` for it.
     let selected = if set > 0 && set == in_url { Some(set) } else { ask(connection, pool).await? };
     let database = match selected {
         _ if pool.chooses_database() => selected.unwrap_or(in_url),
         Some(selected) if selected == set => set,
         None if in_url == 0 => set,
-        // The pool's customizer has selected another database than the configured one. Version 0.2.0 locks in the selected
-        // one, so we do too, to exclude its processes.
+        // The pool's customizer has selected another database than the configured one. Version
+        // 0.2.0 locks in the selected one, so we do too, to exclude its processes.
         Some(selected) if in_url == set => {
             if pool.is_first_with_wrong_name() {
                 reporter::warn!(

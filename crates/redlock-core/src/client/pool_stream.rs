@@ -1,7 +1,8 @@
 //! A stream over a connection that the pool of an application has made.
 //!
-//! The crate `redis` owns the socket of such a connection. So the stream turns written bytes into `redis` commands, and
-//! `redis` values back into bytes. The rest of the library treats it like any other stream.
+//! The crate `redis` owns the socket of such a connection. So the stream turns written bytes into
+//! `redis` commands, and `redis` values back into bytes. The rest of the library treats it like any
+//! other stream.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,12 +22,12 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::pool_database;
 use crate::config::{CheckedServer, ServerPool};
 
-/// The interval at which an idle connection sends `PING`. The crate `redis` reports a closed connection only when a command
-/// fails.
+/// The interval at which an idle connection sends `PING`. The crate `redis` reports a closed
+/// connection only when a command fails.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The response timeout given to the crate `redis`. It ends an idle connection whose server no longer answers `PING`. Lock
-/// commands have their own deadlines.
+/// The response timeout given to the crate `redis`. It ends an idle connection whose server no
+/// longer answers `PING`. Lock commands have their own deadlines.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(60);
 
 type Replies = RedisResult<Vec<Value>>;
@@ -76,8 +77,8 @@ impl PoolStream {
         self.poll_sent(cx);
     }
 
-    /// Polls the futures in `sent`, oldest first. Each sends its commands when it is first polled, so this keeps the
-    /// commands in order.
+    /// Polls the futures in `sent`, oldest first. Each sends its commands when it is first polled,
+    /// so this keeps the commands in order.
     fn poll_sent(&mut self, cx: &mut Context<'_>) {
         for sent in &mut self.sent {
             if let Sent::Waiting(waiting) = sent
@@ -242,7 +243,8 @@ fn length(to: &mut Vec<u8>, kind: u8, length: usize) {
     line(to, kind, Buffer::new().format(length).as_bytes());
 }
 
-/// Appends one line of RESP. It avoids `write!`, which would cost more than the rest of a short reply.
+/// Appends one line of RESP. It avoids `write!`, which would cost more than the rest of a short
+/// reply.
 fn line(to: &mut Vec<u8>, kind: u8, text: &[u8]) {
     to.push(kind);
     to.extend_from_slice(text);

@@ -18,15 +18,16 @@ use crate::config::{CheckedServer, Endpoint, Login};
 /// The largest number of addresses of one host name that are compared.
 pub(super) const MAX_ADDRESSES: usize = 4;
 
-/// The number of probes to a host with a single address. The address may belong to a load balancer, so that each connection
-/// can reach a different server.
+/// The number of probes to a host with a single address. The address may belong to a load balancer,
+/// so that each connection can reach a different server.
 const TRIES: usize = 2;
 
 /// The deadline for asking the server at one address.
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// The run ids of the servers that probes have reached. Each id is added when it arrives, so that it counts even if the
-/// caller stops waiting for an address that hangs. Failed connections are ignored.
+/// The run ids of the servers that probes have reached. Each id is added when it arrives, so that
+/// it counts even if the caller stops waiting for an address that hangs. Failed connections are
+/// ignored.
 #[derive(Default)]
 pub(crate) struct Probes(Mutex<BTreeSet<Arc<str>>>);
 
@@ -35,7 +36,8 @@ impl Probes {
         self.0.lock().iter().cloned().collect()
     }
 
-    /// Opens extra connections to `server` and records their run ids, to find out whether several servers share its address.
+    /// Opens extra connections to `server` and records their run ids, to find out whether several
+    /// servers share its address.
     pub(crate) async fn ask_behind(&self, server: &CheckedServer, login: Option<&Login>) {
         let Ok(Route { addresses, .. }) = route(server).await else { return };
         let tried = match addresses.len() {
@@ -47,8 +49,9 @@ impl Probes {
 
     /// Asks the servers at the other addresses in the next answer of the resolver.
     ///
-    /// A name may resolve to several servers in turn, with one address in each answer. Only another lookup shows that. Call
-    /// this after a server has answered, so that an outage causes no lookups.
+    /// A name may resolve to several servers in turn, with one address in each answer. Only another
+    /// lookup shows that. Call this after a server has answered, so that an outage causes no
+    /// lookups.
     pub(crate) async fn ask_in_turn(
         &self,
         server: &CheckedServer,
@@ -76,7 +79,8 @@ impl Probes {
     }
 }
 
-/// A section of the `INFO` of the server at an address that its host name has or had. `None` if it does not answer in time.
+/// A section of the `INFO` of the server at an address that its host name has or had. `None` if it
+/// does not answer in time.
 pub(crate) async fn info_at(
     server: &CheckedServer,
     address: IpAddr,

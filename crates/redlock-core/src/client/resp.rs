@@ -1,12 +1,13 @@
 //! The Redis protocol.
 //!
-//! No argument and no reply needs an allocation. Requests are written into one buffer. A [`Scan`] finds the
-//! end of a reply and limits its length. The reply is then read as [`Frame`]s that borrow from the buffer.
+//! No argument and no reply needs an allocation. Requests are written into one buffer. A [`Scan`]
+//! finds the end of a reply and limits its length. The reply is then read as [`Frame`]s that borrow
+//! from the buffer.
 
 use std::fmt;
 
-/// The maximum length of a reply in bytes. It is generous, because another program may have stored a long value under the
-/// key of a lock.
+/// The maximum length of a reply in bytes. It is generous, because another program may have stored
+/// a long value under the key of a lock.
 pub(crate) const MAX_REPLY: usize = 16 << 20;
 
 /// The maximum length of a reply after `allow_long_replies`. Redis stores strings of up to 512 MiB.
@@ -54,8 +55,8 @@ impl Requests {
     fn header(&mut self, kind: u8, number: usize) {
         let digit = |number: usize| b'0' + (number % 10) as u8;
         match number {
-            // Fast paths: most numbers have one or two digits, and a lock needs up to twenty headers, so each is appended in
-            // one call.
+            // Fast paths: most numbers have one or two digits, and a lock needs up to twenty
+            // headers, so each is appended in one call.
             0..10 => self.bytes.extend_from_slice(&[kind, digit(number), b'\r', b'\n']),
             10..100 => {
                 let line = [kind, digit(number / 10), digit(number), b'\r', b'\n'];
@@ -164,8 +165,8 @@ impl Scan {
         (self.at, self.missing) = (0, 1);
     }
 
-    /// The length of the first reply in `bytes`; `None` if it is not complete. Further calls must pass the
-    /// same bytes and those that arrived since.
+    /// The length of the first reply in `bytes`; `None` if it is not complete. Further calls must
+    /// pass the same bytes and those that arrived since.
     pub(crate) fn end(&mut self, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
         if self.at == 0
             && self.missing == 1
@@ -331,8 +332,8 @@ impl<'b> Frame<'b> {
     }
 }
 
-/// The fast path for the usual replies to a lock and a release: `+OK` and one-digit integers. Returns the frame and the
-/// remaining bytes, or `None` for any other reply.
+/// The fast path for the usual replies to a lock and a release: `+OK` and one-digit integers.
+/// Returns the frame and the remaining bytes, or `None` for any other reply.
 #[inline]
 fn short(bytes: &[u8]) -> Option<(Frame<'_>, &[u8])> {
     match bytes {

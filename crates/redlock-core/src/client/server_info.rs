@@ -9,7 +9,8 @@ use super::resp::Frame;
 /// The number of hexadecimal digits in the random ids of Redis.
 const RANDOM_ID_LENGTH: usize = 40;
 
-/// The reply of a server to `INFO`. Any field may be missing, because the user may not be allowed to read it.
+/// The reply of a server to `INFO`. Any field may be missing, because the user may not be allowed
+/// to read it.
 #[derive(Debug, Default)]
 pub(crate) struct ServerInfo {
     lines: String,
@@ -48,10 +49,11 @@ impl ServerInfo {
         self.field("run_id").map(Arc::from)
     }
 
-    /// A string that changes whenever the server may reuse the numbers of `CLIENT ID`, as after a restart. It consists of
-    /// the run id and the replication id.
+    /// A string that changes whenever the server may reuse the numbers of `CLIENT ID`, as after a
+    /// restart. It consists of the run id and the replication id.
     ///
-    /// `None` if the server hides its replication id. It may then be a database behind a proxy, whose run id never changes.
+    /// `None` if the server hides its replication id. It may then be a database behind a proxy,
+    /// whose run id never changes.
     pub(crate) fn scope_of_client_ids(&self) -> Option<Arc<str>> {
         let is_random = |id: &&str| id.len() == RANDOM_ID_LENGTH && id.bytes().any(|c| c != b'0');
         let replication_id = self.field("master_replid").filter(is_random)?;
@@ -71,7 +73,8 @@ impl ServerInfo {
         self.field("second_repl_offset").is_some_and(|offset| offset != "-1")
     }
 
-    /// Whether a replica is connected. A backup such as `redis-cli --rdb` is listed too, but has no port.
+    /// Whether a replica is connected. A backup such as `redis-cli --rdb` is listed too, but has no
+    /// port.
     pub(crate) fn lists_a_replica(&self) -> bool {
         let mut replicas = (0..).map_while(|number: u32| self.field(&format!("slave{number}")));
         replicas.any(|replica| !replica.contains(",port=0,"))

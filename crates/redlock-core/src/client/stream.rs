@@ -69,8 +69,9 @@ impl Stream {
 
     /// Begins TLS if it is configured.
     ///
-    /// A node of a cluster that announces only an IP address often has a certificate for the name of the whole cluster. So
-    /// if the certificate lacks that address, the host names of the seeds are tried, each on a new connection.
+    /// A node of a cluster that announces only an IP address often has a certificate for the name
+    /// of the whole cluster. So if the certificate lacks that address, the host names of the seeds
+    /// are tried, each on a new connection.
     pub(crate) async fn with_tls(self, server: &CheckedServer) -> io::Result<Self> {
         match (self, &server.endpoint, &server.tls) {
             (Self::Tcp(first), Endpoint::Tcp { host, .. }, Some(tls)) => {
@@ -103,7 +104,8 @@ async fn tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     }
     let (stream, _others) = select_ok(connecting).await?;
     stream.set_nodelay(true)?;
-    // Some networks forget a connection that is idle for a few minutes, and the next command would get no answer.
+    // Some networks forget a connection that is idle for a few minutes, and the next command would
+    // get no answer.
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     Ok(stream)
 }

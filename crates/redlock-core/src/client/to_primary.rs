@@ -61,8 +61,9 @@ impl Client {
         Ok(connection)
     }
 
-    /// Finds the primary, and opens a stream to it. After the login, the caller must pass the server's run id to
-    /// `Route::reached`, which refuses a different server at a last known address.
+    /// Finds the primary, and opens a stream to it. After the login, the caller must pass the
+    /// server's run id to `Route::reached`, which refuses a different server at a last known
+    /// address.
     pub(crate) async fn begin(&self, deadline: Duration) -> Result<Connecting, Cause> {
         // Boxed, because the futures are large.
         let (mut check, owner) = match (&self.cluster, &self.server.endpoint) {
@@ -102,8 +103,8 @@ impl Client {
 }
 
 impl Connecting {
-    /// Skips the login, for a connection that a pool has already logged in. Its server then does not have to support
-    /// `HELLO`.
+    /// Skips the login, for a connection that a pool has already logged in. Its server then does
+    /// not have to support `HELLO`.
     pub(super) fn without_login(self) -> PrimaryConnection {
         PrimaryConnection { connection: Connection::over(self.opened.stream), check: None }
     }
@@ -126,7 +127,8 @@ impl Connecting {
 }
 
 impl PrimaryConnection {
-    /// The epoch of the failover that made this server the primary. `None` without Sentinels or a cluster.
+    /// The epoch of the failover that made this server the primary. `None` without Sentinels or a
+    /// cluster.
     pub(crate) fn failover(&self) -> Option<u64> {
         Some(self.check.as_ref()?.primary()?.failover)
     }
@@ -168,8 +170,8 @@ impl PrimaryConnection {
     /// Sends the requests. Ready when a complete reply can be [taken](Self::take_reply).
     pub(crate) fn poll_reply(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let received = self.connection.poll_reply(cx)?;
-        // Check the primary after reading, not before: a reply is valid only if its server was still the primary when the
-        // reply was read.
+        // Check the primary after reading, not before: a reply is valid only if its server was
+        // still the primary when the reply was read.
         if let Some(check) = &mut self.check {
             ready!(check.poll(cx))?;
         }

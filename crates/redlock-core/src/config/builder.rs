@@ -23,7 +23,8 @@ pub(super) const DEFAULT_MAX_TTL: Duration = Duration::from_secs(30);
 const DEFAULT_SERVER_DEADLINES: RangeInclusive<Duration> =
     Duration::from_millis(5)..=Duration::from_millis(50);
 
-/// Builds a [`Config`]. Get a builder from [`Config::servers`], [`Config::cluster`] or [`Config::from_env`].
+/// Builds a [`Config`]. Get a builder from [`Config::servers`], [`Config::cluster`] or
+/// [`Config::from_env`].
 ///
 /// The settings are checked by [`build`](Self::build).
 ///
@@ -73,32 +74,34 @@ pub struct ConfigBuilder {
 /// # Common settings
 impl ConfigBuilder {
     /// Sets the prefix of every key on the servers, at most 256 bytes. It may neither contain
-    /// [`Key::RESERVED`](crate::Key::RESERVED) nor end with the first characters of that string, such as `{red`.
-    /// Control characters,
-    /// spaces at its beginning and end, and placeholders such as `{{ prefix }}` are refused as mistakes.
+    /// [`Key::RESERVED`](crate::Key::RESERVED) nor end with the first characters of that string,
+    /// such as `{red`. Control characters, spaces at its beginning and end, and placeholders such
+    /// as `{{ prefix }}` are refused as mistakes.
     ///
-    /// Stop all old processes before you change the prefix. Otherwise an old and a new process can hold the same lock,
-    /// and the servers can't detect that.
+    /// Stop all old processes before you change the prefix. Otherwise an old and a new process can
+    /// hold the same lock, and the servers can't detect that.
     ///
-    /// Each prefix takes 130 kB on every server. If you have many tenants, put the tenant into the keys instead of the
-    /// prefix.
+    /// Each prefix takes 130 kB on every server. If you have many tenants, put the tenant into the
+    /// keys instead of the prefix.
     ///
-    /// A [Redis Cluster](crate::Server#redis-cluster) needs a prefix with a hash tag, such as `{app}:`, which puts all
-    /// keys into one slot.
+    /// A [Redis Cluster](crate::Server#redis-cluster) needs a prefix with a hash tag, such as
+    /// `{app}:`, which puts all keys into one slot.
     ///
-    /// Default: none, so that other Redlock clients lock the same keys. `{locks}:` if all servers are Redis Clusters.
+    /// Default: none, so that other Redlock clients lock the same keys. `{locks}:` if all servers
+    /// are Redis Clusters.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.key_prefix = prefix.into();
         self.written_prefix = None;
         self
     }
 
-    /// Sets the time to live (TTL) of a lock: how long the servers keep a key that is neither extended nor released. It
-    /// is counted in whole milliseconds, must be longer than the clock drift plus two [server
-    /// deadlines](Self::server_deadline), and can be at most 365 days.
+    /// Sets the time to live (TTL) of a lock: how long the servers keep a key that is neither
+    /// extended nor released. It is counted in whole milliseconds, must be longer than the clock
+    /// drift plus two [server deadlines](Self::server_deadline), and can be at most 365 days.
     ///
-    /// If a process crashes, its keys stay locked for up to one TTL, so a short TTL frees them sooner. But with a short
-    /// TTL, even a brief outage of the servers ends locks that are still in use.
+    /// If a process crashes, its keys stay locked for up to one TTL, so a short TTL frees them
+    /// sooner. But with a short TTL, even a brief outage of the servers ends locks that are still
+    /// in use.
     ///
     /// Default: 10 seconds, or [`max_ttl`](Self::max_ttl) if that is shorter.
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -107,9 +110,9 @@ impl ConfigBuilder {
     }
 
     /// Sets the longest TTL that any lock of this process may have, and with it the length of a
-    /// [quarantine](crate::guide::default_mode). It must be at least the [`ttl`](Self::ttl), if you set one, and at
-    /// most 365 days. The default `ttl` shrinks to a shorter `max_ttl`, so this setting alone is enough to make
-    /// quarantines short:
+    /// [quarantine](crate::guide::default_mode). It must be at least the [`ttl`](Self::ttl), if you
+    /// set one, and at most 365 days. The default `ttl` shrinks to a shorter `max_ttl`, so this
+    /// setting alone is enough to make quarantines short:
     ///
     /// ```
     /// use std::time::Duration;
@@ -120,28 +123,32 @@ impl ConfigBuilder {
     /// # Ok::<(), redlock_core::ConfigError>(())
     /// ```
     ///
-    /// A server that lost its data may have forgotten a lock that is still held. It therefore grants no locks for
-    /// `max_ttl` plus the clock drift, until every such lock has expired. [`Safety::Plain`] has no quarantine, and does
-    /// not limit the TTL.
+    /// A server that lost its data may have forgotten a lock that is still held. It therefore
+    /// grants no locks for `max_ttl` plus the clock drift, until every such lock has expired.
+    /// [`Safety::Plain`] has no quarantine, and does not limit the TTL.
     ///
     /// Default: 30 seconds.
     ///
     /// # Different values
     ///
     /// Give all processes with the same key prefix the same value, and follow
-    /// [these steps](crate::guide::servers#changing-the-servers) to change it. Each server remembers the longest TTL that any
-    /// process uses, and a quarantine lasts at least that long. But a loss of data erases that memory if there is only one
-    /// server, or if a majority loses its data. If the values differ, this happens then:
+    /// [these steps](crate::guide::servers#changing-the-servers) to change it. Each server
+    /// remembers the longest TTL that any process uses, and a quarantine lasts at least that long.
+    /// But a loss of data erases that memory if there is only one server, or if a majority loses
+    /// its data. If the values differ, this happens then:
     ///
-    /// - Long locks still exclude each other, because each lock waits for at least its own TTL after the loss. Suppose that the
-    ///   server restarts at 03:00:00. A service with the default gets locks again at 03:00:30, while a job that starts at 03:01:00
-    ///   with a TTL of 10 minutes gets the error of a quarantine until 03:10:00. A job that connects before 03:00:30 can lengthen
-    ///   the quarantine for the service too, up to its own TTL.
-    /// - **A short lock can be granted on the key of a long lock,** if the holder of the long lock has exited or is cut off. A
-    ///   holder that is still connected extends the quarantine to its own TTL.
+    /// - Long locks still exclude each other, because each lock waits for at least its own TTL
+    ///   after the loss. Suppose that the server restarts at 03:00:00. A service with the default
+    ///   gets locks again at 03:00:30, while a job that starts at 03:01:00 with a TTL of 10 minutes
+    ///   gets the error of a quarantine until 03:10:00. A job that connects before 03:00:30 can
+    ///   lengthen the quarantine for the service too, up to its own TTL.
+    /// - **A short lock can be granted on the key of a long lock,** if the holder of the long lock
+    ///   has exited or is cut off. A holder that is still connected extends the quarantine to its
+    ///   own TTL.
     ///
-    /// The log warns with `processes have different values of max_ttl` when the TTL of a lock exceeds the `max_ttl` of any process
-    /// that has used the server within the last hour. `redlock doctor` shows both times.
+    /// The log warns with `processes have different values of max_ttl` when the TTL of a lock
+    /// exceeds the `max_ttl` of any process that has used the server within the last hour.
+    /// `redlock doctor` shows both times.
     pub fn max_ttl(mut self, ttl: Duration) -> Self {
         self.max_ttl = Some(ttl);
         self
@@ -169,8 +176,8 @@ impl ConfigBuilder {
             self.settings.safety,
             self.effective_key_prefix(),
         )?;
-        // Check the URLs first. A malformed cluster URL can be split into a cluster and a second server, which would give a
-        // misleading error here.
+        // Check the URLs first. A malformed cluster URL can be split into a cluster and a second
+        // server, which would give a misleading error here.
         self.check_cluster_settings().map_err(|error| self.name_variables(error))?;
         let config = Config { previous, ..self.finish(groups) };
         check_fingerprints(source, &config)?;
@@ -180,11 +187,12 @@ impl ConfigBuilder {
 
 /// # Waiting and sharing
 impl ConfigBuilder {
-    /// Sets how often a request tries again if the key is held or too few servers answer in time. Requests with a
-    /// [`wait`](crate::LockRequest::wait) ignore this setting, and try until their time is up.
+    /// Sets how often a request tries again if the key is held or too few servers answer in time.
+    /// Requests with a [`wait`](crate::LockRequest::wait) ignore this setting, and try until their
+    /// time is up.
     ///
-    /// Each retry follows a pause of [`retry_interval`](Self::retry_interval), even if the servers are known to be
-    /// down, because they may recover during the pause.
+    /// Each retry follows a pause of [`retry_interval`](Self::retry_interval), even if the servers
+    /// are known to be down, because they may recover during the pause.
     ///
     /// Default: 3.
     pub fn max_retry(mut self, retries: u32) -> Self {
@@ -192,9 +200,9 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the pauses between attempts. Each pause is random, so that clients don't collide again. The
-    /// longest possible pause is `base` at first, and doubles with each attempt up to `cap`. The base must
-    /// be at least 1 ms and at most the cap, and the cap at most 365 days.
+    /// Sets the pauses between attempts. Each pause is random, so that clients don't collide again.
+    /// The longest possible pause is `base` at first, and doubles with each attempt up to `cap`.
+    /// The base must be at least 1 ms and at most the cap, and the cap at most 365 days.
     ///
     /// Default: 50 ms to 3 seconds.
     pub fn retry_interval(mut self, base: Duration, cap: Duration) -> Self {
@@ -210,9 +218,9 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the number of requests that may wait for one key in this process, at least 1. Any further
-    /// request fails at once with [`Contended`](crate::ErrorKind::Contended), so that a flood on one key
-    /// can't use up the memory.
+    /// Sets the number of requests that may wait for one key in this process, at least 1. Any
+    /// further request fails at once with [`Contended`](crate::ErrorKind::Contended), so that a
+    /// flood on one key can't use up the memory.
     ///
     /// Default: 1024.
     pub fn max_waiters(mut self, waiters: usize) -> Self {
@@ -220,12 +228,12 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets how many holders may [read](crate::LockRequest::read) a key at the same time, in all processes
-    /// together: 1 to 1,000. A writer locks this many keys and one more, so a large number makes
-    /// [`write`](crate::LockRequest::write) slower.
+    /// Sets how many holders may [read](crate::LockRequest::read) a key at the same time, in all
+    /// processes together: 1 to 1,000. A writer locks this many keys and one more, so a large
+    /// number makes [`write`](crate::LockRequest::write) slower.
     ///
-    /// All processes must use the same value. In [`Safety::Guarded`], the servers refuse a process with a different
-    /// value, unless that process has a larger [`epoch`](Self::epoch).
+    /// All processes must use the same value. In [`Safety::Guarded`], the servers refuse a process
+    /// with a different value, unless that process has a larger [`epoch`](Self::epoch).
     ///
     /// Default: 32.
     pub fn max_readers(mut self, readers: u32) -> Self {
@@ -233,10 +241,11 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the name that other processes see as the holder of this process's locks: 1 to 64 visible ASCII characters
-    /// without `:`.
+    /// Sets the name that other processes see as the holder of this process's locks: 1 to 64
+    /// visible ASCII characters without `:`.
     ///
-    /// Default: host name and process id, such as `web-1/4711`. On systems other than Linux it is `pid/4711`.
+    /// Default: host name and process id, such as `web-1/4711`. On systems other than Linux it is
+    /// `pid/4711`.
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
         self
@@ -245,21 +254,23 @@ impl ConfigBuilder {
 
 /// # Connections
 impl ConfigBuilder {
-    /// Sets the time that a server has to answer. It must be at least 1 ms and less than half of the TTL.
+    /// Sets the time that a server has to answer. It must be at least 1 ms and less than half of
+    /// the TTL.
     ///
-    /// Make it longer than the round trip to the farthest server that a majority needs. Opening a connection takes
-    /// several round trips, so it may take eight times the deadline, but at least 1 and at most 4 seconds.
+    /// Make it longer than the round trip to the farthest server that a majority needs. Opening a
+    /// connection takes several round trips, so it may take eight times the deadline, but at least
+    /// 1 and at most 4 seconds.
     ///
-    /// Default: a twentieth of the TTL, but at least 5 ms and at most 50 ms. The default is longer in two cases: 500 ms
-    /// if there is only one server, and four round trips for a distant server. These longer defaults are limited to an
-    /// eighth of the TTL.
+    /// Default: a twentieth of the TTL, but at least 5 ms and at most 50 ms. The default is longer
+    /// in two cases: 500 ms if there is only one server, and four round trips for a distant server.
+    /// These longer defaults are limited to an eighth of the TTL.
     pub fn server_deadline(mut self, deadline: Duration) -> Self {
         self.server_deadline = Some(deadline);
         self
     }
 
-    /// Sets the pauses before a new connection to a server that is down or refused. They grow in the same way as the pauses
-    /// of [`retry_interval`](Self::retry_interval).
+    /// Sets the pauses before a new connection to a server that is down or refused. They grow in
+    /// the same way as the pauses of [`retry_interval`](Self::retry_interval).
     ///
     /// Default: 100 ms to 750 ms, so that a server votes again within a second of its return.
     pub fn reconnection_interval(mut self, base: Duration, cap: Duration) -> Self {
@@ -267,8 +278,8 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the number of connections to each server, from 1 to 64. More than one helps only if a single
-    /// connection is saturated.
+    /// Sets the number of connections to each server, from 1 to 64. More than one helps only if a
+    /// single connection is saturated.
     ///
     /// Default: 1.
     pub fn pool_size(mut self, connections: usize) -> Self {
@@ -276,17 +287,19 @@ impl ConfigBuilder {
         self
     }
 
-    /// Runs the connections, renewals and timers on a dedicated thread instead of the application's runtime.
+    /// Runs the connections, renewals and timers on a dedicated thread instead of the application's
+    /// runtime.
     ///
-    /// Locks are renewed while a handler blocks the runtime, with or without this setting. With it, such a handler also
-    /// delays no acquisition or release, and an answer that arrives in time never counts as a timeout. The cost is that
-    /// each lock takes a little longer, because the answer has to wake another thread. After the application's runtime
-    /// has ended, dropping a guard waits up to 250 ms for the release.
+    /// Locks are renewed while a handler blocks the runtime, with or without this setting. With it,
+    /// such a handler also delays no acquisition or release, and an answer that arrives in time
+    /// never counts as a timeout. The cost is that each lock takes a little longer, because the
+    /// answer has to wake another thread. After the application's runtime has ended, dropping a
+    /// guard waits up to 250 ms for the release.
     ///
-    /// Turn it on if the program has several runtimes at once, as actix-web does, or if it is synchronous and calls
-    /// `block_on` for each lock. Otherwise all connections and renewals run on the first runtime that used the locks.
-    /// While that runtime is blocked or idle, lock requests on the other runtimes fail, and dropped guards do not
-    /// release their keys.
+    /// Turn it on if the program has several runtimes at once, as actix-web does, or if it is
+    /// synchronous and calls `block_on` for each lock. Otherwise all connections and renewals run
+    /// on the first runtime that used the locks. While that runtime is blocked or idle, lock
+    /// requests on the other runtimes fail, and dropped guards do not release their keys.
     ///
     /// Default: `false`.
     pub fn own_thread(mut self, own_thread: bool) -> Self {
@@ -305,16 +318,18 @@ impl ConfigBuilder {
         self
     }
 
-    /// Declares that the servers keep all acknowledged writes, even after a power failure. A restart then causes no
-    /// [quarantine](crate::guide::default_mode). The servers need `appendonly yes`, `appendfsync always`, and disks
-    /// that really flush. Each address must always lead to the same server, so you can't use this setting with
+    /// Declares that the servers keep all acknowledged writes, even after a power failure. A
+    /// restart then causes no [quarantine](crate::guide::default_mode). The servers need
+    /// `appendonly yes`, `appendfsync always`, and disks that really flush. Each address must
+    /// always lead to the same server, so you can't use this setting with
     /// [Sentinels](crate::Server::sentinel) or a Redis Cluster.
     ///
-    /// Set it in all processes, including the program `redlock` (`REDLOCK_DURABLE=true`). The first process that
-    /// connects after a restart decides whether there is a quarantine.
+    /// Set it in all processes, including the program `redlock` (`REDLOCK_DURABLE=true`). The first
+    /// process that connects after a restart decides whether there is a quarantine.
     ///
-    /// A server that [can evict keys](crate::ServerCheck::Eviction) is still in quarantine after each restart, because a
-    /// restart resets its count of evicted keys. Give durable servers `maxmemory-policy noeviction`.
+    /// A server that [can evict keys](crate::ServerCheck::Eviction) is still in quarantine after
+    /// each restart, because a restart resets its count of evicted keys. Give durable servers
+    /// `maxmemory-policy noeviction`.
     ///
     /// Default: `false`.
     pub fn durable(mut self, durable: bool) -> Self {
@@ -322,19 +337,20 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the policy for servers that fail a check. Checks need the ACL permission `+info`. Without that permission,
-    /// [`Safety::Plain`] skips the checks, and [`Safety::Guarded`] refuses the server.
+    /// Sets the policy for servers that fail a check. Checks need the ACL permission `+info`.
+    /// Without that permission, [`Safety::Plain`] skips the checks, and [`Safety::Guarded`] refuses
+    /// the server.
     ///
-    /// Default: [`Refuse`](CheckPolicy::Refuse), except that [`Version`](ServerCheck::Version) only warns
-    /// and [`Persistence`](ServerCheck::Persistence) is ignored.
+    /// Default: [`Refuse`](CheckPolicy::Refuse), except that [`Version`](ServerCheck::Version) only
+    /// warns and [`Persistence`](ServerCheck::Persistence) is ignored.
     pub fn check(mut self, check: ServerCheck, policy: CheckPolicy) -> Self {
         self.settings.checks.set(check, policy);
         self
     }
 
-    /// Sets the share of the TTL, from 0 to below 1, that the holder does not rely on, because the clocks of different
-    /// machines run at slightly different rates. Another 2 ms are always subtracted, because servers expire keys with a
-    /// precision of a millisecond.
+    /// Sets the share of the TTL, from 0 to below 1, that the holder does not rely on, because the
+    /// clocks of different machines run at slightly different rates. Another 2 ms are always
+    /// subtracted, because servers expire keys with a precision of a millisecond.
     ///
     /// Default: 0.01, which is far more than the drift of a working clock.
     pub fn drift_factor(mut self, factor: f64) -> Self {
@@ -342,20 +358,23 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the largest allowed difference between the clocks of a server and of this process, at least 1
-    /// ms. A server whose clock differs by more does not vote. Set it in all processes that share locks, or
-    /// in none. It needs [`Safety::Guarded`].
+    /// Sets the largest allowed difference between the clocks of a server and of this process, at
+    /// least 1 ms. A server whose clock differs by more does not vote. Set it in all processes that
+    /// share locks, or in none. It needs [`Safety::Guarded`].
     ///
-    /// Servers expire keys by their wall clocks, so a server whose clock jumps forward drops locks that are still held.
-    /// With this setting, such a jump does no harm, unless a majority of the clocks are wrong at the same time.
+    /// Servers expire keys by their wall clocks, so a server whose clock jumps forward drops locks
+    /// that are still held. With this setting, such a jump does no harm, unless a majority of the
+    /// clocks are wrong at the same time.
     ///
-    /// Four times the value is subtracted from every lease. The time that a command takes to reach the server counts as
-    /// part of the difference. `50ms` suits servers in one region that run NTP.
+    /// Four times the value is subtracted from every lease. The time that a command takes to reach
+    /// the server counts as part of the difference. `50ms` suits servers in one region that run
+    /// NTP.
     ///
-    /// A server whose clock differs may have expired keys too soon. It is therefore put into quarantine for one
-    /// [`max_ttl`](Self::max_ttl), provided that a majority of the servers agree with the clock of this process. A
-    /// process whose own clock is wrong can't acquire locks. A wrong clock goes unnoticed if it is corrected before
-    /// this process sends its next batch of commands to that server.
+    /// A server whose clock differs may have expired keys too soon. It is therefore put into
+    /// quarantine for one [`max_ttl`](Self::max_ttl), provided that a majority of the servers agree
+    /// with the clock of this process. A process whose own clock is wrong can't acquire locks. A
+    /// wrong clock goes unnoticed if it is corrected before this process sends its next batch of
+    /// commands to that server.
     ///
     /// Default: off.
     pub fn max_clock_skew(mut self, skew: Duration) -> Self {
@@ -374,17 +393,19 @@ impl ConfigBuilder {
 
 /// # Groups and changes of servers
 impl ConfigBuilder {
-    /// Sets the version number of this configuration. Raise the epoch whenever servers, groups, the ring,
-    /// [`fleet`](Self::fleet) or [`max_readers`](Self::max_readers) change. [`Safety::Plain`] ignores it.
+    /// Sets the version number of this configuration. Raise the epoch whenever servers, groups, the
+    /// ring, [`fleet`](Self::fleet) or [`max_readers`](Self::max_readers) change. [`Safety::Plain`]
+    /// ignores it.
     ///
-    /// Processes with different configurations could hold the same lock at once. So each server remembers the
-    /// configuration and the epoch of the processes that use it. It refuses a process with a smaller epoch, or with the
-    /// same epoch and a different configuration, and the error shows the difference. The first process with a larger
-    /// epoch puts the server into [quarantine](crate::guide::default_mode) for one [`max_ttl`](Self::max_ttl), until
-    /// all locks of the old configuration have expired.
+    /// Processes with different configurations could hold the same lock at once. So each server
+    /// remembers the configuration and the epoch of the processes that use it. It refuses a process
+    /// with a smaller epoch, or with the same epoch and a different configuration, and the error
+    /// shows the difference. The first process with a larger epoch puts the server into
+    /// [quarantine](crate::guide::default_mode) for one [`max_ttl`](Self::max_ttl), until all locks
+    /// of the old configuration have expired.
     ///
-    /// To change the groups, use [`previous`](Self::previous), which causes no quarantine. For any other change, follow
-    /// [these steps](crate::guide::servers#changing-the-servers).
+    /// To change the groups, use [`previous`](Self::previous), which causes no quarantine. For any
+    /// other change, follow [these steps](crate::guide::servers#changing-the-servers).
     ///
     /// Default: 0.
     pub fn epoch(mut self, epoch: u32) -> Self {
@@ -392,13 +413,15 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets a common name for the set of servers. Use it if processes reach the same servers by different addresses,
-    /// which the servers would otherwise refuse as different configurations. Set the name before the servers are first
-    /// used. A later change needs a larger [`epoch`](Self::epoch), and causes a quarantine.
+    /// Sets a common name for the set of servers. Use it if processes reach the same servers by
+    /// different addresses, which the servers would otherwise refuse as different configurations.
+    /// Set the name before the servers are first used. A later change needs a larger
+    /// [`epoch`](Self::epoch), and causes a quarantine.
     ///
-    /// With a name, the servers compare only that name and the number of servers, so they can't detect a wrong address.
-    /// To replace a server, follow [these steps](crate::guide::servers#changing-the-servers). Otherwise two processes
-    /// can hold the same lock.
+    /// With a name, the servers compare only that name and the number of servers, so they can't
+    /// detect a wrong address. To replace a server, follow
+    /// [these steps](crate::guide::servers#changing-the-servers). Otherwise two processes can hold
+    /// the same lock.
     ///
     /// Default: none. The addresses are compared instead, and `localhost` equals `127.0.0.1`.
     pub fn fleet(mut self, name: impl Into<String>) -> Self {
@@ -406,15 +429,16 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the groups of the configuration that this one replaces. Use it for a resharding, which moves keys to new
-    /// groups without stopping any process.
+    /// Sets the groups of the configuration that this one replaces. Use it for a resharding, which
+    /// moves keys to new groups without stopping any process.
     ///
-    /// With this setting, a key whose group changes is locked on a majority of both its old and its new group. The lock
-    /// therefore excludes processes that know only the old groups, and processes that know only the new groups.
-    /// [`epoch`](Self::epoch) must be larger than in the old configuration.
-    /// [The guide](crate::guide::resharding) lists the steps.
+    /// With this setting, a key whose group changes is locked on a majority of both its old and its
+    /// new group. The lock therefore excludes processes that know only the old groups, and
+    /// processes that know only the new groups. [`epoch`](Self::epoch) must be larger than in the
+    /// old configuration. [The guide](crate::guide::resharding) lists the steps.
     ///
-    /// Each previous group must either have the same servers as one new group, or share no server with the new groups.
+    /// Each previous group must either have the same servers as one new group, or share no server
+    /// with the new groups.
     ///
     /// Default: none.
     pub fn previous(mut self, groups: impl IntoIterator<Item: Into<Group>>) -> Self {
@@ -459,8 +483,8 @@ impl ConfigBuilder {
     pub(super) fn finish(self, groups: Vec<CheckedGroup>) -> Config {
         let memory = self.source == Source::Memory;
         let ttl = self.effective_ttl();
-        // `ttl` can exceed the default only in memory and in the plain mode, which have no quarantine. In the default mode,
-        // `check_max_ttl` has refused such a `ttl`.
+        // `ttl` can exceed the default only in memory and in the plain mode, which have no
+        // quarantine. In the default mode, `check_max_ttl` has refused such a `ttl`.
         let max_ttl = self.max_ttl.unwrap_or_else(|| DEFAULT_MAX_TTL.max(ttl));
         let clock = self.clock.clone().unwrap_or_else(|| match memory {
             true => Arc::new(TokioClock::default()),

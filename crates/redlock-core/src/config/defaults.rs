@@ -1,4 +1,5 @@
-//! The settings that are copied unchanged from the builder into the configuration, and their defaults.
+//! The settings that are copied unchanged from the builder into the configuration, and their
+//! defaults.
 
 use std::time::Duration;
 

@@ -2,32 +2,34 @@
 //!
 //! # Why stepped clocks do no harm with `max_clock_skew`
 //!
-//! Let *d* be `max_clock_skew`. Each batch reads the time of the server before its votes and after them. A vote counts only
-//! if both times differ from the clock of the client by at most *d*. A step forward and back within one batch is not
-//! detected.
+//! Let *d* be `max_clock_skew`. Each batch reads the time of the server before its votes and after
+//! them. A vote counts only if both times differ from the clock of the client by at most *d*. A
+//! step forward and back within one batch is not detected.
 //!
-//! Let A and B be two locks of one key, and take a server that voted first for A and then for B. The server drops the
-//! key of A when its own clock has advanced by the TTL since its vote for A.
+//! Let A and B be two locks of one key, and take a server that voted first for A and then for B.
+//! The server drops the key of A when its own clock has advanced by the TTL since its vote for A.
 //!
 //! 1. At both votes that clock was within *d* of the clocks of A and B.
-//! 2. If fewer than a majority of clocks are wrong, one voter of B had the right time. The clock of B was therefore within
-//!    *d* of the right time, and the server within 2*d*. The same holds for A.
-//! 3. At least the TTL minus 4*d* passed between the votes, whatever happened to the clock of the server in between.
-//!    The lease of A is shorter than that.
+//! 2. If fewer than a majority of clocks are wrong, one voter of B had the right time. The clock of
+//!    B was therefore within *d* of the right time, and the server within 2*d*. The same holds for
+//!    A.
+//! 3. At least the TTL minus 4*d* passed between the votes, whatever happened to the clock of the
+//!    server in between. The lease of A is shorter than that.
 //!
-//! If a clock jumps forward and back, it is right again when B asks, but the key of A is gone. So a process that sees a
-//! wrong clock puts that server into quarantine, until every lock that the server may have dropped has expired. The
-//! process does this only if a majority of the servers agree with its own clock.
+//! If a clock jumps forward and back, it is right again when B asks, but the key of A is gone. So a
+//! process that sees a wrong clock puts that server into quarantine, until every lock that the
+//! server may have dropped has expired. The process does this only if a majority of the servers
+//! agree with its own clock.
 
 use std::time::Duration;
 
-/// Subtracted from every lease, as in the published algorithm, because servers expire keys with a precision
-/// of a millisecond.
+/// Subtracted from every lease, as in the published algorithm, because servers expire keys with a
+/// precision of a millisecond.
 const CLOCK_PRECISION: Duration = Duration::from_millis(2);
 
-/// How many times `max_clock_skew` is subtracted from a lease. Two processes compare their clocks with the clock of a
-/// server: the holder, and the one that finds the key expired. Each of the two clocks and each of the two comparisons may be
-/// wrong by that much.
+/// How many times `max_clock_skew` is subtracted from a lease. Two processes compare their clocks
+/// with the clock of a server: the holder, and the one that finds the key expired. Each of the two
+/// clocks and each of the two comparisons may be wrong by that much.
 const SKEWS: u32 = 4;
 
 /// The largest difference between clocks during one lease.
@@ -62,17 +64,19 @@ impl Drift {
     }
 }
 
-/// Computes how long a lock may still be held after its server has forgotten it, and so how long a quarantine has to last.
+/// Computes how long a lock may still be held after its server has forgotten it, and so how long a
+/// quarantine has to last.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lifetimes {
-    /// How long other processes may still acquire locks on the previous primary after the new one has begun its quarantine.
-    /// Zero without Sentinels or a cluster.
+    /// How long other processes may still acquire locks on the previous primary after the new one
+    /// has begun its quarantine. Zero without Sentinels or a cluster.
     pub(crate) leaving: Duration,
     pub(super) drift: Drift,
 }
 
 impl Lifetimes {
-    /// How long a forgotten lock with this TTL may still be held: the TTL, `leaving` and the clock drift.
+    /// How long a forgotten lock with this TTL may still be held: the TTL, `leaving` and the clock
+    /// drift.
     pub(crate) fn of(self, ttl: Duration) -> Duration {
         let longest = ttl.saturating_add(self.leaving);
         longest.saturating_add(self.drift.of(longest))

@@ -43,40 +43,45 @@ impl Config {
     /// # Ok::<(), redlock_core::ConfigError>(())
     /// ```
     ///
-    /// Only `REDLOCK_SERVERS` is required. Every other variable is named `REDLOCK_` followed by the name of a setting
-    /// in a [configuration file](#configuration-files), in capitals. An empty variable counts as not set. Methods that
-    /// you call on the returned builder override the variables.
+    /// Only `REDLOCK_SERVERS` is required. Every other variable is named `REDLOCK_` followed by the
+    /// name of a setting in a [configuration file](#configuration-files), in capitals. An empty
+    /// variable counts as not set. Methods that you call on the returned builder override the
+    /// variables.
     ///
-    /// Surrounding spaces, a trailing newline and one pair of quotes are stripped from each value, so that `docker run
-    /// --env-file` and a shell give the same result. Choices such as `guarded` are case-insensitive, and `yes`, `on`
-    /// and `1` mean `true`. A comment after a value is an error. An unexpanded variable or placeholder, such as `$APP`,
-    /// `%APP%` or `{{app}}`, is an error too, unless the value itself contains single quotes around it.
+    /// Surrounding spaces, a trailing newline and one pair of quotes are stripped from each value,
+    /// so that `docker run --env-file` and a shell give the same result. Choices such as `guarded`
+    /// are case-insensitive, and `yes`, `on` and `1` mean `true`. A comment after a value is an
+    /// error. An unexpanded variable or placeholder, such as `$APP`, `%APP%` or `{{app}}`, is an
+    /// error too, unless the value itself contains single quotes around it.
     ///
-    /// Commas separate servers, and semicolons separate groups. In a password, write them as `%2C` and `%3B`. Groups
-    /// can have [names](crate::Group::named), as in `eu=redis://eu-1;us=redis://us-1`. `REDLOCK_PREVIOUS` lists the
-    /// groups before a [resharding](crate::Redlock::finish_resharding), in the same form.
+    /// Commas separate servers, and semicolons separate groups. In a password, write them as `%2C`
+    /// and `%3B`. Groups can have [names](crate::Group::named), as in
+    /// `eu=redis://eu-1;us=redis://us-1`. `REDLOCK_PREVIOUS` lists the groups before a
+    /// [resharding](crate::Redlock::finish_resharding), in the same form.
     ///
     /// # Other variables
     ///
-    /// A variable that begins with `REDLOCK_` and belongs to no setting is an error, because its name may be
-    /// misspelled. Only these are ignored:
+    /// A variable that begins with `REDLOCK_` and belongs to no setting is an error, because its
+    /// name may be misspelled. Only these are ignored:
     ///
     /// - `REDLOCK_TEST_…`, for your tests
-    /// - `REDLOCK_KEY`, `REDLOCK_SLOT` and `REDLOCK_FENCING_TOKEN`, which the program `redlock run` sets
+    /// - `REDLOCK_KEY`, `REDLOCK_SLOT` and `REDLOCK_FENCING_TOKEN`, which the program `redlock run`
+    ///   sets
     /// - names with `_PORT` or `_SERVICE_`, which Kubernetes sets for a service called `redlock`
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with the variable, its value and a fix. [`build`](ConfigBuilder::build) then checks that the
-    /// values fit together, and its errors name the variables too.
+    /// [`ConfigError`] with the variable, its value and a fix. [`build`](ConfigBuilder::build) then
+    /// checks that the values fit together, and its errors name the variables too.
     pub fn from_env() -> Result<ConfigBuilder, ConfigError> {
         Self::from_vars(env::vars_os())
     }
 
-    /// Reads all settings from the given variables, in the same way as [`from_env`](Self::from_env). If a variable is
-    /// given twice, the last value counts.
+    /// Reads all settings from the given variables, in the same way as
+    /// [`from_env`](Self::from_env). If a variable is given twice, the last value counts.
     ///
-    /// Use it for variables from a file, for tests, or for defaults that the environment can override:
+    /// Use it for variables from a file, for tests, or for defaults that the environment can
+    /// override:
     ///
     /// ```
     /// use std::env;
@@ -107,8 +112,9 @@ impl Config {
                 values.insert(name.to_owned(), value.into());
             }
         }
-        // Empty values count as unset, except for the key prefix. A process that does not strip quotes takes `""` literally
-        // and locks other keys, and detecting that needs the text as written.
+        // Empty values count as unset, except for the key prefix. A process that does not strip
+        // quotes takes `""` literally and locks other keys, and detecting that needs the text as
+        // written.
         values.retain(|name, value| {
             name == "REDLOCK_KEY_PREFIX"
                 || value.to_str().is_none_or(|value| !text::bare(value).is_empty())
@@ -146,12 +152,13 @@ impl Config {
     }
 }
 
-/// Reads an environment variable by the rules of [`Config::from_env`], for the programs of this project. `None`: it is
-/// empty or not set.
+/// Reads an environment variable by the rules of [`Config::from_env`], for the programs of this
+/// project. `None`: it is empty or not set.
 ///
 /// # Errors
 ///
-/// [`ConfigError`] for a comment, a variable or a placeholder in the value, and for a value that is not Unicode.
+/// [`ConfigError`] for a comment, a variable or a placeholder in the value, and for a value that is
+/// not Unicode.
 pub fn read_variable(name: &str) -> Result<Option<String>, ConfigError> {
     let has_name = |other: &OsString| other.to_str().is_some_and(|other| text::bare(other) == name);
     let Some((_, value)) = env::vars_os().filter(|(other, _)| has_name(other)).last() else {
@@ -159,8 +166,8 @@ pub fn read_variable(name: &str) -> Result<Option<String>, ConfigError> {
     };
     let value = unicode(name, value)?;
     let bare = text::bare(&value);
-    // A password in a URL may look like a variable or a comment. So a URL is accepted if its address, without the login and
-    // the parameters, passes the check.
+    // A password in a URL may look like a variable or a comment. So a URL is accepted if its
+    // address, without the login and the parameters, passes the check.
     let address = bare.split_once("://").map(|(_, rest)| {
         let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
         address.split_once('?').map_or(address, |(address, _)| address)
@@ -211,16 +218,17 @@ fn unknown_variable(name: &str) -> ConfigError {
 }
 
 impl ConfigBuilder {
-    /// Makes `error` name the environment variable instead of the setting, if the variable has caused it.
+    /// Makes `error` name the environment variable instead of the setting, if the variable has
+    /// caused it.
     ///
-    /// A builder method may have overridden the variable. So its value is applied again, and the variable is blamed only if
-    /// that gives the same error.
+    /// A builder method may have overridden the variable. So its value is applied again, and the
+    /// variable is blamed only if that gives the same error.
     pub(super) fn name_variables(&self, error: ConfigError) -> ConfigError {
         let mut names = Vec::new();
         let mut restored = self.clone();
         for (setting, value) in &self.variables {
-            // Match by prefix, because an error about `retry_interval` concerns both `retry_interval_base` and
-            // `retry_interval_max`.
+            // Match by prefix, because an error about `retry_interval` concerns both
+            // `retry_interval_base` and `retry_interval_max`.
             if setting.name.starts_with(error.field()) {
                 names.push(variable(setting.name));
                 restored = match setting.set(restored, value) {

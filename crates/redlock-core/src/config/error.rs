@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The error for a setting that can't be used. It has the field, the value and a fix, and never shows a
-/// password.
+/// The error for a setting that can't be used. It has the field, the value and a fix, and never
+/// shows a password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     field: String,

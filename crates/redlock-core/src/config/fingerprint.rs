@@ -1,11 +1,13 @@
-//! The fingerprint of a configuration: the settings that all processes of the same servers must share.
+//! The fingerprint of a configuration: the settings that all processes of the same servers must
+//! share.
 //!
-//! Servers store the fingerprint, and refuse a process whose fingerprint differs. Its format is therefore part of the
-//! protocol. It must not use `Debug`, because a new compiler or a renamed variant may change that text.
+//! Servers store the fingerprint, and refuse a process whose fingerprint differs. Its format is
+//! therefore part of the protocol. It must not use `Debug`, because a new compiler or a renamed
+//! variant may change that text.
 //!
-//! The seeds of a Redis Cluster are not part of the fingerprint, because processes may use different seeds. Instead,
-//! each cluster gets a fingerprint that shows which group it is. So a cluster refuses a process that takes it for
-//! another group.
+//! The seeds of a Redis Cluster are not part of the fingerprint, because processes may use
+//! different seeds. Instead, each cluster gets a fingerprint that shows which group it is. So a
+//! cluster refuses a process that takes it for another group.
 
 use crate::config::defaults::DEFAULT_MAX_READERS;
 use crate::config::server::CheckedServer;
@@ -70,7 +72,8 @@ impl Config {
 /// Returns the address in lower case, with one spelling for the local host.
 fn address(server: &CheckedServer, at: Option<&CheckedServer>) -> String {
     if server.is_cluster() {
-        // In the form `host:port/database`, so that the quarantine script treats a single cluster like any single server.
+        // In the form `host:port/database`, so that the quarantine script treats a single cluster
+        // like any single server.
         let which = if at.is_some_and(|at| server.is_same_as(at)) { "this" } else { "another" };
         return format!("{which}:cluster/0");
     }
@@ -97,8 +100,8 @@ mod tests {
         [Group::named("us", ["redis://c"]), Group::named("eu", ["redis://b"])]
     }
 
-    /// A rolling deployment mixes versions. If one of these texts changes, the servers refuse the new
-    /// processes.
+    /// A rolling deployment mixes versions. If one of these texts changes, the servers refuse the
+    /// new processes.
     #[test]
     fn fingerprints_never_change() {
         let one = Config::servers(["redis://B:7/1", "redis://localhost", "redis://a"]);

@@ -19,9 +19,9 @@ use crate::config::server::{CheckedServer, Server};
 /// # Ok::<(), redlock_core::ConfigError>(())
 /// ```
 ///
-/// The name decides which keys the group owns, see [`RingScheme`](crate::RingScheme). A group without a name
-/// is named after the addresses of its servers. Its keys therefore move to other groups when a server is
-/// replaced.
+/// The name decides which keys the group owns, see [`RingScheme`](crate::RingScheme). A group
+/// without a name is named after the addresses of its servers. Its keys therefore move to other
+/// groups when a server is replaced.
 #[derive(Clone, Debug)]
 pub struct Group {
     name: String,

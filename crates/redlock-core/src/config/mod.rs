@@ -1,10 +1,11 @@
 //! The configuration of a lock service: its servers and settings.
 //!
-//! Name the servers with [`Config::servers`] or [`Config::from_env`]. Both return a [`ConfigBuilder`], which documents every
-//! setting, and whose [`build`](ConfigBuilder::build) checks them and returns the [`Config`].
+//! Name the servers with [`Config::servers`] or [`Config::from_env`]. Both return a
+//! [`ConfigBuilder`], which documents every setting, and whose [`build`](ConfigBuilder::build)
+//! checks them and returns the [`Config`].
 //!
-//! A URL is enough for most servers. [`Server`] describes the forms of URLs, and what a URL can't express. A [`Group`] is a
-//! set of servers that vote on the same keys.
+//! A URL is enough for most servers. [`Server`] describes the forms of URLs, and what a URL can't
+//! express. A [`Group`] is a set of servers that vote on the same keys.
 
 mod backoff;
 mod builder;
@@ -77,10 +78,11 @@ pub(crate) const MAX_CONNECT_DEADLINE: Duration = Duration::from_secs(4);
 ///
 /// With the feature `serde`, a configuration can be deserialized. The fields have the names of the
 /// [builder](ConfigBuilder), and durations are strings such as `"10s"`. Unknown fields are errors.
-/// [`from_env`](Self::from_env) reads the same settings from environment variables, without the feature.
+/// [`from_env`](Self::from_env) reads the same settings from environment variables, without the
+/// feature.
 ///
-/// With the feature `toml`, `Config::from_file` reads a file in TOML. Its errors give the line number but never quote
-/// the line. Other parsers may print a line that contains a password.
+/// With the feature `toml`, `Config::from_file` reads a file in TOML. Its errors give the line
+/// number but never quote the line. Other parsers may print a line that contains a password.
 ///
 /// ```toml
 /// ttl = "10s"
@@ -111,26 +113,26 @@ pub struct Config {
     pub(crate) ttl: Duration,
     pub(crate) max_ttl: Duration,
     pub(crate) server_deadline: Duration,
-    /// The upper limit to which `server_deadline` grows with the round-trip time. It equals `server_deadline` if the user
-    /// has set that.
+    /// The upper limit to which `server_deadline` grows with the round-trip time. It equals
+    /// `server_deadline` if the user has set that.
     pub(crate) longest_server_deadline: Duration,
     pub(crate) key_prefix: Arc<[u8]>,
-    /// The key prefix as written in a variable or a file, if quotes or spaces were stripped from it. It serves to detect
-    /// processes that use the unstripped text, and so lock other keys.
+    /// The key prefix as written in a variable or a file, if quotes or spaces were stripped from
+    /// it. It serves to detect processes that use the unstripped text, and so lock other keys.
     pub(crate) written_prefix: Option<Arc<str>>,
     pub(crate) label: Arc<str>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) memory: bool,
     pub(crate) settings: Settings,
     pub(crate) read_only: bool,
-    /// Identifies this configuration and its clones by pointer, so that `Redlock::from` gives them one lock service. A
-    /// method that changes a setting replaces it.
+    /// Identifies this configuration and its clones by pointer, so that `Redlock::from` gives them
+    /// one lock service. A method that changes a setting replaces it.
     pub(crate) identity: Arc<()>,
 }
 
 impl Config {
-    /// Configures an odd number of independent servers, by URL or as [`Server`]s. With three servers one
-    /// may fail, with five servers two.
+    /// Configures an odd number of independent servers, by URL or as [`Server`]s. With three
+    /// servers one may fail, with five servers two.
     ///
     /// [`build`](ConfigBuilder::build) returns an error for a server that can't be used.
     pub fn servers(servers: impl IntoIterator<Item: Into<Server>>) -> ConfigBuilder {
@@ -138,17 +140,17 @@ impl Config {
         ConfigBuilder::new(vec![Group::unnamed(servers)], Source::Servers)
     }
 
-    /// Configures groups of servers, each of which owns a share of the keys. A lock is held on a majority
-    /// of the group that owns its key.
+    /// Configures groups of servers, each of which owns a share of the keys. A lock is held on a
+    /// majority of the group that owns its key.
     ///
-    /// A Redis Cluster needs no groups. It is [one server](Server#redis-cluster), with a URL such as
-    /// `redis+cluster://node-1,node-2`.
+    /// A Redis Cluster needs no groups. It is [one server](Server#redis-cluster), with a URL such
+    /// as `redis+cluster://node-1,node-2`.
     pub fn cluster(groups: impl IntoIterator<Item: Into<Group>>) -> ConfigBuilder {
         ConfigBuilder::new(groups.into_iter().map(Into::into).collect(), Source::Cluster)
     }
 
-    /// Configures a lock service within this process, for demos and tests. Its leases follow tokio's time,
-    /// which tests can pause.
+    /// Configures a lock service within this process, for demos and tests. Its leases follow
+    /// tokio's time, which tests can pause.
     pub fn memory() -> ConfigBuilder {
         ConfigBuilder::memory()
     }
@@ -178,8 +180,8 @@ impl Config {
         self.groups.iter().chain(self.previous.iter().filter(is_gone))
     }
 
-    /// For the program `redlock`: makes this configuration read-only. It is not stored on the servers, so they still
-    /// accept other settings later.
+    /// For the program `redlock`: makes this configuration read-only. It is not stored on the
+    /// servers, so they still accept other settings later.
     #[doc(hidden)]
     #[must_use]
     pub fn only_looks(mut self) -> Self {
@@ -208,14 +210,16 @@ impl Config {
         Ok(usable)
     }
 
-    /// Whether `min_hold` exceeds `max_ttl` in the default mode, and so can't be the TTL of a lease. Such a hold only
-    /// prolongs the key on the servers. A quarantine does not wait for it, so a loss of data can end it early.
+    /// Whether `min_hold` exceeds `max_ttl` in the default mode, and so can't be the TTL of a
+    /// lease. Such a hold only prolongs the key on the servers. A quarantine does not wait for it,
+    /// so a loss of data can end it early.
     pub(crate) fn is_long_hold(&self, min_hold: Duration) -> bool {
         self.settings.safety == Safety::Guarded && min_hold.as_millis() > self.max_ttl.as_millis()
     }
 
-    /// The TTL for a lock with this `min_hold`: the longer of the two, so that the hold survives a crash of this process. If
-    /// `is_long_hold`, it is `ttl`, because a second command stores the hold.
+    /// The TTL for a lock with this `min_hold`: the longer of the two, so that the hold survives a
+    /// crash of this process. If `is_long_hold`, it is `ttl`, because a second command stores the
+    /// hold.
     pub(crate) fn ttl_with_hold(
         &self,
         ttl: Duration,
@@ -266,21 +270,22 @@ impl Config {
         self.settings.max_retry
     }
 
-    /// Returns the upper limits of the first pause between attempts (base) and of all later pauses (cap).
+    /// Returns the upper limits of the first pause between attempts (base) and of all later pauses
+    /// (cap).
     #[must_use]
     pub fn retry_interval(&self) -> (Duration, Duration) {
         (self.settings.retry_interval.base, self.settings.retry_interval.cap)
     }
 
-    /// Returns the upper limits of the first pause before reconnecting to a server (base) and of all later pauses
-    /// (cap).
+    /// Returns the upper limits of the first pause before reconnecting to a server (base) and of
+    /// all later pauses (cap).
     #[must_use]
     pub fn reconnection_interval(&self) -> (Duration, Duration) {
         (self.settings.reconnection_interval.base, self.settings.reconnection_interval.cap)
     }
 
-    /// Returns the time that one server has to answer. By default, a single or distant server gets [more
-    /// time](ConfigBuilder::server_deadline).
+    /// Returns the time that one server has to answer. By default, a single or distant server gets
+    /// [more time](ConfigBuilder::server_deadline).
     #[must_use]
     pub fn server_deadline(&self) -> Duration {
         self.server_deadline
@@ -289,13 +294,15 @@ impl Config {
     /// Whether this process learns at once that others have released a key.
     pub(crate) fn gets_notifications(&self) -> bool {
         let mut servers = self.all_groups().flat_map(CheckedGroup::servers).peekable();
-        // Simulated servers send no notifications. They are not in the configuration, so `all` alone would be true for them.
+        // Simulated servers send no notifications. They are not in the configuration, so `all`
+        // alone would be true for them.
         let are_known = self.memory || servers.peek().is_some();
         let is_push = self.settings.wake_up == WakeUp::Push;
         is_push && are_known && servers.all(CheckedServer::gets_notifications)
     }
 
-    /// The deadline for a new connection: TCP, TLS, login and the checks. These are up to eight round trips.
+    /// The deadline for a new connection: TCP, TLS, login and the checks. These are up to eight
+    /// round trips.
     pub(crate) fn connect_deadline(&self) -> Duration {
         let (least, most) = (Duration::from_secs(1), MAX_CONNECT_DEADLINE);
         self.server_deadline.max((8 * self.server_deadline).clamp(least, most))
@@ -366,8 +373,8 @@ impl Config {
         self.settings.checks.policy(check)
     }
 
-    /// Returns the largest difference between the clock of a server that votes and the clock of this
-    /// process. `None` if clocks are not compared.
+    /// Returns the largest difference between the clock of a server that votes and the clock of
+    /// this process. `None` if clocks are not compared.
     #[must_use]
     pub fn max_clock_skew(&self) -> Option<Duration> {
         self.settings.max_clock_skew
@@ -396,7 +403,8 @@ impl Config {
         self.groups.iter().map(CheckedGroup::listed)
     }
 
-    /// Returns the groups before a resharding, as [`groups`](Self::groups) does. Empty if no resharding is configured.
+    /// Returns the groups before a resharding, as [`groups`](Self::groups) does. Empty if no
+    /// resharding is configured.
     pub fn previous(&self) -> impl Iterator<Item = (&str, Vec<&str>)> {
         self.previous.iter().map(CheckedGroup::listed)
     }
@@ -430,21 +438,25 @@ impl Config {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum WakeUp {
-    /// The default. A server notifies this process when the key changes or expires (`CLIENT TRACKING`).
+    /// The default. A server notifies this process when the key changes or expires
+    /// (`CLIENT TRACKING`).
     ///
-    /// This takes one more connection to a server while requests wait for other processes, and for a minute
-    /// after that. Only one request of a process is notified at a time. Requests also poll as with
-    /// [`Poll`](Self::Poll), so a lost notification or a server without notifications only costs time.
+    /// This takes one more connection to a server while requests wait for other processes, and for
+    /// a minute after that. Only one request of a process is notified at a time. Requests also poll
+    /// as with [`Poll`](Self::Poll), so a lost notification or a server without notifications only
+    /// costs time.
     #[default]
     Push,
-    /// Requests poll the servers after the pauses of [`retry_interval`](crate::ConfigBuilder::retry_interval). With a
-    /// [`wait`](crate::LockRequest::wait), they do so at least every 100 ms, or after its `base` if that is longer.
+    /// Requests poll the servers after the pauses of
+    /// [`retry_interval`](crate::ConfigBuilder::retry_interval). With a
+    /// [`wait`](crate::LockRequest::wait), they do so at least every 100 ms, or after its `base` if
+    /// that is longer.
     ///
-    /// This is better if dozens of processes always wait for the same key. Each release would otherwise
-    /// notify all of them, and all would try to lock it.
+    /// This is better if dozens of processes always wait for the same key. Each release would
+    /// otherwise notify all of them, and all would try to lock it.
     ///
-    /// If clients with other libraries lock the same keys, poll as often as they do. While they lock a key again and again, a
-    /// request that polls finds it free only by chance.
+    /// If clients with other libraries lock the same keys, poll as often as they do. While they
+    /// lock a key again and again, a request that polls finds it free only by chance.
     Poll,
 }
 

@@ -2,27 +2,32 @@
 
 /// The safety mode, which decides what happens to a server that may have forgotten locks.
 ///
-/// All processes that share locks should use the same mode. Both modes keep the token under the same key, so a lock in
-/// one mode excludes locks in the other mode, and locks of other Redlock clients.
+/// All processes that share locks should use the same mode. Both modes keep the token under the
+/// same key, so a lock in one mode excludes locks in the other mode, and locks of other Redlock
+/// clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Safety {
-    /// The [default mode](crate::guide::default_mode). A server that lost its data may have forgotten a lock that is
-    /// still held, and could grant it a second time. So it does not vote until all such locks have expired. This
-    /// *quarantine* takes one [`max_ttl`](crate::ConfigBuilder::max_ttl). Every lock has a [fencing
-    /// token](crate::FencingToken).
+    /// The [default mode](crate::guide::default_mode). A server that lost its data may have
+    /// forgotten a lock that is still held, and could grant it a second time. So it does not vote
+    /// until all such locks have expired. This *quarantine* takes one
+    /// [`max_ttl`](crate::ConfigBuilder::max_ttl). Every lock has a
+    /// [fencing token](crate::FencingToken).
     ///
-    /// A server is in quarantine after a restart, a flush, a restore from a backup, or a failover and failback. The
-    /// same happens if the key `{redlock}:fence` is deleted, or if the server [evicts](ServerCheck::Eviction) its first
-    /// key. A server that is used for the first time votes at once if it has run for one `max_ttl`. The guide has a
-    /// table of the [downtime](crate::guide::servers#downtime).
+    /// A server is in quarantine after a restart, a flush, a restore from a backup, or a failover
+    /// and failback. The same happens if the key `{redlock}:fence` is deleted, or if the server
+    /// [evicts](ServerCheck::Eviction) its first key. A server that is used for the first time
+    /// votes at once if it has run for one `max_ttl`. The guide has a table of the
+    /// [downtime](crate::guide::servers#downtime).
     ///
-    /// Each server stores two extra keys under the key prefix, `{redlock}:node` and `{redlock}:fence`. Together they
-    /// take less than 150 kilobytes, or a few megabytes on a server that has evicted keys.
+    /// Each server stores two extra keys under the key prefix, `{redlock}:node` and
+    /// `{redlock}:fence`. Together they take less than 150 kilobytes, or a few megabytes on a
+    /// server that has evicted keys.
     #[default]
     Guarded,
-    /// The published algorithm. A server that restarts without its data votes at once, and may grant locks
-    /// that are still held. There are no fencing tokens, and the servers store nothing but the locks.
+    /// The published algorithm. A server that restarts without its data votes at once, and may
+    /// grant locks that are still held. There are no fencing tokens, and the servers store nothing
+    /// but the locks.
     Plain,
 }
 
@@ -32,32 +37,35 @@ pub enum Safety {
 pub enum ServerCheck {
     /// The server is a primary. A replica forgets writes when it next syncs.
     Role,
-    /// Each configured name leads to exactly one server, and no two names lead to the same server. A server with two
-    /// names would vote twice. With a name that leads to several servers, processes could lock the same key on
-    /// different servers.
+    /// Each configured name leads to exactly one server, and no two names lead to the same server.
+    /// A server with two names would vote twice. With a name that leads to several servers,
+    /// processes could lock the same key on different servers.
     ///
-    /// To detect a name with several servers, the check compares the run ids of connections to that address, which
-    /// needs the permission to run `INFO`. It does not detect a load balancer that always sends one process to the same
-    /// server.
+    /// To detect a name with several servers, the check compares the run ids of connections to that
+    /// address, which needs the permission to run `INFO`. It does not detect a load balancer that
+    /// always sends one process to the same server.
     Identity,
-    /// The server is not in cluster mode, unless its URL names a [Redis Cluster](crate::Server#redis-cluster). The nodes of
-    /// a cluster are not independent, and a single node may lose the slot of the locks.
+    /// The server is not in cluster mode, unless its URL names a
+    /// [Redis Cluster](crate::Server#redis-cluster). The nodes of a cluster are not independent,
+    /// and a single node may lose the slot of the locks.
     Mode,
-    /// The server can't evict a lock without the library noticing. A server can evict keys if it has a `maxmemory`, and
-    /// a `maxmemory-policy` other than `noeviction`.
+    /// The server can't evict a lock without the library noticing. A server can evict keys if it
+    /// has a `maxmemory`, and a `maxmemory-policy` other than `noeviction`.
     ///
-    /// With [`Refuse`](CheckPolicy::Refuse), such a server votes in the default mode. Its first eviction begins one
-    /// quarantine, after which locks [outlast evictions](crate::guide::eviction). The log warns
-    /// when a server is 80% full. The plain mode can't detect evictions, so it refuses a server that can evict keys. The
-    /// default mode refuses it only if `INFO` has no `evicted_keys`.
+    /// With [`Refuse`](CheckPolicy::Refuse), such a server votes in the default mode. Its first
+    /// eviction begins one quarantine, after which locks
+    /// [outlast evictions](crate::guide::eviction). The log warns when a server is 80% full. The
+    /// plain mode can't detect evictions, so it refuses a server that can evict keys. The default
+    /// mode refuses it only if `INFO` has no `evicted_keys`.
     ///
-    /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), there is no such pause, and an evicted
-    /// lock can get a second holder. The quarantine after an eviction does not apply to such a process. So it can also get
-    /// the evicted lock of a process that has the default policy, and only the default policy in all processes gives the
-    /// guarantee.
+    /// With [`Warn`](CheckPolicy::Warn) or [`Ignore`](CheckPolicy::Ignore), there is no such pause,
+    /// and an evicted lock can get a second holder. The quarantine after an eviction does not apply
+    /// to such a process. So it can also get the evicted lock of a process that has the default
+    /// policy, and only the default policy in all processes gives the guarantee.
     Eviction,
-    /// The server is Redis 6.2 or later, or Valkey. The default mode can't work on older versions, and refuses them unless
-    /// the policy is [`Ignore`](CheckPolicy::Ignore). The plain mode is not tested on them.
+    /// The server is Redis 6.2 or later, or Valkey. The default mode can't work on older versions,
+    /// and refuses them unless the policy is [`Ignore`](CheckPolicy::Ignore). The plain mode is not
+    /// tested on them.
     Version,
     /// The server writes an append-only file, so that a restart does not lose all locks.
     Persistence,

@@ -1,7 +1,8 @@
 //! Normalizes the string value of a setting, by the same rules for variables, files and URLs.
 //!
-//! A shell strips quotes and comments, and expands variables. `docker run --env-file` and many templates do not.
-//! Processes that get the same setting in these two ways must not lock different keys.
+//! A shell strips quotes and comments, and expands variables. `docker run --env-file` and many
+//! templates do not. Processes that get the same setting in these two ways must not lock different
+//! keys.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,8 +11,8 @@ use self::Cause::{Comment, Quote, Template, Variable};
 
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// The delimiters of placeholders in Jinja, Helm, ERB, Puppet and other templates. Single braces are not listed, because
-/// `{shop}` is a hash tag of Redis.
+/// The delimiters of placeholders in Jinja, Helm, ERB, Puppet and other templates. Single braces
+/// are not listed, because `{shop}` is a hash tag of Redis.
 const PLACEHOLDERS: [(&str, &str); 6] =
     [("{{", "}}"), ("{%", "%}"), ("<%", "%>"), ("#{", "}"), ("%{", "}"), ("%(", ")")];
 
@@ -54,8 +55,8 @@ pub(super) fn bare(text: &str) -> &str {
     unquoted(text).map_or(text, |(_, inner)| trimmed(inner))
 }
 
-/// Strips outer spaces and quotes. Fails if the text has a comment, an unclosed quote, an unexpanded variable or a template
-/// placeholder. Text in single quotes is taken literally.
+/// Strips outer spaces and quotes. Fails if the text has a comment, an unclosed quote, an
+/// unexpanded variable or a template placeholder. Text in single quotes is taken literally.
 pub(super) fn value(text: &str) -> Result<&str, Cause> {
     let text = trimmed(text);
     match unquoted(text) {
@@ -78,14 +79,15 @@ pub(super) fn value(text: &str) -> Result<&str, Cause> {
     }
 }
 
-/// Whether the text has a template placeholder so unmistakable that it is refused even in single quotes or in code: one with
-/// a space, as in `{{ prefix }}`, or with a field, as in `{{.Prefix}}`.
+/// Whether the text has a template placeholder so unmistakable that it is refused even in single
+/// quotes or in code: one with a space, as in `{{ prefix }}`, or with a field, as in `{{.Prefix}}`.
 pub(super) fn is_certainly_template(text: &str) -> bool {
     let is_certain = |inner: &str| inner.contains(char::is_whitespace) || inner.starts_with('.');
     text.contains(NO_VALUE) || placeholders(text).any(is_certain)
 }
 
-/// Returns a password or the name of a user, which can have any characters except for a trailing line end.
+/// Returns a password or the name of a user, which can have any characters except for a trailing
+/// line end.
 pub(super) fn secret(text: &str) -> &str {
     text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
 }
@@ -133,11 +135,13 @@ pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 fn trimmed(text: &str) -> &str {
-    // Editors put a byte-order mark in front of a file, and copies from web pages have spaces without a width.
+    // Editors put a byte-order mark in front of a file, and copies from web pages have spaces
+    // without a width.
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'))
 }
 
-/// The opening quote, and the text between it and its partner. In `"a","b"` the outer quotes are no pair.
+/// The opening quote, and the text between it and its partner. In `"a","b"` the outer quotes are no
+/// pair.
 fn unquoted(text: &str) -> Option<(char, &str)> {
     QUOTES.iter().find_map(|(begin, end)| {
         let inner = text.strip_prefix(*begin)?.strip_suffix(*end)?;
@@ -152,8 +156,8 @@ fn has_comment(text: &str) -> bool {
         || text.match_indices('#').any(|(at, _)| text[..at].ends_with(char::is_whitespace))
 }
 
-/// Whether the text has `${NAME}`, `$(NAME)` or `$NAME`. A lower-case `$name` counts only at the start of the text, because
-/// `a$b` may be a literal value.
+/// Whether the text has `${NAME}`, `$(NAME)` or `$NAME`. A lower-case `$name` counts only at the
+/// start of the text, because `a$b` may be a literal value.
 fn has_variable(text: &str) -> bool {
     text.match_indices('$').any(|(at, _)| {
         let rest = &text[at + 1..];
@@ -170,7 +174,8 @@ fn has_variable(text: &str) -> bool {
 
 /// Whether the text has a placeholder between marks, or `%NAME%` or `@NAME@`.
 fn has_placeholder(text: &str) -> bool {
-    // Require more than two characters, so that percent-encoding such as `%C3%A4` is not taken for a placeholder.
+    // Require more than two characters, so that percent-encoding such as `%C3%A4` is not taken for
+    // a placeholder.
     let is_name = |name: &str| {
         name.len() > 2
             && name.starts_with(|c: char| c.is_ascii_uppercase())

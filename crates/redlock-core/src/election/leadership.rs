@@ -58,8 +58,9 @@ impl Leadership {
 
     /// Returns the role, without a command to the servers.
     ///
-    /// [`Role::Leading`] is exact: it begins and ends with the validity of a term. If this process does not lead, the
-    /// result is the role that [`changed`](Self::changed) returned last, or [`Role::Unknown`] until it has returned one.
+    /// [`Role::Leading`] is exact: it begins and ends with the validity of a term. If this process
+    /// does not lead, the result is the role that [`changed`](Self::changed) returned last, or
+    /// [`Role::Unknown`] until it has returned one.
     #[must_use]
     pub fn role(&self) -> Role {
         match (&self.role, self.valid_term()) {
@@ -69,12 +70,12 @@ impl Leadership {
         }
     }
 
-    /// Waits until the role differs from the one that this method returned last, and returns it. The first
-    /// call returns as soon as the role is known.
+    /// Waits until the role differs from the one that this method returned last, and returns it.
+    /// The first call returns as soon as the role is known.
     ///
-    /// It returns at once when a term of this process begins or ends. For other leaders it reads the key from
-    /// the servers, with the pauses of the [retry policy](crate::ConfigBuilder::retry_interval): at least
-    /// every 3 seconds by default.
+    /// It returns at once when a term of this process begins or ends. For other leaders it reads
+    /// the key from the servers, with the pauses of the
+    /// [retry policy](crate::ConfigBuilder::retry_interval): at least every 3 seconds by default.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -95,8 +96,8 @@ impl Leadership {
     ///
     /// # Errors
     ///
-    /// [`Invalid`](ErrorKind::Invalid) if the key is not valid, and [`Closed`](ErrorKind::Closed) once
-    /// [`Redlock::close`](crate::Redlock::close) was called.
+    /// [`Invalid`](ErrorKind::Invalid) if the key is not valid, and [`Closed`](ErrorKind::Closed)
+    /// once [`Redlock::close`](crate::Redlock::close) was called.
     ///
     /// # Cancel safety
     ///
@@ -133,8 +134,8 @@ fn is_valid(state: LeaseState) -> bool {
     matches!(state, LeaseState::Held | LeaseState::Jeopardy)
 }
 
-/// Polls the servers until they show that the key is free, or that one leader has a majority. The backoff is kept in
-/// `next_read` and `reads`, so that it survives if this future is dropped.
+/// Polls the servers until they show that the key is free, or that one leader has a majority. The
+/// backoff is kept in `next_read` and `reads`, so that it survives if this future is dropped.
 async fn read_role(
     election: &Election,
     next_read: &mut Instant,
@@ -162,8 +163,8 @@ async fn read_role(
     }
 }
 
-/// The label under which a majority of the servers has the key. A candidate that fails to acquire the lock
-/// may have the key on a minority for a moment.
+/// The label under which a majority of the servers has the key. A candidate that fails to acquire
+/// the lock may have the key on a minority for a moment.
 fn leader(servers: &[ServerReport]) -> Option<Option<Arc<str>>> {
     let labels = || {
         servers.iter().filter_map(|report| match &report.answer {

@@ -1,7 +1,8 @@
 //! Leader election: one process at a time does the work, and another one takes over if it fails.
 //!
-//! [`Redlock::election`] returns an [`Election`], whose page begins with an example. The time for which one process leads is
-//! a [`Term`]. A term is an ordinary lock that is renewed. Everything that is true of a lock is therefore true of a term.
+//! [`Redlock::election`] returns an [`Election`], whose page begins with an example. The time for
+//! which one process leads is a [`Term`]. A term is an ordinary lock that is renewed. Everything
+//! that is true of a lock is therefore true of a term.
 
 mod leadership;
 mod term;
@@ -23,11 +24,12 @@ use crate::lease::{Lease, LostReason};
 use crate::redlock::Redlock;
 use crate::request::{LockRequest, or_closed};
 
-/// An election among all processes that use the same key. [`run`](Self::run) makes this process a candidate,
-/// and [`watch`](Self::watch) reports the leader.
+/// An election among all processes that use the same key. [`run`](Self::run) makes this process a
+/// candidate, and [`watch`](Self::watch) reports the leader.
 ///
-/// A leader holds an ordinary lock with renewal for each [`Term`]. The [guide](crate::guide::leader_election)
-/// describes each failure, and how long it takes until another process leads.
+/// A leader holds an ordinary lock with renewal for each [`Term`]. The
+/// [guide](crate::guide::leader_election) describes each failure, and how long it takes until
+/// another process leads.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -85,8 +87,8 @@ impl Redlock {
 }
 
 impl Election {
-    /// Sets the time after which another process may lead if the leader fails. The time has the same limits as
-    /// [`LockRequest::ttl`].
+    /// Sets the time after which another process may lead if the leader fails. The time has the
+    /// same limits as [`LockRequest::ttl`].
     ///
     /// Default: the configured TTL, which is 10 seconds by default.
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -94,8 +96,8 @@ impl Election {
         self
     }
 
-    /// Sets the label that [`Role::Following`] shows in other processes while this one leads: 1 to 64 visible
-    /// ASCII characters without `:`. Give each process a label of its own.
+    /// Sets the label that [`Role::Following`] shows in other processes while this one leads: 1 to
+    /// 64 visible ASCII characters without `:`. Give each process a label of its own.
     ///
     /// Default: the configured label, which is host name and process id by default.
     pub fn label(mut self, label: impl Into<String>) -> Self {
@@ -111,17 +113,21 @@ impl Election {
         self
     }
 
-    /// Waits until this process leads, runs `work`, and returns its output. The lock is then released.
+    /// Waits until this process leads, runs `work`, and returns its output. The lock is then
+    /// released.
     ///
-    /// `work` is dropped at once when its term is lost or [resigned](Term::resign), and the election goes on:
-    /// `work` is called again for the next term. Each term has a larger [fencing token](Lease::fencing_token)
-    /// than all earlier ones, except in [`Safety::Plain`](crate::Safety::Plain).
+    /// `work` is dropped at once when its term is lost or [resigned](Term::resign), and the
+    /// election goes on: `work` is called again for the next term. Each term has a larger
+    /// [fencing token](Lease::fencing_token) than all earlier ones, except in
+    /// [`Safety::Plain`](crate::Safety::Plain).
     ///
-    /// An error or a panic of `work` ends this call, so the process is no longer a candidate. For work that has to go on,
-    /// copy the [recipe of the guide](crate::guide::leader_election), which resigns instead.
+    /// An error or a panic of `work` ends this call, so the process is no longer a candidate. For
+    /// work that has to go on, copy the [recipe of the guide](crate::guide::leader_election), which
+    /// resigns instead.
     ///
-    /// Outages and quarantines of the servers do not end the election. Tasks that `work` has spawned run on
-    /// after a term, unless they check it. [Blocking work](crate::guide::leader_election#blocking-work) needs a lock of its own.
+    /// Outages and quarantines of the servers do not end the election. Tasks that `work` has
+    /// spawned run on after a term, unless they check it.
+    /// [Blocking work](crate::guide::leader_election#blocking-work) needs a lock of its own.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -137,8 +143,9 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// [`Invalid`](ErrorKind::Invalid) if the key or an option is not valid, and [`Closed`](ErrorKind::Closed)
-    /// once [`Redlock::close`] or [`Redlock::finish_jobs`] was called.
+    /// [`Invalid`](ErrorKind::Invalid) if the key or an option is not valid, and
+    /// [`Closed`](ErrorKind::Closed) once [`Redlock::close`] or [`Redlock::finish_jobs`] was
+    /// called.
     ///
     /// # Panics
     ///
@@ -162,7 +169,8 @@ impl Election {
                 Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Closed) => {
                     return Err(error);
                 }
-                // Rare, because the request itself waits while the key is held or the servers are away.
+                // Rare, because the request itself waits while the key is held or the servers are
+                // away.
                 Err(_) => {}
             }
             or_closed(finishing, self.yield_to_others()).await?;
@@ -211,8 +219,8 @@ impl Election {
         if output.is_none() && self.redlock.context.renewer.kept_keys.includes_all() {
             guard.keep_on_close();
         }
-        // Discard the output if the term was resigned. Check that before the release, because tasks spawned by the work may
-        // resign in reaction to the release.
+        // Discard the output if the term was resigned. Check that before the release, because tasks
+        // spawned by the work may resign in reaction to the release.
         let output = output.filter(|_| !term.is_resigned());
         guard.release().await;
         output

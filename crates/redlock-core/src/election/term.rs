@@ -9,11 +9,12 @@ use tokio::sync::SetOnce;
 use crate::error::LockError;
 use crate::lease::{Lease, LeaseState};
 
-/// The time in which this process leads, as [`Election::run`](crate::Election::run) passes it to the work.
+/// The time in which this process leads, as [`Election::run`](crate::Election::run) passes it to
+/// the work.
 ///
-/// It is cheap to clone, and dereferences to the [`Lease`] of its lock. Tasks that outlive the work have to call
-/// [`ensure`](Self::ensure). Do not use [`is_lost`](Lease::is_lost) for that: it stays `false` after a term that has
-/// ended normally.
+/// It is cheap to clone, and dereferences to the [`Lease`] of its lock. Tasks that outlive the work
+/// have to call [`ensure`](Self::ensure). Do not use [`is_lost`](Lease::is_lost) for that: it stays
+/// `false` after a term that has ended normally.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -36,13 +37,14 @@ impl Term {
         Self { lease, longest, resigned: Arc::default() }
     }
 
-    /// Checks that this process leads for at least `remaining` from now on. Call it right before work that
-    /// can't be undone. It sends no command. A term is renewed every third of its time to live, so `remaining`
-    /// should be at most half of it.
+    /// Checks that this process leads for at least `remaining` from now on. Call it right before
+    /// work that can't be undone. It sends no command. A term is renewed every third of its time to
+    /// live, so `remaining` should be at most half of it.
     ///
-    /// After an error the term is over, as after [`resign`](Self::resign). The work can therefore return the
-    /// error by `?`, and the election goes on. If `remaining` is longer than any term can be valid without a
-    /// renewal, the term continues, so that [`run`](crate::Election::run) returns the error to its caller.
+    /// After an error the term is over, as after [`resign`](Self::resign). The work can therefore
+    /// return the error by `?`, and the election goes on. If `remaining` is longer than any term
+    /// can be valid without a renewal, the term continues, so that [`run`](crate::Election::run)
+    /// returns the error to its caller.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -63,7 +65,8 @@ impl Term {
     ///
     /// # Errors
     ///
-    /// The same as for [`Lease::ensure`], and [`Lost`](crate::ErrorKind::Lost) if the term was resigned.
+    /// The same as for [`Lease::ensure`], and [`Lost`](crate::ErrorKind::Lost) if the term was
+    /// resigned.
     pub fn ensure(&self, remaining: Duration) -> Result<(), LockError> {
         if self.is_resigned() {
             return Err(LockError::released());
@@ -75,11 +78,13 @@ impl Term {
         ensured
     }
 
-    /// Ends the term. The work is dropped at its next `await`, and the lock is released. This process is a
-    /// candidate again after a pause in which every other candidate can become the leader.
+    /// Ends the term. The work is dropped at its next `await`, and the lock is released. This
+    /// process is a candidate again after a pause in which every other candidate can become the
+    /// leader.
     ///
-    /// The pause is the longest one of the [retry policy](crate::ConfigBuilder::retry_interval) plus one server deadline,
-    /// 3.05 seconds by default. If the work returns before its next `await`, its output is dropped, and the election goes on.
+    /// The pause is the longest one of the [retry policy](crate::ConfigBuilder::retry_interval)
+    /// plus one server deadline, 3.05 seconds by default. If the work returns before its next
+    /// `await`, its output is dropped, and the election goes on.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -106,8 +111,8 @@ impl Term {
         self.resigned.initialized()
     }
 
-    /// Waits until the term is over: lost, resigned, or because the work has returned. Tasks that the work
-    /// has spawned can end with it.
+    /// Waits until the term is over: lost, resigned, or because the work has returned. Tasks that
+    /// the work has spawned can end with it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

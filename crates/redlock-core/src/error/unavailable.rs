@@ -7,8 +7,8 @@ use crate::error::{ErrorKind, LockError};
 use crate::protocol::votes::majority;
 use crate::report::{ServerAnswer, ServerReport};
 
-/// The message if some servers are in quarantine and others are down. Waiting may not help, because a server that lost its
-/// data needs the fencing counters of a majority to leave its quarantine.
+/// The message if some servers are in quarantine and others are down. Waiting may not help, because
+/// a server that lost its data needs the fencing counters of a majority to leave its quarantine.
 const QUARANTINED_AND_FAILING: &str = "some servers are in quarantine because they are new or may have lost data, and others \
      are unavailable; bring the unavailable servers back, because the quarantine may not end without them";
 
@@ -20,7 +20,8 @@ fn is_failing(report: &ServerReport) -> bool {
 }
 
 impl LockError {
-    /// The error if no majority has voted. `back_within` is the time within which a server that is down is tried again.
+    /// The error if no majority has voted. `back_within` is the time within which a server that is
+    /// down is tried again.
     pub(crate) fn unavailable(servers: Vec<ServerReport>, back_within: Duration) -> Self {
         let votes = servers.iter().filter(|node| node.answer.is_vote()).count();
         let is_occupied = are_occupied(&servers);
@@ -59,8 +60,8 @@ impl LockError {
         })
     }
 
-    /// Rewords the error to name eviction as the cause, if only quarantines keep a majority from voting. Call it if a
-    /// server of the group has evicted keys.
+    /// Rewords the error to name eviction as the cause, if only quarantines keep a majority from
+    /// voting. Call it if a server of the group has evicted keys.
     pub(crate) fn after_eviction(self) -> Self {
         if !self.is_quarantined() {
             return self;
@@ -74,8 +75,8 @@ impl LockError {
         })
     }
 
-    /// The error of an operation that needs all servers, such as `provision`, if some do not answer or vote. `rule` states
-    /// that requirement, and begins the message.
+    /// The error of an operation that needs all servers, such as `provision`, if some do not answer
+    /// or vote. `rule` states that requirement, and begins the message.
     pub(crate) fn incomplete(
         rule: &str,
         servers: Vec<ServerReport>,
@@ -101,8 +102,8 @@ pub(super) fn are_quarantined(servers: &[ServerReport]) -> bool {
             || matches!(report.answer, ServerAnswer::NoAnswer)
     };
     let is_misconfigured = |report: &ServerReport| report.cause() == Some(CauseKind::OtherSettings);
-    // A server whose quarantine time is over still needs the fencing counters of the others, and may be stuck if one is
-    // down.
+    // A server whose quarantine time is over still needs the fencing counters of the others, and
+    // may be stuck if one is down.
     let waits = |report: &ServerReport| matches!(report.answer, ServerAnswer::Quarantined { ready_in } if ready_in.is_zero());
     let is_down = |report: &ServerReport| !may_vote(&report);
     servers.iter().any(|report| is_quarantined(&report))
@@ -117,8 +118,8 @@ pub(super) fn are_occupied(servers: &[ServerReport]) -> bool {
     !servers.is_empty() && free < majority(servers.len())
 }
 
-/// The time until a majority may vote again. A server in quarantine reports when it ends. A server that is
-/// down may be back when it is tried next.
+/// The time until a majority may vote again. A server in quarantine reports when it ends. A server
+/// that is down may be back when it is tried next.
 fn votes_in(servers: &[ServerReport], back_within: Duration) -> Duration {
     let mut waits: Vec<Duration> = servers
         .iter()
@@ -131,8 +132,8 @@ fn votes_in(servers: &[ServerReport], back_within: Duration) -> Duration {
         })
         .collect();
     waits.sort_unstable();
-    // Take the wait of the server that completes a majority. If a majority votes already but is split, take the shortest
-    // wait above zero.
+    // Take the wait of the server that completes a majority. If a majority votes already but is
+    // split, take the shortest wait above zero.
     let first = majority(servers.len()) - 1;
     let decides = waits.iter().skip(first).find(|wait| !wait.is_zero());
     decides.or_else(|| waits.get(first)).copied().unwrap_or(back_within)

@@ -6,8 +6,9 @@ use crate::fencing::{BUCKETS, bucket_of};
 use crate::key::Key;
 use crate::protocol::fence::{Counter, FenceBasis};
 
-/// Tells whether a fencing token is the first that this process gets from counters that a clock has seeded. For each
-/// counter and server, it remembers the last non-zero `by_clock` of a raise, which identifies the server's incarnation.
+/// Tells whether a fencing token is the first that this process gets from counters that a clock has
+/// seeded. For each counter and server, it remembers the last non-zero `by_clock` of a raise, which
+/// identifies the server's incarnation.
 #[derive(Debug)]
 pub(crate) struct ClockBasis {
     servers: usize,
@@ -20,10 +21,11 @@ impl ClockBasis {
         Self { servers, incarnations: (0..all).map(|_| AtomicU64::new(0)).collect() }
     }
 
-    /// Records the servers that raised their counter to a token of `key`, and returns the basis of the token.
+    /// Records the servers that raised their counter to a token of `key`, and returns the basis of
+    /// the token.
     ///
-    /// After a clock has seeded the counters, only the first token relies on that clock. The counters order all later
-    /// tokens.
+    /// After a clock has seeded the counters, only the first token relies on that clock. The
+    /// counters order all later tokens.
     pub(crate) fn basis(
         &self,
         key: &Key,
@@ -35,10 +37,11 @@ impl ClockBasis {
         }
     }
 
-    /// Records the servers that raised their counter to a token of `key`. Returns whether it is our first token from any of
-    /// these counters since a clock seeded it.
+    /// Records the servers that raised their counter to a token of `key`. Returns whether it is our
+    /// first token from any of these counters since a clock seeded it.
     ///
-    /// This compares incarnations and not the seeds, because two losses of data can lead to the same seed.
+    /// This compares incarnations and not the seeds, because two losses of data can lead to the
+    /// same seed.
     pub(crate) fn record(
         &self,
         key: &Key,
@@ -48,7 +51,8 @@ impl ClockBasis {
         for (server, counter) in counters {
             if let Counter::Raised { by_clock: by_clock @ 1.. } = counter
                 && let Some(had) = incarnations.get(server)
-                // Read first: the value rarely changes, and a write invalidates the caches of other cores.
+                // Read first: the value rarely changes, and a write invalidates the caches of other
+                // cores.
                 && had.load(Ordering::Relaxed) != by_clock
                 && had.swap(by_clock, Ordering::Relaxed) != by_clock
             {

@@ -1,14 +1,15 @@
 //! Fencing tokens, which let a store reject writes of earlier locks.
 //!
-//! A lock expires after its TTL. Its holder may be paused right before a write, or the network may delay the write. The
-//! write then arrives while another process holds the lock. To detect that, send the [`FencingToken`] of the lock along
-//! with each write. The store has to reject a token that is smaller than the largest token it has seen. A token
-//! protects nothing unless the store checks it.
+//! A lock expires after its TTL. Its holder may be paused right before a write, or the network may
+//! delay the write. The write then arrives while another process holds the lock. To detect that,
+//! send the [`FencingToken`] of the lock along with each write. The store has to reject a token
+//! that is smaller than the largest token it has seen. A token protects nothing unless the store
+//! checks it.
 //!
 //! # In SQL
 //!
-//! Add a column to the table that the lock protects, such as `fence BIGINT NOT NULL DEFAULT 0`. Check and
-//! set it in the statement that writes:
+//! Add a column to the table that the lock protects, such as `fence BIGINT NOT NULL DEFAULT 0`.
+//! Check and set it in the statement that writes:
 //!
 //! ```sql
 //! UPDATE accounts SET balance = $balance, fence = $token
@@ -22,24 +23,26 @@
 //!     ON CONFLICT (id) DO UPDATE SET total = $total, fence = $token WHERE reports.fence <= $token
 //! ```
 //!
-//! With SQLx, bind `i64::from(token)`. If no row was affected, a later lock has written. Roll back, and return an error to
-//! the caller.
+//! With SQLx, bind `i64::from(token)`. If no row was affected, a later lock has written. Roll back,
+//! and return an error to the caller.
 //!
-//! - **Use `<=`, not `<`.** No two locks of a key have the same token, so an equal token belongs to the same lock,
-//!   which may write more than once. The token rejects late writes, not duplicate ones. For those, use a unique key.
-//! - **Write before you read.** If the new value depends on what is read, set `fence` first, in the same transaction or
-//!   in an earlier one. Until then an earlier holder can still write, even between the read and the write of the later
-//!   holder.
-//! - **Use one column for each lock.** Tokens of different keys can't be compared. A row that is written
-//!   under the lock of an account and under the lock of a payment needs two columns.
-//! - **Keep the row.** A deleted row takes its fence with it, and a late insert would not be rejected.
+//! - **Use `<=`, not `<`.** No two locks of a key have the same token, so an equal token belongs to
+//!   the same lock, which may write more than once. The token rejects late writes, not duplicate
+//!   ones. For those, use a unique key.
+//! - **Write before you read.** If the new value depends on what is read, set `fence` first, in the
+//!   same transaction or in an earlier one. Until then an earlier holder can still write, even
+//!   between the read and the write of the later holder.
+//! - **Use one column for each lock.** Tokens of different keys can't be compared. A row that is
+//!   written under the lock of an account and under the lock of a payment needs two columns.
+//! - **Keep the row.** A deleted row takes its fence with it, and a late insert would not be
+//!   rejected.
 //!
 //! The payment service in `examples/payments` of the repository does this on SQLite.
 //!
 //! # In Redis
 //!
-//! [`FENCED_HSET`] is `HSET` with that check. The token is a field of the hash, so it is copied, restored
-//! and deleted together with the data that it protects.
+//! [`FENCED_HSET`] is `HSET` with that check. The token is a field of the hash, so it is copied,
+//! restored and deleted together with the data that it protects.
 //!
 //! ```no_run
 //! use redlock_core::fencing::{FENCED_HSET, FencingToken};
@@ -56,8 +59,8 @@
 //!
 //! # Over HTTP
 //!
-//! Send the token in a header, `Fencing-Token: 1764000000000000`. The service that receives the request
-//! checks it. `tower_redlock::fencing` has both sides.
+//! Send the token in a header, `Fencing-Token: 1764000000000000`. The service that receives the
+//! request checks it. `tower_redlock::fencing` has both sides.
 
 mod clock_basis;
 mod proposals;
@@ -75,24 +78,25 @@ pub use crate::protocol::fence::FenceBasis;
 
 /// A script that writes fields of a hash in Redis or Valkey, unless a later lock has written to it.
 ///
-/// `KEYS[1]` is the hash. `ARGV` is the token, then each field with its value. The script returns 1, or 0
-/// if it wrote nothing because the hash has a larger token in its field `fence`. [An
-/// example](self#in-redis) is in the documentation of the module.
+/// `KEYS[1]` is the hash. `ARGV` is the token, then each field with its value. The script returns
+/// 1, or 0 if it wrote nothing because the hash has a larger token in its field `fence`.
+/// [An example](self#in-redis) is in the documentation of the module.
 pub const FENCED_HSET: &str = include_str!("hset.lua");
 
 /// A number that is larger for every later lock of a key.
 ///
-/// Send it along with each write under the lock. The store remembers the largest token and rejects smaller
-/// ones, so a write that was delayed can't overwrite the work of a later holder. [The
-/// module](crate::fencing) has examples for SQL, Redis and HTTP.
+/// Send it along with each write under the lock. The store remembers the largest token and rejects
+/// smaller ones, so a write that was delayed can't overwrite the work of a later holder.
+/// [The module](crate::fencing) has examples for SQL, Redis and HTTP.
 ///
-/// For one key, no two locks have the same token. A lock that was requested after another one was acquired
-/// has the larger token. Clocks, pauses and networks don't matter for this, as long as a majority of the
-/// servers keeps its data. If a majority loses its data at once, the order depends on the servers' clocks,
-/// and [`Lease::fence_basis`](crate::Lease::fence_basis) returns [`FenceBasis::Clock`].
+/// For one key, no two locks have the same token. A lock that was requested after another one was
+/// acquired has the larger token. Clocks, pauses and networks don't matter for this, as long as a
+/// majority of the servers keeps its data. If a majority loses its data at once, the order depends
+/// on the servers' clocks, and [`Lease::fence_basis`](crate::Lease::fence_basis) returns
+/// [`FenceBasis::Clock`].
 ///
-/// Tokens of different keys can't be compared, and there are gaps between the tokens of one key. A token is
-/// below 2^53, so that JSON, a `BIGINT` and a Redis script represent it exactly.
+/// Tokens of different keys can't be compared, and there are gaps between the tokens of one key. A
+/// token is below 2^53, so that JSON, a `BIGINT` and a Redis script represent it exactly.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -157,8 +161,8 @@ pub(crate) struct Fence {
     pub(crate) basis: FenceBasis,
 }
 
-/// The number of counters on each server. Keys share them, because one counter for each key that was ever
-/// locked would grow without end.
+/// The number of counters on each server. Keys share them, because one counter for each key that
+/// was ever locked would grow without end.
 pub(crate) const BUCKETS: u64 = 1024;
 
 /// The number of the counter that `key` uses. The key includes the configured prefix.

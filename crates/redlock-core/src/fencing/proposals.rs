@@ -9,30 +9,34 @@ use tokio::time::Instant;
 use crate::clock::micros;
 use crate::protocol::votes::majority;
 
-/// The cap on the round-trip time that is added to a proposal. A longer one is treated as a passing delay.
+/// The cap on the round-trip time that is added to a proposal. A longer one is treated as a passing
+/// delay.
 const MAX_TRAVEL_MICROS: u64 = 250_000;
 
 /// Proposes fencing tokens: the estimated time on the servers' clocks, in microseconds.
 ///
-/// A bad estimate is safe: a proposal that is not above a server's counter only costs another round trip. The wall clock of
-/// this process is not used, because a wrong one could push all counters far ahead.
+/// A bad estimate is safe: a proposal that is not above a server's counter only costs another round
+/// trip. The wall clock of this process is not used, because a wrong one could push all counters
+/// far ahead.
 #[derive(Debug)]
 pub(crate) struct Proposals {
     origin: Instant,
     /// The time on the servers' clocks at the origin, or 0 until a majority has reported it.
     base: AtomicU64,
-    /// The microseconds that are added to a proposal, so that it is not behind the server's clock when it arrives.
+    /// The microseconds that are added to a proposal, so that it is not behind the server's clock
+    /// when it arrives.
     travel: AtomicU64,
-    /// The most microseconds by which a counter was ahead of the clock plus `travel`. It is added to proposals too.
+    /// The most microseconds by which a counter was ahead of the clock plus `travel`. It is added
+    /// to proposals too.
     ahead: AtomicU64,
     furthest_ahead: Duration,
     last: AtomicU64,
 }
 
 impl Proposals {
-    /// Proposals may run ahead of the servers' clocks to keep up with the counters, but by at most half a `quarantine`.
-    /// Servers that lose all counters seed them from the clock one quarantine later, which is then above all these
-    /// proposals.
+    /// Proposals may run ahead of the servers' clocks to keep up with the counters, but by at most
+    /// half a `quarantine`. Servers that lose all counters seed them from the clock one quarantine
+    /// later, which is then above all these proposals.
     pub(crate) fn new(quarantine: Duration) -> Self {
         let zero = AtomicU64::default;
         let (origin, furthest_ahead) = (Instant::now(), quarantine / 2);
@@ -43,8 +47,8 @@ impl Proposals {
         self.origin
     }
 
-    /// Sets `base` to the median of the servers' clocks, once a majority has reported. Each item of `clocks` has a server's
-    /// time at `origin` and its round-trip time, both in microseconds.
+    /// Sets `base` to the median of the servers' clocks, once a majority has reported. Each item of
+    /// `clocks` has a server's time at `origin` and its round-trip time, both in microseconds.
     pub(crate) fn set_clocks(&self, clocks: impl Iterator<Item = (u64, u64)>, servers: usize) {
         let clocks: SmallVec<[(u64, u64); 8]> = clocks.collect();
         if clocks.len() < majority(servers) {
@@ -59,14 +63,15 @@ impl Proposals {
         };
         let base = median(0);
         self.travel.store(median(MAX_TRAVEL_MICROS).saturating_sub(base), Ordering::Relaxed);
-        // If `base` was too low, counters seemed further ahead than they were. So reduce `ahead` by as much as `base`
-        // grows.
+        // If `base` was too low, counters seemed further ahead than they were. So reduce `ahead` by
+        // as much as `base` grows.
         let gained = base.saturating_sub(self.base.swap(base, Ordering::Relaxed));
         let less = |ahead: u64| Some(ahead.saturating_sub(gained));
         let _always = self.ahead.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
     }
 
-    /// The time on the servers' clocks in microseconds, or 0 if it is unknown. It is behind rather than ahead.
+    /// The time on the servers' clocks in microseconds, or 0 if it is unknown. It is behind rather
+    /// than ahead.
     pub(crate) fn clock(&self) -> u64 {
         match self.base.load(Ordering::Relaxed) {
             0 => 0,

@@ -2,12 +2,15 @@
 //!
 //! **Start**
 //!
-//! - [The default mode](crate::guide::default_mode): why a restart of Redis gives no lock a second holder, and what that costs
+//! - [The default mode](crate::guide::default_mode): why a restart of Redis gives no lock a second
+//!   holder, and what that costs
 //!
 //! **Use**
 //!
-//! - [Time to live, waiting and renewal](crate::guide::timing): how long a request waits for a lock, and holds it
-//! - [Other kinds of locks](crate::guide::sharing): permits, readers and writers, several keys, passing a lock on
+//! - [Time to live, waiting and renewal](crate::guide::timing): how long a request waits for a
+//!   lock, and holds it
+//! - [Other kinds of locks](crate::guide::sharing): permits, readers and writers, several keys,
+//!   passing a lock on
 //! - [Scheduled jobs](crate::guide::scheduled_jobs): one run for each time slot, on any instance
 //! - [Leader election](crate::guide::leader_election): work that runs in one process all the time
 //! - [Testing](crate::guide::testing): locks in memory, skipped time and outages
@@ -15,17 +18,19 @@
 //!
 //! **Operate**
 //!
-//! - [One server](crate::guide::one_server): the URL, and what to do about the pause after a restart
+//! - [One server](crate::guide::one_server): the URL, and what to do about the pause after a
+//!   restart
 //! - [Failovers](crate::guide::failovers): replicas behind a host name, Sentinel and clusters
 //! - [A server that evicts keys](crate::guide::eviction): locks on a full cache
 //! - [Managed services](crate::guide::services): the mode and the settings for each provider
-//! - [Running the servers](crate::guide::servers): settings, permissions, downtimes, monitoring and TLS
+//! - [Running the servers](crate::guide::servers): settings, permissions, downtimes, monitoring and
+//!   TLS
 //! - [Moving locks](crate::guide::resharding): to other servers, while the services run
 //!
 //! Guides to locks in a web service are in the crate `tower-redlock`.
 
-// Links from one guide to another are defined here for rustdoc, and at the end of each file for a repository
-// browser. The first definition of a link applies.
+// Links from one guide to another are defined here for rustdoc, and at the end of each file for a
+// repository browser. The first definition of a link applies.
 
 /// [cut-off]: crate::guide::failovers#a-primary-that-is-cut-off
 /// [downtime]: crate::guide::servers#downtime
@@ -57,9 +62,11 @@ pub mod timing {}
 ///
 /// ## In the API
 ///
-/// [`LockRequest::permits`](crate::LockRequest::permits), [`LockRequest::read`](crate::LockRequest::read),
-/// [`LockRequest::write`](crate::LockRequest::write), [`Redlock::lock_all`](crate::Redlock::lock_all),
-/// [`Guards`](crate::Guards), [`Guard::into_token`](crate::Guard::into_token),
+/// [`LockRequest::permits`](crate::LockRequest::permits),
+/// [`LockRequest::read`](crate::LockRequest::read),
+/// [`LockRequest::write`](crate::LockRequest::write),
+/// [`Redlock::lock_all`](crate::Redlock::lock_all), [`Guards`](crate::Guards),
+/// [`Guard::into_token`](crate::Guard::into_token),
 /// [`Redlock::adopt`](crate::Redlock::adopt).
 pub mod sharing {}
 
@@ -71,8 +78,10 @@ pub mod sharing {}
 ///
 /// ## In the API
 ///
-/// [`LockRequest::min_hold`](crate::LockRequest::min_hold), [`LockRequest::server_wait`](crate::LockRequest::server_wait),
-/// [`LockRequest::run`](crate::LockRequest::run), [`Redlock::finish_jobs`](crate::Redlock::finish_jobs),
+/// [`LockRequest::min_hold`](crate::LockRequest::min_hold),
+/// [`LockRequest::server_wait`](crate::LockRequest::server_wait),
+/// [`LockRequest::run`](crate::LockRequest::run),
+/// [`Redlock::finish_jobs`](crate::Redlock::finish_jobs),
 /// [`Released::Deferred`](crate::Released::Deferred).
 pub mod scheduled_jobs {}
 
@@ -82,7 +91,8 @@ pub mod scheduled_jobs {}
 ///
 /// ## In the API
 ///
-/// [`Redlock::election`](crate::Redlock::election), [`Election`](crate::Election), [`Term`](crate::Term),
+/// [`Redlock::election`](crate::Redlock::election), [`Election`](crate::Election),
+/// [`Term`](crate::Term),
 /// [`Leadership`](crate::Leadership).
 pub mod leader_election {}
 
@@ -91,8 +101,8 @@ pub mod leader_election {}
 ///
 /// ## In the API
 ///
-/// [`Redlock::in_memory`](crate::Redlock::in_memory), [`TokioClock`](crate::TokioClock), and the module
-/// `testing` of the feature `test-util`.
+/// [`Redlock::in_memory`](crate::Redlock::in_memory), [`TokioClock`](crate::TokioClock), and the
+/// module `testing` of the feature `test-util`.
 pub mod testing {}
 
 /// [cluster]: crate::guide::failovers#redis-cluster-and-valkey-cluster
@@ -132,7 +142,8 @@ pub mod one_server {}
 ///
 /// ## In the API
 ///
-/// [Host names](crate::Server#host-names), [`Server::sentinel`](crate::Server::sentinel), [clusters](crate::Server#redis-cluster).
+/// [Host names](crate::Server#host-names), [`Server::sentinel`](crate::Server::sentinel),
+/// [clusters](crate::Server#redis-cluster).
 pub mod failovers {}
 
 /// [jobs]: crate::guide::scheduled_jobs#guarantees
@@ -171,6 +182,7 @@ pub mod servers {}
 ///
 /// ## In the API
 ///
-/// [`ConfigBuilder::previous`](crate::ConfigBuilder::previous), [`ConfigBuilder::epoch`](crate::ConfigBuilder::epoch),
+/// [`ConfigBuilder::previous`](crate::ConfigBuilder::previous),
+/// [`ConfigBuilder::epoch`](crate::ConfigBuilder::epoch),
 /// [`Redlock::finish_resharding`](crate::Redlock::finish_resharding).
 pub mod resharding {}

@@ -90,7 +90,8 @@ struct Names {
 }
 
 impl Names {
-    /// Replaces a scenario's ordinal of a quarantine (1, 2, …) in `op` by that quarantine's random number.
+    /// Replaces a scenario's ordinal of a quarantine (1, 2, …) in `op` by that quarantine's random
+    /// number.
     fn resolve(&self, mut op: Op) -> Op {
         if let Op::Open { number, .. } | Op::Backdate { number } = &mut op {
             let named = (1..).zip(&self.quarantines).find(|(count, _)| *count == *number);
@@ -99,7 +100,8 @@ impl Names {
         op
     }
 
-    /// One line with all parts of a state that are not zero or missing. `length` is that of the caller's quarantines.
+    /// One line with all parts of a state that are not zero or missing. `length` is that of the
+    /// caller's quarantines.
     fn describe(&mut self, state: &State, length: Duration) -> String {
         let number = |name: &str, value: u64| (value > 0).then(|| format!("{name}={value}"));
         let time = |name: &str, time: Duration| match time.subsec_millis() {
@@ -167,15 +169,15 @@ pub struct Script {
 }
 
 impl Script {
-    /// `source` is [`script`] with the test's own Lua code in front. The script is called with the keys `record` and
-    /// `counters`, and the key of the request.
+    /// `source` is [`script`] with the test's own Lua code in front. The script is called with the
+    /// keys `record` and `counters`, and the key of the request.
     #[must_use]
     pub fn new(wire: Wire, source: String) -> Self {
         Self { wire, source, names: Names::default() }
     }
 
-    /// Runs a command, and describes the reply. `last` is an extra argument for the Lua code in front of the script, which
-    /// must remove it from `ARGV`.
+    /// Runs a command, and describes the reply. `last` is an extra argument for the Lua code in
+    /// front of the script, which must remove it from `ARGV`.
     ///
     /// # Errors
     ///

@@ -1,8 +1,9 @@
 //! The locks that are held when a `Redlock` is closed.
 //!
-//! Closing tells each holder that its lock is lost, but that does not stop a thread or a task that the holder has
-//! spawned. If the key were released, another process could work at the same time. So a key whose work may still be
-//! running is kept: it is renewed for as long as its guard exists, and then left to expire.
+//! Closing tells each holder that its lock is lost, but that does not stop a thread or a task that
+//! the holder has spawned. If the key were released, another process could work at the same time.
+//! So a key whose work may still be running is kept: it is renewed for as long as its guard exists,
+//! and then left to expire.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::lock::renewal_schedule::Renewer;
 use crate::protocol::validity::{LeaseState, LostReason, Validity};
 use crate::protocol::votes::Majority;
 
-/// The keys that closing leaves to expire instead of releasing them, because the work under their locks may still run.
+/// The keys that closing leaves to expire instead of releasing them, because the work under their
+/// locks may still run.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
     /// Set by `shutdown`: every lock that its holder has not released is left to expire.
@@ -42,7 +44,8 @@ impl KeptKeys {
         self.count.swap(0, Ordering::AcqRel)
     }
 
-    /// Whether any kept key was given to the standby for renewal. If so, the standby's connections must stay open.
+    /// Whether any kept key was given to the standby for renewal. If so, the standby's connections
+    /// must stay open.
     pub(crate) fn are_renewed(&self) -> bool {
         self.are_renewed.load(Ordering::Acquire)
     }
@@ -51,7 +54,8 @@ impl KeptKeys {
         take(&mut self.to_renew.lock())
     }
 
-    /// [Releases](HeldLock::release) a lock. If its key is kept, the lock ends in this process only.
+    /// [Releases](HeldLock::release) a lock. If its key is kept, the lock ends in this process
+    /// only.
     pub(super) fn release(&self, lock: &HeldLock) -> Option<LeaseState> {
         if !lock.is_kept() {
             return lock.release();
@@ -72,14 +76,15 @@ impl KeptKeys {
 #[derive(Debug)]
 pub(super) struct KeptKey {
     lock: Arc<HeldLock>,
-    /// The validity of the key on the servers. It is separate from `lock.validity`, which closing has ended to stop the
-    /// holder.
+    /// The validity of the key on the servers. It is separate from `lock.validity`, which closing
+    /// has ended to stop the holder.
     validity: Validity,
 }
 
 impl KeptKey {
-    /// Renews the key until its guard is gone or the key is lost. It runs on the standby, because the application's
-    /// runtime usually ends right after closing, while the process waits for the thread that owns the guard.
+    /// Renews the key until its guard is gone or the key is lost. It runs on the standby, because
+    /// the application's runtime usually ends right after closing, while the process waits for the
+    /// thread that owns the guard.
     pub(super) async fn renew(self) {
         let Self { lock, mut validity } = self;
         let (config, clock) = (&lock.config, &*lock.config.clock);
@@ -138,7 +143,8 @@ impl Drop for EndedLocks {
                 lock.keep_on_close();
             }
             let is_kept = lock.is_kept();
-            // `release` returns `None` if the holder has released the lock already. Its key then needs no renewal.
+            // `release` returns `None` if the holder has released the lock already. Its key then
+            // needs no renewal.
             if self.renewer.release(lock).is_some() && is_kept {
                 let validity = lock.validity.lock().of_kept_key();
                 if validity.is_renewed() {

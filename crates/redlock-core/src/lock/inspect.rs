@@ -21,8 +21,8 @@ impl Context {
             Majority::Undecided => return Err(group.unavailable(&round)),
         };
         let mut servers = group.report(&round);
-        // If servers in quarantine have forgotten the key, a held lock may show on a minority only. So wait for all answers
-        // then.
+        // If servers in quarantine have forgotten the key, a held lock may show on a minority only.
+        // So wait for all answers then.
         let has_quarantine = || group.reports().iter().flatten().any(|one| one.refusal().is_some());
         if held && Holding::of(&servers).free_in.is_none() || !held && has_quarantine() {
             // A slower server may report the holder.

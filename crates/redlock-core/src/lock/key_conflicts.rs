@@ -67,8 +67,8 @@ impl KeyConflicts {
     }
 }
 
-/// Whether the value under the key is not a token and never expires. Pass only answers of commands that read the value,
-/// because a denied `SET NX` has no label and no remaining time either.
+/// Whether the value under the key is not a token and never expires. Pass only answers of commands
+/// that read the value, because a denied `SET NX` has no label and no remaining time either.
 pub(crate) fn is_foreign_for_ever(answer: &ServerAnswer) -> bool {
     matches!(answer, ServerAnswer::Held { label: None, remaining: None })
 }

@@ -1,9 +1,10 @@
 //! The beginning of `min_hold`.
 //!
-//! A `min_hold` up to `max_ttl` is covered by the TTL of the acquisition. A longer one, a *long hold*, can't be, because no
-//! lease may outlast a quarantine. So a second command sets the key's TTL to `min_hold`, while the lease keeps its short
-//! TTL. Renewals don't undo that, because they never shorten a key in the default mode. A server that loses the key forgets
-//! the long hold, but its quarantine still protects the lease.
+//! A `min_hold` up to `max_ttl` is covered by the TTL of the acquisition. A longer one, a *long
+//! hold*, can't be, because no lease may outlast a quarantine. So a second command sets the key's
+//! TTL to `min_hold`, while the lease keeps its short TTL. Renewals don't undo that, because they
+//! never shorten a key in the default mode. A server that loses the key forgets the long hold, but
+//! its quarantine still protects the lease.
 
 use std::time::Duration;
 
@@ -19,9 +20,9 @@ const MAX_TRIES: usize = 8;
 const PAUSE: Duration = Duration::from_millis(250);
 
 impl HeldLock {
-    /// Sets the key's TTL to `min_hold` on a majority, if that exceeds `max_ttl`. Call it before the work begins. If the
-    /// release stored the hold, a process killed during the job would leave only its short lease, and the job could run
-    /// twice (`model --mutant M101`).
+    /// Sets the key's TTL to `min_hold` on a majority, if that exceeds `max_ttl`. Call it before
+    /// the work begins. If the release stored the hold, a process killed during the job would leave
+    /// only its short lease, and the job could run twice (`model --mutant M101`).
     ///
     /// Until the hold [begins](Self::begin_min_hold), a release frees the key at once.
     pub(crate) async fn store_long_hold(&self, min_hold: Duration) -> Result<(), LockError> {
@@ -55,7 +56,8 @@ impl HeldLock {
         }
     }
 
-    /// Begins `min_hold`: the key stays locked for at least this time from now on. A long hold must have been stored.
+    /// Begins `min_hold`: the key stays locked for at least this time from now on. A long hold must
+    /// have been stored.
     pub(crate) fn begin_min_hold(&self, min_hold: Duration) {
         let (mut validity, now) = (self.validity.lock(), self.config.clock.now());
         match self.config.is_long_hold(min_hold) {

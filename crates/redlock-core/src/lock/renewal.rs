@@ -17,8 +17,8 @@ use crate::protocol::votes::{Majority, ServerAnswer, Verdict};
 /// The shortest time to live with which a key is set again.
 const MIN_REPAIR: Duration = Duration::from_millis(1);
 
-/// The number of attempts to set a key again while another process has it on a server, and the longest pause
-/// between them.
+/// The number of attempts to set a key again while another process has it on a server, and the
+/// longest pause between them.
 const MAX_REPAIRS: usize = 8;
 const REPAIR_PAUSE: Duration = Duration::from_millis(25);
 
@@ -31,8 +31,8 @@ pub(crate) struct Extended {
 impl HeldLock {
     /// Enqueues an extension of the key to `ttl` for every server, and returns its result.
     ///
-    /// This is not an `async fn`, because the call itself must enqueue the command. Renewals, extensions and
-    /// the release reach the servers in the order of these calls.
+    /// This is not an `async fn`, because the call itself must enqueue the command. Renewals,
+    /// extensions and the release reach the servers in the order of these calls.
     pub(crate) fn extend(
         self: &Arc<Self>,
         ttl: Duration,
@@ -43,7 +43,8 @@ impl HeldLock {
             drop(validity);
             return Err(self.lost_error(reason));
         }
-        // Send nothing after the release: a single server in quarantine would set the deleted key again.
+        // Send nothing after the release: a single server in quarantine would set the deleted key
+        // again.
         if validity.is_released() {
             return Err(LockError::released());
         }
@@ -54,8 +55,8 @@ impl HeldLock {
         Ok(self.answers(extension, round))
     }
 
-    /// Enqueues an overdue renewal for every server, on the standby connections. `None` if the lease was renewed meanwhile,
-    /// or has ended.
+    /// Enqueues an overdue renewal for every server, on the standby connections. `None` if the
+    /// lease was renewed meanwhile, or has ended.
     pub(super) fn renew_on_standby(
         self: &Arc<Self>,
     ) -> Option<impl Future<Output = Extended> + Send + use<>> {
@@ -64,7 +65,8 @@ impl HeldLock {
         let now = self.config.clock.now();
         let extension = validity.renewing_on_standby(now, |ttl| drift.of(ttl))?;
         let (lease_end, safety) = (now + validity.remaining(now), self.config.settings.safety);
-        // Enqueue the renewal while `validity` is locked, so that it is never enqueued after the release.
+        // Enqueue the renewal while `validity` is locked, so that it is never enqueued after the
+        // release.
         let round = self.claim.renew_on_standby(extension.ttl(), lease_end, safety);
         drop(validity);
         let (lock, answers) = (Arc::clone(self), self.answers(extension, round));
@@ -75,12 +77,12 @@ impl HeldLock {
         })
     }
 
-    /// Releases the key once more if the lock was released while the standby's `Op::Reclaim` was in flight. The two use
-    /// different connections, so the reclaim may have arrived last and set the key again, which would block it until it
-    /// expires.
+    /// Releases the key once more if the lock was released while the standby's `Op::Reclaim` was in
+    /// flight. The two use different connections, so the reclaim may have arrived last and set the
+    /// key again, which would block it until it expires.
     fn undo_late_reclaim(&self, round: &Round) {
-        // A release is enqueued while `validity` is locked. So one that we don't see here follows the reclaim, and deletes
-        // its key.
+        // A release is enqueued while `validity` is locked. So one that we don't see here follows
+        // the reclaim, and deletes its key.
         let validity = self.validity.lock();
         let is_released = self.released().is_some();
         drop(validity);
@@ -146,16 +148,17 @@ impl HeldLock {
         Err(error)
     }
 
-    /// Sets the key again on servers that lost it or missed the acquisition. Runs after a renewal, while the
-    /// lease is valid. The votes of these servers count from the next renewal on, and not when the repair is sent, because
-    /// another attempt may arrive first.
+    /// Sets the key again on servers that lost it or missed the acquisition. Runs after a renewal,
+    /// while the lease is valid. The votes of these servers count from the next renewal on, and not
+    /// when the repair is sent, because another attempt may arrive first.
     ///
-    /// A repair takes no lock away: while the lease is valid, a majority of the servers has its token or is in quarantine
-    /// until the lease ends, so no other attempt has a majority.
+    /// A repair takes no lock away: while the lease is valid, a majority of the servers has its
+    /// token or is in quarantine until the lease ends, so no other attempt has a majority.
     ///
-    /// Another process that tries to lock the key briefly holds it on such a server, so a denied repair is repeated after a
-    /// short pause. But if no majority confirmed the renewal, the other process may really hold the lock. Then only servers
-    /// without the key are repaired, and only once.
+    /// Another process that tries to lock the key briefly holds it on such a server, so a denied
+    /// repair is repeated after a short pause. But if no majority confirmed the renewal, the other
+    /// process may really hold the lock. Then only servers without the key are repaired, and only
+    /// once.
     pub(crate) async fn repair(&self, Extended { result, round }: &Extended) {
         round.complete().await;
         let is_confirmed = result.is_ok();
@@ -183,11 +186,13 @@ impl HeldLock {
         self.validity.lock().record_missing_key(is_missing, self.config.clock.now());
     }
 
-    /// Sets the key on `servers` for the rest of the lease. `None` if the lock has ended, or is about to.
+    /// Sets the key on `servers` for the rest of the lease. `None` if the lock has ended, or is
+    /// about to.
     fn post_repairs(&self, servers: &[usize]) -> Option<Vec<Arc<Round>>> {
         let validity = self.validity.lock();
         let left = validity.remaining(self.config.clock.now());
-        // Enqueue the repairs while `validity` is locked, so that none can follow the release and set the key again.
+        // Enqueue the repairs while `validity` is locked, so that none can follow the release and
+        // set the key again.
         (!validity.is_released() && left >= MIN_REPAIR).then(|| self.claim.repair(servers, left))
     }
 }

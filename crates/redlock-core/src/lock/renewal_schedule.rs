@@ -1,5 +1,5 @@
-//! The renewer: one task that renews all leases of a `Redlock`, announces lost ones, and sends releases that `min_hold`
-//! has delayed.
+//! The renewer: one task that renews all leases of a `Redlock`, announces lost ones, and sends
+//! releases that `min_hold` has delayed.
 //!
 //! Its timers depend on no I/O: the end of a lease is announced whether or not a server answers.
 
@@ -24,8 +24,8 @@ use crate::panic::{caught, restarted};
 use crate::protocol::validity::{Due, LeaseState, LostReason};
 use crate::tasks::TaskRuntime;
 
-/// Leases are renewed within this time after a server votes again, each at a random moment. Renewing all
-/// at once would be a burst.
+/// Leases are renewed within this time after a server votes again, each at a random moment.
+/// Renewing all at once would be a burst.
 const RENEWAL_SPREAD: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -34,9 +34,11 @@ pub(crate) struct Renewer {
     pub(super) tasks: TaskRuntime,
     pub(crate) standby: Standby,
     pub(crate) kept_keys: KeptKeys,
-    /// Code that needs both mutexes locks this one before `HeldLock::validity`, to avoid a deadlock.
+    /// Code that needs both mutexes locks this one before `HeldLock::validity`, to avoid a
+    /// deadlock.
     schedule: Mutex<Schedule>,
-    /// Notified when a timer is due before the task meant to wake up, and when the renewer is closed.
+    /// Notified when a timer is due before the task meant to wake up, and when the renewer is
+    /// closed.
     earlier: Notify,
 }
 
@@ -68,8 +70,8 @@ impl Renewer {
         Self { clock, tasks, standby, kept_keys, schedule, earlier: Notify::new() }
     }
 
-    /// Schedules the next timer of a lock, which is new or whose timer has changed. A lock without a timer leaves the
-    /// schedule.
+    /// Schedules the next timer of a lock, which is new or whose timer has changed. A lock without
+    /// a timer leaves the schedule.
     pub(crate) fn reschedule(self: &Arc<Self>, lock: &Arc<HeldLock>) {
         let mut schedule = self.schedule.lock();
         schedule.remove(lock);
@@ -87,8 +89,8 @@ impl Renewer {
         self.standby.wake_by(overdue_at);
     }
 
-    /// Restarts the renewer's task if it has ended with its runtime. A request that queues behind a lock of this process
-    /// calls this, because it relies on the timer that ends that lock.
+    /// Restarts the renewer's task if it has ended with its runtime. A request that queues behind a
+    /// lock of this process calls this, because it relies on the timer that ends that lock.
     pub(crate) fn continue_timers(self: &Arc<Self>) {
         let schedule = self.schedule.lock();
         if !schedule.by_time.is_empty() {
@@ -103,7 +105,8 @@ impl Renewer {
             && let Some(runtime) = self.tasks.runtime()
         {
             schedule.is_driven = true;
-            // Unlock first: a runtime that is shutting down drops a new task at once, and `Task::drop` locks the schedule.
+            // Unlock first: a runtime that is shutting down drops a new task at once, and
+            // `Task::drop` locks the schedule.
             drop(schedule);
             Task::start(self, &runtime, Vec::new());
         }
@@ -130,7 +133,8 @@ impl Renewer {
         }
     }
 
-    /// Renews all leases of a group soon, because one of its servers votes again and has none of them.
+    /// Renews all leases of a group soon, because one of its servers votes again and has none of
+    /// them.
     pub(crate) fn renew_group(self: &Arc<Self>, group: &Group) {
         let (now, locks) = (self.clock.now(), self.locks());
         for lock in locks.iter().filter(|lock| lock.claim.group.includes(group)) {
@@ -139,22 +143,24 @@ impl Renewer {
         }
     }
 
-    /// Releases a lock, now or at the end of its `min_hold`. Returns the state that it had, and `None` if it was
-    /// released before.
+    /// Releases a lock, now or at the end of its `min_hold`. Returns the state that it had, and
+    /// `None` if it was released before.
     pub(crate) fn release(self: &Arc<Self>, lock: &Arc<HeldLock>) -> Option<LeaseState> {
         let state = self.kept_keys.release(lock)?;
         self.reschedule(lock);
         Some(state)
     }
 
-    /// Stops renewing a lock without releasing its key, because another process takes it over by its token.
+    /// Stops renewing a lock without releasing its key, because another process takes it over by
+    /// its token.
     pub(crate) fn end_without_release(self: &Arc<Self>, lock: &Arc<HeldLock>) {
         lock.end_without_release();
         self.reschedule(lock);
     }
 
-    /// Ends all locks that are held. Their keys are released when the result is dropped. Those whose `min_hold` is not over,
-    /// and those whose [work may still run](super::closing), are left to expire.
+    /// Ends all locks that are held. Their keys are released when the result is dropped. Those
+    /// whose `min_hold` is not over, and those whose [work may still run](super::closing), are left
+    /// to expire.
     pub(crate) fn end_all(self: &Arc<Self>) -> EndedLocks {
         let locks = self.locks();
         locks.iter().for_each(|lock| lock.lose(LostReason::Closed));
@@ -183,14 +189,14 @@ impl Renewer {
                 overdue_at => next = next.min(overdue_at),
             }
         }
-        // Set the time while `schedule` is locked. Otherwise it could overwrite the earlier time of a lock that was just
-        // added.
+        // Set the time while `schedule` is locked. Otherwise it could overwrite the earlier time of
+        // a lock that was just added.
         self.standby.wake_at(next);
         overdue
     }
 
-    /// Takes the timers that are due, and notes when the task wakes up next. `None` once the renewer is
-    /// closed. A held lock stays in the schedule throughout, so that closing finds it.
+    /// Takes the timers that are due, and notes when the task wakes up next. `None` once the
+    /// renewer is closed. A held lock stays in the schedule throughout, so that closing finds it.
     fn take_due(&self) -> Option<DueLocks> {
         let mut schedule = self.schedule.lock();
         if schedule.is_closed {
@@ -213,8 +219,9 @@ impl Renewer {
             locks.push((lock, due));
         }
         let next = schedule.by_time.first_key_value().map_or(Moment::NEVER, |((due, _), _)| *due);
-        // Keep a planned wake-up even if its lock is gone. Most locks are released before their first timer, and if the
-        // task then slept without a deadline, each new lock would have to notify it.
+        // Keep a planned wake-up even if its lock is gone. Most locks are released before their
+        // first timer, and if the task then slept without a deadline, each new lock would have to
+        // notify it.
         let next = if now < schedule.wakes_at { next.min(schedule.wakes_at) } else { next };
         schedule.wakes_at = next;
         Some(DueLocks { locks, next })
@@ -227,8 +234,8 @@ impl Schedule {
         self.by_time.insert((due, lock.id), lock);
     }
 
-    /// Removes the timer of a lock. The caller has a reference too, so the lock's destructor never runs under the
-    /// schedule's mutex.
+    /// Removes the timer of a lock. The caller has a reference too, so the lock's destructor never
+    /// runs under the schedule's mutex.
     fn remove(&mut self, lock: &Arc<HeldLock>) {
         if let Some(due) = lock.timer.lock().take() {
             self.by_time.remove(&(due, lock.id));
@@ -236,11 +243,12 @@ impl Schedule {
     }
 }
 
-/// The renewer's task. If its runtime ends, it moves to another runtime that has acquired one of the held locks. If there
-/// is none, the next lock or waiting request starts a new task.
+/// The renewer's task. If its runtime ends, it moves to another runtime that has acquired one of
+/// the held locks. If there is none, the next lock or waiting request starts a new task.
 struct Task {
     renewer: Arc<Renewer>,
-    /// The runtimes on which this task has run, including the current one. It never moves back to one of them.
+    /// The runtimes on which this task has run, including the current one. It never moves back to
+    /// one of them.
     runtimes: Vec<Id>,
 }
 
@@ -253,7 +261,8 @@ impl Drop for Task {
             let is_new = !self.runtimes.contains(&runtime.id());
             is_new.then(|| (lock.validity.lock().is_renewed(), runtime))
         });
-        // Prefer the runtime of a lock that is renewed. Any other runtime may be idle, and would not poll the task.
+        // Prefer the runtime of a lock that is renewed. Any other runtime may be idle, and would
+        // not poll the task.
         let next = others.max_by_key(|(is_renewed, _)| *is_renewed).map(|(_, runtime)| runtime);
         let next = if schedule.is_closed { None } else { next.cloned() };
         schedule.is_driven = next.is_some();
@@ -290,7 +299,8 @@ impl Task {
                         renewals.extend(renewal.map(|renewal| async {
                             let renewed = async {
                                 let extended = renewal.await;
-                                // Schedule the next renewal before `repair`, which waits for the slowest server.
+                                // Schedule the next renewal before `repair`, which waits for the
+                                // slowest server.
                                 renewer.reschedule(&lock);
                                 lock.repair(&extended).await;
                             };

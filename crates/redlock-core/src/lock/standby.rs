@@ -1,13 +1,15 @@
-//! The standby: it renews leases while the application blocks its runtime, renews [kept keys](super::closing), and ends
-//! [waits that last too long](crate::node::round::limit).
+//! The standby: it renews leases while the application blocks its runtime, renews
+//! [kept keys](super::closing), and ends [waits that last too long](crate::node::round::limit).
 //!
-//! A handler that blocks its thread also stops the [renewer](super::renewal_schedule), or the task of a connection. So
-//! the standby has its own thread and its own connections, on which it renews a lease whose renewal is overdue. Like
-//! the renewer, it sets the key again if the only server of a group has lost its data. Acquisitions never use these
-//! connections, because a release has to follow its acquisition on the same connection.
+//! A handler that blocks its thread also stops the [renewer](super::renewal_schedule), or the task
+//! of a connection. So the standby has its own thread and its own connections, on which it renews a
+//! lease whose renewal is overdue. Like the renewer, it sets the key again if the only server of a
+//! group has lost its data. Acquisitions never use these connections, because a release has to
+//! follow its acquisition on the same connection.
 //!
-//! The standby connects with the first lock that is renewed, and stays connected. By the time a renewal is overdue, the
-//! server may accept no more clients, or the process may have no file descriptor left.
+//! The standby connects with the first lock that is renewed, and stays connected. By the time a
+//! renewal is overdue, the server may accept no more clients, or the process may have no file
+//! descriptor left.
 
 use std::mem::replace;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +41,8 @@ pub(crate) enum StandbyMode {
     /// Nowhere, because the locks are in the memory of the application.
     Nowhere,
     OwnThread,
-    /// On the caller's runtime. Simulations need that, because their virtual time belongs to that runtime.
+    /// On the caller's runtime. Simulations need that, because their virtual time belongs to that
+    /// runtime.
     #[cfg(feature = "test-util")]
     CallersRuntime,
 }
@@ -142,7 +145,8 @@ fn log_failure(error: &io::Error) {
     );
 }
 
-/// Runs the standby on the runtime of the caller. After its end, the next request starts another one.
+/// Runs the standby on the runtime of the caller. After its end, the next request starts another
+/// one.
 fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
     struct Ends(Arc<Renewer>);
 
@@ -176,7 +180,8 @@ fn run(renewer: &Renewer) {
             }
         };
         let ended = runtime.block_on(caught("the standby", stand_by(renewer)));
-        // Don't wait for blocking tasks: one may be reading a file on a network file system that hangs.
+        // Don't wait for blocking tasks: one may be reading a file on a network file system that
+        // hangs.
         runtime.shutdown_background();
         if ended.is_err() {
             thread::sleep(PAUSE_AFTER_PANIC);
@@ -202,7 +207,8 @@ async fn stand_by(renewer: &Renewer) {
             biased;
             () = sleep_until(&*renewer.clock, wakes_at) => {
                 for lock in renewer.take_overdue() {
-                    // Announce an expired lease here, because the renewer's task is blocked or has ended.
+                    // Announce an expired lease here, because the renewer's task is blocked or has
+                    // ended.
                     if lock.notice_end() {
                         continue;
                     }

@@ -16,32 +16,35 @@ pub enum ServerAnswer {
     Held {
         /// The label of its holder. `None` if another program set the value.
         label: Option<Arc<str>>,
-        /// The time until the key expires. `None` if it never does, or if the command did not read it.
+        /// The time until the key expires. `None` if it never does, or if the command did not read
+        /// it.
         remaining: Option<Duration>,
     },
     /// The key is free on this server.
     NotHeld,
     /// The server does not vote, because it is new or lost its data, and may have forgotten locks.
     Quarantined {
-        /// The time until all locks have expired that it may have forgotten. Zero: the server waits for a
-        /// majority that restores its counters.
+        /// The time until all locks have expired that it may have forgotten. Zero: the server waits
+        /// for a majority that restores its counters.
         ready_in: Duration,
     },
-    /// The server does not vote, because the clocks of the server and of this process differ by more than
-    /// [`max_clock_skew`](crate::ConfigBuilder::max_clock_skew). Keys may expire on it too soon.
+    /// The server does not vote, because the clocks of the server and of this process differ by
+    /// more than [`max_clock_skew`](crate::ConfigBuilder::max_clock_skew). Keys may expire on it
+    /// too soon.
     Skewed {
         /// Whether the clock of the server is ahead.
         ahead: bool,
         /// The difference.
         by: Duration,
     },
-    /// The server did not run the command, for this reason. [`ServerReport::cause`](crate::ServerReport::cause) has its kind.
+    /// The server did not run the command, for this reason.
+    /// [`ServerReport::cause`](crate::ServerReport::cause) has its kind.
     Refused(Arc<str>),
-    /// No answer arrived within the [`server_deadline`](crate::ConfigBuilder::server_deadline). The server
-    /// may have run the command.
+    /// No answer arrived within the [`server_deadline`](crate::ConfigBuilder::server_deadline). The
+    /// server may have run the command.
     TimedOut,
-    /// The connection failed or the answer was not valid, for this reason. The server may have run the
-    /// command.
+    /// The connection failed or the answer was not valid, for this reason. The server may have run
+    /// the command.
     Failed(Arc<str>),
     /// The other servers decided before this one answered.
     NoAnswer,
@@ -58,13 +61,14 @@ impl ServerAnswer {
         matches!(self, Self::Granted | Self::Held { .. } | Self::NotHeld)
     }
 
-    /// Whether the command may have set the key. Commands arrive more than once and late, so even a "no"
-    /// does not rule that out, unless the server certainly did not run the command.
+    /// Whether the command may have set the key. Commands arrive more than once and late, so even a
+    /// "no" does not rule that out, unless the server certainly did not run the command.
     pub(crate) const fn may_have_executed(&self) -> bool {
         !matches!(self, Self::Refused(_) | Self::Quarantined { .. })
     }
 
-    /// The answer of a server whose clock is ahead by `ahead` milliseconds, or behind if that is negative.
+    /// The answer of a server whose clock is ahead by `ahead` milliseconds, or behind if that is
+    /// negative.
     pub(crate) const fn skewed(ahead: i64) -> Self {
         Self::Skewed { ahead: ahead > 0, by: Duration::from_millis(ahead.unsigned_abs()) }
     }
@@ -115,8 +119,9 @@ impl fmt::Display for ServerAnswer {
 pub enum Counter {
     /// The server raised the counter from a smaller value to the proposed token.
     Raised {
-        /// Non-zero if the server's counters were seeded from a clock, because a majority was new or had lost its data. The
-        /// value hashes the incarnation's id, so that `ClockBasis` recognizes its first token.
+        /// Non-zero if the server's counters were seeded from a clock, because a majority was new
+        /// or had lost its data. The value hashes the incarnation's id, so that `ClockBasis`
+        /// recognizes its first token.
         by_clock: u64,
     },
     /// The counter may have been at or above the proposed token already.

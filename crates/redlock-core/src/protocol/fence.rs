@@ -1,50 +1,57 @@
 //! Fencing tokens from counters that only grow.
 //!
-//! Each server keeps a counter for the key. A token counts once a majority of the servers granted the lock and
-//! raised its counter to exactly the token, from a smaller value. Two such majorities have a server in common, and on
-//! that server the later lock made the later raise. Clocks matter only to attempts that overlap: a key must not expire too
-//! soon.
+//! Each server keeps a counter for the key. A token counts once a majority of the servers granted
+//! the lock and raised its counter to exactly the token, from a smaller value. Two such majorities
+//! have a server in common, and on that server the later lock made the later raise. Clocks matter
+//! only to attempts that overlap: a key must not expire too soon.
 //!
 //! # Why tokens grow
 //!
-//! Take two attempts A and B that returned, and a server S that granted the lock to both and raised its counter to the
-//! token of each. Each `model --mutant` command below runs a model with that rule broken, and shows what goes wrong.
+//! Take two attempts A and B that returned, and a server S that granted the lock to both and raised
+//! its counter to the token of each. Each `model --mutant` command below runs a model with that
+//! rule broken, and shows what goes wrong.
 //!
-//! **S lost nothing between the two raises.** The later raise was to a larger number, so the tokens differ. If B got the
-//! lock after A, it set the key on S after A had returned, and raised the counter after that. The token of B is larger,
-//! even if B began first.
+//! **S lost nothing between the two raises.** The later raise was to a larger number, so the tokens
+//! differ. If B got the lock after A, it set the key on S after A had returned, and raised the
+//! counter after that. The token of B is larger, even if B began first.
 //!
-//! **S lost its data in between.** The quarantine lasted until A had returned or failed. The opener read the counters
-//! after that, from a majority that kept them. One of these servers had raised its counter to the token of A, or had
-//! opened there by the same argument. S therefore opened at the token of A or above, and B raised it further.
+//! **S lost its data in between.** The quarantine lasted until A had returned or failed. The opener
+//! read the counters after that, from a majority that kept them. One of these servers had raised
+//! its counter to the token of A, or had opened there by the same argument. S therefore opened at
+//! the token of A or above, and B raised it further.
 //!
 //! Each part is needed:
 //!
-//! - *Granted.* A server that denied the lock may have raised its counter for B before A had the lock
-//!   (`model --mutant M52`, `model --mutant M53`).
-//! - *Raised to exactly the token.* If a counter already is at the proposal or above it, another attempt may have that
-//!   token or a larger one (`model --mutant M23`, `model --mutant M29`). The same can happen if raises to two different
-//!   numbers are counted as one majority (`model --mutant M28`).
-//! - *Lost nothing.* A stale copy has the id of the incarnation. Only the replication id reveals it, for votes
-//!   (`model --mutant M24`) and for counters that are read (`model --mutant M25`).
-//! - *Read after that.* An attempt that runs at the loss may complete its majority during the quarantine
-//!   (`model --mutant M21`). The opener therefore notes the quarantines that are over, then reads all servers, and
-//!   opens only those. An opening carries the number of its quarantine, so a late one has no effect in the next
-//!   (`model --mutant M26`).
-//! - *A majority that kept its counters.* A server that does not answer may have the only counter with the token
-//!   (`model --mutant M18`). The largest counter decides, not another one (`model --mutant M27`), and not zero
-//!   (`model --mutant M3`). It is at or above every token of each bucket, so one value for all of them is enough.
+//! - *Granted.* A server that denied the lock may have raised its counter for B before A had the
+//!   lock (`model --mutant M52`, `model --mutant M53`).
+//! - *Raised to exactly the token.* If a counter already is at the proposal or above it, another
+//!   attempt may have that token or a larger one (`model --mutant M23`, `model --mutant M29`). The
+//!   same can happen if raises to two different numbers are counted as one majority
+//!   (`model --mutant M28`).
+//! - *Lost nothing.* A stale copy has the id of the incarnation. Only the replication id reveals
+//!   it, for votes (`model --mutant M24`) and for counters that are read (`model --mutant M25`).
+//! - *Read after that.* An attempt that runs at the loss may complete its majority during the
+//!   quarantine (`model --mutant M21`). The opener therefore notes the quarantines that are over,
+//!   then reads all servers, and opens only those. An opening carries the number of its quarantine,
+//!   so a late one has no effect in the next (`model --mutant M26`).
+//! - *A majority that kept its counters.* A server that does not answer may have the only counter
+//!   with the token (`model --mutant M18`). The largest counter decides, not another one
+//!   (`model --mutant M27`), and not zero (`model --mutant M3`). It is at or above every token of
+//!   each bucket, so one value for all of them is enough.
 //!
-//! **If a majority lost its data,** only clocks remain. All counters then open at the time of the servers' clocks or at
-//! the largest counter that was read. That value is the *floor*, and the locks above it report [`FenceBasis::Clock`]. No
-//! server opens below a counter that it still knows itself.
+//! **If a majority lost its data,** only clocks remain. All counters then open at the time of the
+//! servers' clocks or at the largest counter that was read. That value is the *floor*, and the
+//! locks above it report [`FenceBasis::Clock`]. No server opens below a counter that it still knows
+//! itself.
 //!
-//! - Each raise carries the incarnation of its server if that has a floor. A server that is restored from others copies
-//!   their floor (`model --mutant M32`).
-//! - A server counts as lost only if its quarantine was noted as over before the reads. Otherwise servers that are lost
-//!   one after another would look like a lost majority (`model --mutant M31`).
-//! - A client that had a token from above the floor may report [`FenceBasis::Majority`] for later ones. It compares
-//!   incarnations and not the values of floors, because a second loss can lead to the same value (`model --mutant M33`).
+//! - Each raise carries the incarnation of its server if that has a floor. A server that is
+//!   restored from others copies their floor (`model --mutant M32`).
+//! - A server counts as lost only if its quarantine was noted as over before the reads. Otherwise
+//!   servers that are lost one after another would look like a lost majority
+//!   (`model --mutant M31`).
+//! - A client that had a token from above the floor may report [`FenceBasis::Majority`] for later
+//!   ones. It compares incarnations and not the values of floors, because a second loss can lead to
+//!   the same value (`model --mutant M33`).
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 #![allow(clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "public to checkers only")]
@@ -58,26 +65,26 @@ use crate::protocol::voters::Voters;
 pub enum FenceBasis {
     /// A majority of the servers remembers the earlier tokens. This does not depend on any clock.
     Majority,
-    /// A majority of the servers is new or lost its data, and the counters began at the time on their
-    /// clocks. The token is larger than all tokens before that if the servers' clocks agree to within half a
-    /// [`max_ttl`](crate::ConfigBuilder::max_ttl).
+    /// A majority of the servers is new or lost its data, and the counters began at the time on
+    /// their clocks. The token is larger than all tokens before that if the servers' clocks agree
+    /// to within half a [`max_ttl`](crate::ConfigBuilder::max_ttl).
     ///
-    /// New servers that [`Redlock::provision`](crate::Redlock::provision) set up never report this, because
-    /// they have no earlier tokens. Their counters also begin at the time on their clocks, which is above the counters of
-    /// any servers that they replace.
+    /// New servers that [`Redlock::provision`](crate::Redlock::provision) set up never report this,
+    /// because they have no earlier tokens. Their counters also begin at the time on their clocks,
+    /// which is above the counters of any servers that they replace.
     Clock,
 }
 
-/// Returns whether a majority of the voters raised its counter to a token. `counters` has the results by server.
-/// All of them have to be for the same token.
+/// Returns whether a majority of the voters raised its counter to a token. `counters` has the
+/// results by server. All of them have to be for the same token.
 #[must_use]
 pub fn is_raised(voters: Voters, counters: impl IntoIterator<Item = (usize, Counter)>) -> bool {
     let raised = counters.into_iter().filter(|(_, one)| matches!(one, Counter::Raised { .. }));
     voters.have_majority(raised.map(|(server, _)| server))
 }
 
-/// The most proposals in one search for a fencing token. The second proposal also reads the counters, so later ones fail
-/// only if other locks raise the same counter at the same moment.
+/// The most proposals in one search for a fencing token. The second proposal also reads the
+/// counters, so later ones fail only if other locks raise the same counter at the same moment.
 const MAX_RAISES: u32 = 32;
 
 /// The search for a token to which a majority of the servers raises its counters.
@@ -95,7 +102,8 @@ pub struct TokenSearch {
 pub enum Step {
     /// The token counts.
     Accepted(u64),
-    /// The servers that granted the lock have to raise their counters to this number, and to return their values.
+    /// The servers that granted the lock have to raise their counters to this number, and to return
+    /// their values.
     Raise(u64),
     /// Other locks raised the counters past every proposal.
     Outpaced,
@@ -113,8 +121,8 @@ impl TokenSearch {
         self.largest = self.largest.max(counter);
     }
 
-    /// Accepts the last proposal if a majority in `counters` has raised its counter to it. Otherwise proposes a larger
-    /// token, which is at least `fresh()`.
+    /// Accepts the last proposal if a majority in `counters` has raised its counter to it.
+    /// Otherwise proposes a larger token, which is at least `fresh()`.
     pub fn next(
         &mut self,
         counters: impl IntoIterator<Item = (usize, Counter)>,

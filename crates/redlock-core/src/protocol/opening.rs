@@ -1,9 +1,9 @@
 //! The counters of a server that votes again after its quarantine.
 //!
-//! A server that may have forgotten locks does not vote for one quarantine. When it votes again, its counters must be
-//! above every fencing token that it raised before. All counters therefore begin at one value: the largest counter of a
-//! majority that kept its data. The counters are read after the quarantine, so that every lock that relied on the lost
-//! data has ended.
+//! A server that may have forgotten locks does not vote for one quarantine. When it votes again,
+//! its counters must be above every fencing token that it raised before. All counters therefore
+//! begin at one value: the largest counter of a majority that kept its data. The counters are read
+//! after the quarantine, so that every lock that relied on the lost data has ended.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 #![allow(clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "public to checkers only")]
@@ -33,14 +33,16 @@ pub enum ServerState {
 pub struct Opening {
     /// The value at which all counters begin.
     pub value: u64,
-    /// The last value with which a clock seeded the counters, because a majority had lost them, or 0. A server whose
-    /// counters are restored from other servers takes over their largest floor.
+    /// The last value with which a clock seeded the counters, because a majority had lost them,
+    /// or 0. A server whose counters are restored from other servers takes over their largest
+    /// floor.
     pub floor: u64,
 }
 
 /// Returns the counters for the servers that lost their data; `None` while too little is known.
 ///
-/// `clock` is the time on the servers' clocks in microseconds. It decides only if a majority lost its data.
+/// `clock` is the time on the servers' clocks in microseconds. It decides only if a majority lost
+/// its data.
 #[must_use]
 pub fn opening(servers: &[ServerState], clock: u64) -> Option<Opening> {
     let (mut kept, mut lost) = (0, 0);

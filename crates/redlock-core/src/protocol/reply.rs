@@ -9,18 +9,19 @@ use crate::cause::{Cause, CauseKind};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     Vote(Vote),
-    /// The server did not run the command. It has to be sent again by itself, with its script in full.
+    /// The server did not run the command. It has to be sent again by itself, with its script in
+    /// full.
     Resend,
     /// The server refused, and would refuse all further commands on this connection.
     Unfit(Cause),
-    /// The server may have lost its data. The command may have been executed, but its answer does not
-    /// count.
+    /// The server may have lost its data. The command may have been executed, but its answer does
+    /// not count.
     Lost(Arc<str>),
 }
 
 impl Reply {
-    /// Whether this reply to a release confirms that the key no longer holds our token. `WRONGTYPE` confirms that too,
-    /// because the key then holds the data of another program.
+    /// Whether this reply to a release confirms that the key no longer holds our token. `WRONGTYPE`
+    /// confirms that too, because the key then holds the data of another program.
     pub(crate) fn is_released(&self) -> bool {
         match self {
             Self::Vote(vote) => vote.answer.is_vote() || vote.cause == Some(CauseKind::WrongType),

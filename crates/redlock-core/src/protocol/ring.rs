@@ -15,25 +15,27 @@ const MIN_COLLIDING_GROUPS: usize = 12;
 
 /// The scheme that assigns keys to groups of servers.
 ///
-/// All processes that share locks must use the same scheme and groups. Otherwise two of them may lock the
-/// same key on different groups, and both succeed. With one group the scheme has no effect.
+/// All processes that share locks must use the same scheme and groups. Otherwise two of them may
+/// lock the same key on different groups, and both succeed. With one group the scheme has no
+/// effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RingScheme {
-    /// The default. The keys of a group depend on its name, so groups can be listed in any order. Adding or
-    /// removing a group moves only the keys that it gains or loses.
+    /// The default. The keys of a group depend on its name, so groups can be listed in any order.
+    /// Adding or removing a group moves only the keys that it gains or loses.
     ///
-    /// Each group has 512 points. A point is the 64-bit XXH3 of the group's name, a zero byte, and the
-    /// number of the point as four bytes, little endian. A key is hashed by XXH3 too, without the
-    /// configured prefix. It belongs to the next greater point, or to the first point if there is none. If
-    /// points are equal, the group with the smallest name comes first.
+    /// Each group has 512 points. A point is the 64-bit XXH3 of the group's name, a zero byte, and
+    /// the number of the point as four bytes, little endian. A key is hashed by XXH3 too, without
+    /// the configured prefix. It belongs to the next greater point, or to the first point if there
+    /// is none. If points are equal, the group with the smallest name comes first.
     #[default]
     Xxh3,
-    /// The placement of [lyokato/redlock](https://github.com/lyokato/redlock), bit for bit, so that Elixir
-    /// services and this library can share locks.
+    /// The placement of [lyokato/redlock](https://github.com/lyokato/redlock), bit for bit, so that
+    /// Elixir services and this library can share locks.
     ///
-    /// The keys of a group depend on its position, so list the groups in the same order everywhere. With 12
-    /// and more groups the shares are uneven: of 16 groups, the second gets a sixth of its fair share.
+    /// The keys of a group depend on its position, so list the groups in the same order everywhere.
+    /// With 12 and more groups the shares are uneven: of 16 groups, the second gets a sixth of its
+    /// fair share.
     Ketama,
 }
 
@@ -66,7 +68,8 @@ impl Ring {
         }
     }
 
-    /// Returns the index of the group that owns `key`. The key does not include the configured prefix.
+    /// Returns the index of the group that owns `key`. The key does not include the configured
+    /// prefix.
     pub(crate) fn group_of(&self, key: &[u8]) -> usize {
         self.owner_of(match self.scheme {
             RingScheme::Xxh3 => XxHash3_64::oneshot(key),
@@ -74,8 +77,8 @@ impl Ring {
         })
     }
 
-    /// Each pair of a group on this ring and a group on `other` to which some key belongs. Both rings must have the same
-    /// scheme.
+    /// Each pair of a group on this ring and a group on `other` to which some key belongs. Both
+    /// rings must have the same scheme.
     pub(crate) fn owners_with(&self, other: &Self) -> BTreeSet<(usize, usize)> {
         // Between two neighboring points of either ring, both owners stay the same.
         let points = self.points.iter().chain(&other.points).map(|&(point, _)| point);
@@ -105,9 +108,9 @@ fn xxh3_points(group_names: &[&str]) -> Vec<(u64, usize)> {
     points
 }
 
-/// The ring of `ExHashRing.HashRing` 3.0.0, as lyokato/redlock 1.0 uses it. A point is the hash of the
-/// group's position followed by the number of the point, without a separator. If points are equal, the
-/// group that was added last comes first.
+/// The ring of `ExHashRing.HashRing` 3.0.0, as lyokato/redlock 1.0 uses it. A point is the hash of
+/// the group's position followed by the number of the point, without a separator. If points are
+/// equal, the group that was added last comes first.
 fn ketama_points(groups: usize) -> Vec<(u64, usize)> {
     let mut points = Vec::with_capacity(groups * REPLICAS as usize);
     for group in 0..groups {

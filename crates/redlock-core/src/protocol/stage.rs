@@ -1,7 +1,7 @@
 //! The stage of a resharding on a server that lost its data.
 //!
-//! The server also lost the list of configurations that it accepts. The other servers show how far the resharding
-//! is.
+//! The server also lost the list of configurations that it accepts. The other servers show how far
+//! the resharding is.
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 #![allow(clippy::exhaustive_enums, clippy::exhaustive_structs, reason = "public to checkers only")]
@@ -14,7 +14,8 @@ pub enum Stage {
     /// This process does not know of a resharding.
     #[default]
     None,
-    /// Accepts the previous configuration, which has this epoch, and the transitional one with the old and the new groups.
+    /// Accepts the previous configuration, which has this epoch, and the transitional one with the
+    /// old and the new groups.
     Previous(u32),
     /// Accepts only the transitional configuration, which has the old and the new groups.
     Both,
@@ -23,7 +24,8 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// The number by which the quarantine script knows it, and the epoch of the previous configuration.
+    /// The number by which the quarantine script knows it, and the epoch of the previous
+    /// configuration.
     pub(crate) const fn code(self) -> (u8, u32) {
         match self {
             Self::None => (0, 0),
@@ -54,14 +56,17 @@ pub struct ReportedStage {
     pub is_kept: bool,
 }
 
-/// Returns the resharding stage for the servers of a group that lost their data. `None` in `servers` did not answer.
+/// Returns the resharding stage for the servers of a group that lost their data. `None` in
+/// `servers` did not answer.
 ///
-/// - `Next` if any server that kept its data is at `Next`, because all servers had refused the previous configuration by
-///   then.
-/// - `Next` also if no majority kept its data, and the other groups are at `Next` (`others_accept_next`). If a majority did
-///   keep its data, that is not enough: its counters may not have been raised to those of the other groups yet.
+/// - `Next` if any server that kept its data is at `Next`, because all servers had refused the
+///   previous configuration by then.
+/// - `Next` also if no majority kept its data, and the other groups are at `Next`
+///   (`others_accept_next`). If a majority did keep its data, that is not enough: its counters may
+///   not have been raised to those of the other groups yet.
 /// - `Previous` if a majority kept its data and is at that stage.
-/// - Otherwise `Both`, which is always safe, because it accepts only processes that know both configurations.
+/// - Otherwise `Both`, which is always safe, because it accepts only processes that know both
+///   configurations.
 #[must_use]
 pub fn stage_of_lost(servers: &[Option<ReportedStage>], others_accept_next: bool) -> Stage {
     if servers.iter().flatten().all(|server| server.stage == Stage::None) {

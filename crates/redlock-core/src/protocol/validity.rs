@@ -1,13 +1,15 @@
 //! The validity of a held lock: from its acquisition until it is released or lost.
 //!
-//! A lease must never outlast its key on the servers. But several [`Extension`]s can be in flight, and in the plain mode
-//! one with a shorter TTL shortens the key. So a shorter validity counts as soon as its extension is sent. A longer one
-//! counts only when a majority has confirmed it, and no later extension has been sent.
+//! A lease must never outlast its key on the servers. But several [`Extension`]s can be in flight,
+//! and in the plain mode one with a shorter TTL shortens the key. So a shorter validity counts as
+//! soon as its extension is sent. A longer one counts only when a majority has confirmed it, and no
+//! later extension has been sent.
 //!
-//! Ordinary extensions share a connection, and arrive in order. Renewals of the [standby](crate::lock::standby) have other
-//! connections, and may overtake them. Suppose that an extension to 2 s is delayed, and the standby renews the key for
-//! 10 s. In the plain mode, the delayed extension would then cut the key back to 2 s. So the standby renews only for the
-//! lowest TTL that was ever sent.
+//! Ordinary extensions share a connection, and arrive in order. Renewals of the
+//! [standby](crate::lock::standby) have other connections, and may overtake them. Suppose that an
+//! extension to 2 s is delayed, and the standby renews the key for 10 s. In the plain mode, the
+//! delayed extension would then cut the key back to 2 s. So the standby renews only for the lowest
+//! TTL that was ever sent.
 
 use std::fmt;
 use std::time::Duration;
@@ -45,10 +47,11 @@ impl fmt::Display for LostReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum LeaseState {
-    /// The lock is valid, and a majority of the servers confirmed the last extension, if there was one.
+    /// The lock is valid, and a majority of the servers confirmed the last extension, if there was
+    /// one.
     Held,
-    /// The lock is still valid, but no majority confirmed the last extension. It will be lost at the end of
-    /// its validity unless a later extension succeeds. Finish work that can't be undone.
+    /// The lock is still valid, but no majority confirmed the last extension. It will be lost at
+    /// the end of its validity unless a later extension succeeds. Finish work that can't be undone.
     Jeopardy,
     /// The lock is no longer valid, and another process may hold it.
     Lost(LostReason),
@@ -73,7 +76,8 @@ impl LeaseTerms {
     }
 }
 
-/// The largest number of consecutive renewals that come sooner because a server does not have the key.
+/// The largest number of consecutive renewals that come sooner because a server does not have the
+/// key.
 const MAX_EARLY_RENEWALS: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,8 +103,8 @@ pub(crate) enum Due {
 /// An extension that was sent, and is not confirmed yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extension {
-    /// Its position among the lock's extensions, which reach the servers in this order. `None` for a renewal of the
-    /// standby, which uses other connections and may arrive at any time.
+    /// Its position among the lock's extensions, which reach the servers in this order. `None` for
+    /// a renewal of the standby, which uses other connections and may arrive at any time.
     number: Option<u64>,
     sent: Moment,
     ttl: Duration,
@@ -118,19 +122,21 @@ impl Extension {
 
 /// The validity of one held lock.
 ///
-/// Its end moves later only when a majority has confirmed an extension. The new validity counts from before that extension
-/// was sent, by the clock of this process.
+/// Its end moves later only when a majority has confirmed an extension. The new validity counts
+/// from before that extension was sent, by the clock of this process.
 #[derive(Clone, Debug)]
 pub(crate) struct Validity {
     terms: LeaseTerms,
     state: State,
-    /// Whether the lock was released. Unlike `State::Released`, this is also set if the lock had been lost before.
+    /// Whether the lock was released. Unlike `State::Released`, this is also set if the lock had
+    /// been lost before.
     released: bool,
     valid_until: Moment,
     /// The TTL of the last confirmed extension less the possible drift of the clocks.
     valid_for: Duration,
     renewal_due: Moment,
-    /// A deadline that `renew_by` set while a renewal was in flight. It applies to the following renewal.
+    /// A deadline that `renew_by` set while a renewal was in flight. It applies to the following
+    /// renewal.
     next_renewal_by: Moment,
     /// The number of consecutive renewals that came sooner because a server did not have the key.
     hurried: u32,
@@ -138,19 +144,23 @@ pub(crate) struct Validity {
     extensions: u64,
     /// The last extension that was answered had no majority.
     in_jeopardy: bool,
-    /// The lowest TTL that was ever sent for this lock. The standby renews for no longer than this, because the extension
-    /// with this TTL may arrive after the standby's renewal, and shorten the key.
+    /// The lowest TTL that was ever sent for this lock. The standby renews for no longer than this,
+    /// because the extension with this TTL may arrive after the standby's renewal, and shorten the
+    /// key.
     lowest_ttl: Duration,
     /// The standby takes over the renewal when only this much of the validity is left.
     overdue_before: Duration,
-    /// When the standby repeats its renewal. Set when it sends one, and cleared when an extension is confirmed.
+    /// When the standby repeats its renewal. Set when it sends one, and cleared when an extension
+    /// is confirmed.
     standby_due: Option<Moment>,
     min_hold: Duration,
-    /// Whether `min_hold` exceeds `max_ttl`. The key then lives for `min_hold`, but the lease keeps its shorter TTL.
+    /// Whether `min_hold` exceeds `max_ttl`. The key then lives for `min_hold`, but the lease keeps
+    /// its shorter TTL.
     is_long_hold: bool,
     /// The end of `min_hold`. The key is not released before it.
     release_from: Moment,
-    /// When to send a release that was put off until the end of `min_hold`. `NEVER` if there is none.
+    /// When to send a release that was put off until the end of `min_hold`. `NEVER` if there is
+    /// none.
     release_due: Moment,
 }
 
@@ -186,7 +196,8 @@ impl Validity {
         self.release_from = now + min_hold;
     }
 
-    /// Begins a `min_hold` that is longer than any lease. The key must have it as its time to live already.
+    /// Begins a `min_hold` that is longer than any lease. The key must have it as its time to live
+    /// already.
     pub(crate) fn begin_long_hold(&mut self, min_hold: Duration, now: Moment) {
         self.begin_min_hold(min_hold, now);
         self.is_long_hold = true;
@@ -208,7 +219,8 @@ impl Validity {
         }
     }
 
-    /// The reason why the lock is lost at `now`, even if [`due`](Self::due) has not reported the loss yet.
+    /// The reason why the lock is lost at `now`, even if [`due`](Self::due) has not reported the
+    /// loss yet.
     pub(crate) fn lost(&self, now: Moment) -> Option<LostReason> {
         match self.state {
             State::Lost(reason) => Some(reason),
@@ -238,9 +250,9 @@ impl Validity {
         !self.min_hold.is_zero()
     }
 
-    /// The shortest TTL that an extension may have at `now`, so that the key lasts for `min_hold`. A `min_hold` above
-    /// `max_ttl` sets no such bound. A lease of that length would outlast a quarantine, after which another process could
-    /// get the key (`model --mutant M102`).
+    /// The shortest TTL that an extension may have at `now`, so that the key lasts for `min_hold`.
+    /// A `min_hold` above `max_ttl` sets no such bound. A lease of that length would outlast a
+    /// quarantine, after which another process could get the key (`model --mutant M102`).
     pub(crate) fn shortest_ttl(&self, now: Moment) -> Duration {
         if now < self.release_from && !self.is_long_hold { self.min_hold } else { Duration::ZERO }
     }
@@ -285,7 +297,8 @@ impl Validity {
             return;
         }
         let renewal = match self.renewal_due {
-            // A renewal is in flight, but the servers may have run it already. So `due` applies to the renewal after it.
+            // A renewal is in flight, but the servers may have run it already. So `due` applies to
+            // the renewal after it.
             Moment::NEVER => &mut self.next_renewal_by,
             _ => &mut self.renewal_due,
         };
@@ -304,8 +317,9 @@ impl Validity {
         self.valid_until = self.valid_until.min(end);
     }
 
-    /// Records whether any server lacks the key. If so, the next renewal comes sooner, and sets the key there again. That
-    /// happens at most `MAX_EARLY_RENEWALS` times in a row, because a server that is out of memory keeps refusing the key.
+    /// Records whether any server lacks the key. If so, the next renewal comes sooner, and sets the
+    /// key there again. That happens at most `MAX_EARLY_RENEWALS` times in a row, because a server
+    /// that is out of memory keeps refusing the key.
     pub(crate) fn record_missing_key(&mut self, is_missing: bool, now: Moment) {
         if !is_missing {
             self.hurried = 0;
@@ -317,20 +331,22 @@ impl Validity {
         }
     }
 
-    /// Begins an extension that is about to be sent. A shorter TTL counts at once, because the servers may
-    /// apply it whether or not their answers arrive.
+    /// Begins an extension that is about to be sent. A shorter TTL counts at once, because the
+    /// servers may apply it whether or not their answers arrive.
     pub(crate) fn extending(&mut self, sent: Moment, ttl: Duration, drift: Duration) -> Extension {
         let valid_for = ttl.saturating_sub(drift);
         let end = (sent + valid_for).min(self.terms.hold_until);
         if self.renewal_due != Moment::NEVER
             && let Some(share) = self.terms.renew_after
         {
-            // Put off the next renewal. Until this extension is confirmed, a renewal would send the old TTL and undo it.
+            // Put off the next renewal. Until this extension is confirmed, a renewal would send the
+            // old TTL and undo it.
             self.renewal_due = self.renewal_due.max(sent + self.valid_for.mul_f64(share / 4.0));
         }
         if end < self.valid_until {
             self.valid_until = end;
-            // Schedule the renewal of the shorter lease now, because `extended` never runs if the caller drops its future.
+            // Schedule the renewal of the shorter lease now, because `extended` never runs if the
+            // caller drops its future.
             self.renew_by(self.terms.renewal_after(sent, valid_for));
         }
         if ttl < self.lowest_ttl {
@@ -341,8 +357,8 @@ impl Validity {
         Extension { number: Some(self.extensions), sent, ttl, valid_for, end }
     }
 
-    /// When the standby renews the lease, because the application's runtime has not done that in time. `NEVER` without
-    /// renewal.
+    /// When the standby renews the lease, because the application's runtime has not done that in
+    /// time. `NEVER` without renewal.
     pub(crate) fn overdue_at(&self) -> Moment {
         let is_renewed = self.state == State::Held
             && self.terms.renew_after.is_some()
@@ -356,8 +372,8 @@ impl Validity {
         }
     }
 
-    /// Begins a renewal by the standby, if one is overdue. It uses `lowest_ttl`, so that a delayed extension which arrives
-    /// after it can't make the key expire before the renewed lease ends.
+    /// Begins a renewal by the standby, if one is overdue. It uses `lowest_ttl`, so that a delayed
+    /// extension which arrives after it can't make the key expire before the renewed lease ends.
     pub(crate) fn renewing_on_standby(
         &mut self,
         now: Moment,
@@ -373,10 +389,12 @@ impl Validity {
         Some(Extension { number: None, sent: now, ttl, valid_for, end })
     }
 
-    /// Records that a majority confirmed an extension. Returns whether the lease has thereby left [`LeaseState::Jeopardy`].
+    /// Records that a majority confirmed an extension. Returns whether the lease has thereby left
+    /// [`LeaseState::Jeopardy`].
     ///
-    /// The confirmation is ignored if the lease has ended, or if a later extension was sent, which may have replaced this
-    /// TTL on the servers. A renewal of the standby is superseded only by an extension with a shorter TTL.
+    /// The confirmation is ignored if the lease has ended, or if a later extension was sent, which
+    /// may have replaced this TTL on the servers. A renewal of the standby is superseded only by an
+    /// extension with a shorter TTL.
     pub(crate) fn extended(&mut self, extension: Extension, now: Moment) -> bool {
         let Extension { number, sent, ttl, valid_for, end } = extension;
         if self.state != State::Held || now >= self.valid_until {
@@ -386,7 +404,8 @@ impl Validity {
             None if ttl > self.lowest_ttl => return false,
             None => {}
             Some(number) if number != self.extensions => {
-                // A later extension supersedes this one. Its caller may drop it, so make sure that a renewal is scheduled.
+                // A later extension supersedes this one. Its caller may drop it, so make sure that
+                // a renewal is scheduled.
                 self.restart_renewal(now);
                 return false;
             }
@@ -404,21 +423,22 @@ impl Validity {
         std::mem::take(&mut self.in_jeopardy)
     }
 
-    /// Records that an extension had no majority for or against it. The end of the validity stays the same,
-    /// and a lease that is renewed tries again soon.
+    /// Records that an extension had no majority for or against it. The end of the validity stays
+    /// the same, and a lease that is renewed tries again soon.
     pub(crate) fn not_extended(&mut self, now: Moment) {
         self.in_jeopardy = true;
         self.retry_soon(now);
     }
 
-    /// Whether the lease ran out although its renewal was due long before, and no thread has even begun it.
+    /// Whether the lease ran out although its renewal was due long before, and no thread has even
+    /// begun it.
     pub(crate) fn was_not_renewed(&self) -> bool {
         let waited = self.valid_until.since(self.renewal_due);
         self.is_renewed() && self.standby_due.is_none() && waited >= self.overdue_before
     }
 
-    /// Schedules a renewal soon, unless one is scheduled. For when the answers to the renewal in flight will never be
-    /// counted.
+    /// Schedules a renewal soon, unless one is scheduled. For when the answers to the renewal in
+    /// flight will never be counted.
     pub(crate) fn restart_renewal(&mut self, now: Moment) {
         if self.renewal_due == Moment::NEVER {
             self.retry_soon(now);
@@ -443,14 +463,14 @@ impl Validity {
         held
     }
 
-    /// Returns a copy that is held again. Closing the `Redlock` ends the lease for its holder, but the standby may go on
-    /// renewing the key, and uses this copy for that.
+    /// Returns a copy that is held again. Closing the `Redlock` ends the lease for its holder, but
+    /// the standby may go on renewing the key, and uses this copy for that.
     pub(crate) fn of_kept_key(&self) -> Self {
         Self { state: State::Held, released: false, ..self.clone() }
     }
 
-    /// Records the release. A lock that was lost before stays lost, so that its leases still report the
-    /// reason.
+    /// Records the release. A lock that was lost before stays lost, so that its leases still report
+    /// the reason.
     pub(crate) fn release(&mut self) {
         self.released = true;
         if self.state == State::Held {
@@ -458,9 +478,9 @@ impl Validity {
         }
     }
 
-    /// Puts off the release of the key until the end of `min_hold`. Returns the time until then, or `None` if it has
-    /// passed. A `min_hold` above `max_ttl` gets no timer, which would keep the lock in memory for up to a year. Its key
-    /// just expires.
+    /// Puts off the release of the key until the end of `min_hold`. Returns the time until then, or
+    /// `None` if it has passed. A `min_hold` above `max_ttl` gets no timer, which would keep the
+    /// lock in memory for up to a year. Its key just expires.
     pub(crate) fn defer_release(&mut self, now: Moment) -> Option<Duration> {
         let is_early = now < self.release_from;
         if is_early && !self.is_long_hold {

@@ -2,15 +2,16 @@
 
 #![cfg_attr(not(feature = "__verify"), allow(unreachable_pub))]
 
-/// The smallest number of servers that is more than half. Any two majorities have a server in common.
+/// The smallest number of servers that is more than half. Any two majorities have a server in
+/// common.
 pub(crate) const fn majority(servers: usize) -> usize {
     servers / 2 + 1
 }
 
 /// The number of servers that vote on a key, by group.
 ///
-/// While a key moves to another group, a majority of each group has to agree. Processes that know only one of
-/// the groups then can't lock the key at the same time.
+/// While a key moves to another group, a majority of each group has to agree. Processes that know
+/// only one of the groups then can't lock the key at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voters {
     first: usize,

@@ -10,7 +10,8 @@ pub(crate) use crate::protocol::answer::{Counter, Vote};
 use crate::protocol::voters::Voters;
 pub(crate) use crate::protocol::voters::majority;
 
-/// The decision of the servers on an acquisition. If two groups vote, the worse verdict counts, which is the later variant.
+/// The decision of the servers on an acquisition. If two groups vote, the worse verdict counts,
+/// which is the later variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     /// A majority granted the lock.
@@ -131,7 +132,8 @@ impl Tally {
 
     /// Counts the first answer of a server, and ignores later ones.
     ///
-    /// The verdict is returned as soon as no missing answer can change it. From then on it stays the same.
+    /// The verdict is returned as soon as no missing answer can change it. From then on it stays
+    /// the same.
     pub(crate) fn record(&mut self, server: usize, vote: impl Into<Vote>) -> Option<Verdict> {
         let Vote { answer, counter, cause } = vote.into();
         let Some(slot @ ServerAnswer::NoAnswer) = self.answers.get_mut(server) else {
@@ -189,8 +191,8 @@ impl Tally {
 
     /// Whether the key has, or had, our token.
     ///
-    /// Unlike the verdict on an acquisition, "no" takes a majority too. A lock on three servers may still
-    /// be held if one of them lost the key and another one is silent.
+    /// Unlike the verdict on an acquisition, "no" takes a majority too. A lock on three servers may
+    /// still be held if one of them lost the key and another one is silent.
     pub(crate) fn ours(&self) -> Option<Majority> {
         let of = |(servers, counts): (usize, Counts)| {
             Majority::of(counts.granted, counts.denied, counts.missing(servers), servers)
@@ -212,8 +214,9 @@ impl Tally {
         Majority::of_all(is_free).map(Majority::opposite)
     }
 
-    /// The indexes of the servers that an error should report. If two groups vote, that is the group with the worse
-    /// verdict, or in a tie the group in which more servers have the key locked.
+    /// The indexes of the servers that an error should report. If two groups vote, that is the
+    /// group with the worse verdict, or in a tie the group in which more servers have the key
+    /// locked.
     pub(crate) fn deciding(&self) -> Range<usize> {
         let mut first = 0;
         let mut deciding = (None, 0, 0..0);

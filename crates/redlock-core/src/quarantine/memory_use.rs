@@ -3,8 +3,8 @@
 /// The share of its limit, in percent, from which a server is nearly full.
 const NEARLY_FULL_PERCENT: u64 = 80;
 
-/// The percentage below which a server stops being nearly full. The gap to `NEARLY_FULL_PERCENT` keeps a server that hovers
-/// at the threshold from being logged again and again.
+/// The percentage below which a server stops being nearly full. The gap to `NEARLY_FULL_PERCENT`
+/// keeps a server that hovers at the threshold from being logged again and again.
 const HAS_ROOM_PERCENT: u64 = 70;
 
 /// The memory of a server, in bytes.

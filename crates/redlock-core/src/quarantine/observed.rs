@@ -1,7 +1,8 @@
 //! When a server's report was made, and what that tells about the server's clock.
 //!
-//! A request or a reply can be delayed, for example while this process is suspended. So only the earliest and the
-//! latest possible moment of a report are known. Each question uses the bound for which a delay does no harm:
+//! A request or a reply can be delayed, for example while this process is suspended. So only the
+//! earliest and the latest possible moment of a report are known. Each question uses the bound for
+//! which a delay does no harm:
 //!
 //! | question | bound |
 //! |---|---|
@@ -46,16 +47,18 @@ impl Observed {
 /// The clock of a server, as all observations together show it. Times are in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ServerClock {
-    /// The server's time at `Proposals::origin`. It is a lower bound, so that a delayed request can't push fencing tokens
-    /// ahead of the clock that seeds the counters after a loss (`model --mutant M58`).
+    /// The server's time at `Proposals::origin`. It is a lower bound, so that a delayed request
+    /// can't push fencing tokens ahead of the clock that seeds the counters after a loss
+    /// (`model --mutant M58`).
     pub(crate) at_origin: u64,
     /// The shortest round-trip time that was observed.
     pub(crate) round_trip: u64,
 }
 
 impl ServerClock {
-    /// Updates the estimate `before` with a `time` that the server read within `observed`. The estimate moves only as far
-    /// as needed to fit these bounds, so a slow reply, whose bounds are wide, changes nothing.
+    /// Updates the estimate `before` with a `time` that the server read within `observed`. The
+    /// estimate moves only as far as needed to fit these bounds, so a slow reply, whose bounds are
+    /// wide, changes nothing.
     pub(crate) fn of(before: Option<Self>, time: u64, observed: Observed, origin: Instant) -> Self {
         let at_origin_if =
             |moment: Instant| time.saturating_sub(micros(moment.saturating_duration_since(origin)));

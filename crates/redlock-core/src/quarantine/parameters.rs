@@ -1,12 +1,13 @@
 //! What this process tells the quarantine script, and how it judges the script's replies.
 //!
-//! A quarantine has to outlast every lock that a server may have forgotten, but processes can have different settings. So
-//! each call of the script carries three times:
+//! A quarantine has to outlast every lock that a server may have forgotten, but processes can have
+//! different settings. So each call of the script carries three times:
 //!
 //! - `length`, from [`GuardParameters::quarantine_ms`]: how long a quarantine lasts at least.
-//! - `asked`, from `requested_lifetime_ms`: how long the locks of this process can last. The server remembers the longest
-//!   value, and lengthens the quarantines of other processes to it.
-//! - `leaving`, from [`GuardParameters::leaving_for`]: how long a [reclaim](Op::Reclaim) has to wait after a failover.
+//! - `asked`, from `requested_lifetime_ms`: how long the locks of this process can last. The server
+//!   remembers the longest value, and lengthens the quarantines of other processes to it.
+//! - `leaving`, from [`GuardParameters::leaving_for`]: how long a [reclaim](Op::Reclaim) has to
+//!   wait after a failover.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,17 +45,21 @@ pub(crate) struct GuardParameters {
     /// Whether this process only reads the state of servers, and never changes it.
     pub(crate) read_only: bool,
     lifetimes: Lifetimes,
-    /// The lifetime of the longest lock that this process has requested: its TTL plus the margins for clock drift and
-    /// failovers. It starts from the configured TTL, and only grows.
+    /// The lifetime of the longest lock that this process has requested: its TTL plus the margins
+    /// for clock drift and failovers. It starts from the configured TTL, and only grows.
     pub(crate) requested_lifetime_ms: Arc<AtomicU64>,
-    /// For how long after a failover other processes may still use the old primary. 0 without Sentinels or a cluster.
+    /// For how long after a failover other processes may still use the old primary. 0 without
+    /// Sentinels or a cluster.
     pub(crate) leaving_time_ms: u64,
-    /// Lengthens the quarantine and the wait of reclaims if the server's host name has moved to a promoted replica.
+    /// Lengthens the quarantine and the wait of reclaims if the server's host name has moved to a
+    /// promoted replica.
     pub(crate) promotion: Arc<Promotion>,
     pub(crate) clock: Arc<dyn Clock>,
-    /// The states of the group, and the index of the server in it. Set by [`of_server`](Self::of_server).
+    /// The states of the group, and the index of the server in it. Set by
+    /// [`of_server`](Self::of_server).
     server: Option<(Arc<States>, usize)>,
-    /// The largest allowed difference between a server's clock and ours, in microseconds. `None`: clocks are not compared.
+    /// The largest allowed difference between a server's clock and ours, in microseconds. `None`:
+    /// clocks are not compared.
     max_clock_skew: Option<u64>,
 }
 
@@ -69,7 +74,8 @@ pub(crate) struct Resharding {
     pub(crate) is_in_previous: bool,
 }
 
-/// The advice that is appended to a server's error `EPOCH <number>` by code that does not know the epoch of this process.
+/// The advice that is appended to a server's error `EPOCH <number>` by code that does not know the
+/// epoch of this process.
 pub(crate) const OUT_OF_DATE: &str = ": the server is at this later epoch, so this process is out of date; deploy \
     the current configuration";
 
@@ -125,26 +131,28 @@ impl GuardParameters {
         self
     }
 
-    /// Whether calls of the quarantine script may write the server record. They may not if this process is read-only, or if
-    /// its configuration was refused and it lets other processes configure the server first.
+    /// Whether calls of the quarantine script may write the server record. They may not if this
+    /// process is read-only, or if its configuration was refused and it lets other processes
+    /// configure the server first.
     pub(crate) fn may_change_state(&self) -> bool {
         let yields =
             self.server.as_ref().is_some_and(|(states, server)| states.standings().yields(*server));
         !self.read_only && !yields
     }
 
-    /// The lock lifetime to announce to the server. 0, which announces nothing, if this process may not change its state.
+    /// The lock lifetime to announce to the server. 0, which announces nothing, if this process may
+    /// not change its state.
     pub(crate) fn requested_lifetime_ms(&self) -> u64 {
         if self.may_change_state() { self.requested_lifetime_ms.load(Ordering::Relaxed) } else { 0 }
     }
 
-    /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim. Call it only
-    /// on a connection whose server is already confirmed as the primary.
+    /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is
+    /// a reclaim. Call it only on a connection whose server is already confirmed as the primary.
     ///
-    /// After a failover, the key can expire on the old primary, which may grant it to a process that is still connected
-    /// there. A reclaim on the new primary would then give two holders (`model --mutant M74`), so it waits for
-    /// `leaving_time_ms`. A lease that lasts that long anyway skips this wait, because its key does not expire on the old
-    /// primary meanwhile.
+    /// After a failover, the key can expire on the old primary, which may grant it to a process
+    /// that is still connected there. A reclaim on the new primary would then give two holders
+    /// (`model --mutant M74`), so it waits for `leaving_time_ms`. A lease that lasts that long
+    /// anyway skips this wait, because its key does not expire on the old primary meanwhile.
     pub(crate) fn leaving_for(&self, op: Op) -> u64 {
         let outlasts_leaving = matches!(op, Op::Reclaim { lease_end, .. }
             if millis(lease_end.since(self.clock.now())) >= self.leaving_time_ms);
@@ -159,31 +167,34 @@ impl GuardParameters {
         }
     }
 
-    /// The milliseconds for which a lock with this TTL can last, with all margins. It is at most the length of a
-    /// quarantine, because no TTL exceeds `max_ttl`.
+    /// The milliseconds for which a lock with this TTL can last, with all margins. It is at most
+    /// the length of a quarantine, because no TTL exceeds `max_ttl`.
     fn lifetime(&self, ttl: Duration) -> u64 {
         millis(self.lifetimes.of(ttl)).min(self.quarantine_ms)
     }
 
-    /// Raises `requested_lifetime_ms` for a lock with this TTL. The next call of the quarantine script announces it.
+    /// Raises `requested_lifetime_ms` for a lock with this TTL. The next call of the quarantine
+    /// script announces it.
     pub(crate) fn note_requested_ttl(&self, ttl: Duration) {
         self.requested_lifetime_ms.fetch_max(self.lifetime(ttl), Ordering::Relaxed);
     }
 
-    /// Whether a process with a shorter `max_ttl` ended the quarantine while locks with the `max_ttl` of this process may
-    /// still be held.
+    /// Whether a process with a shorter `max_ttl` ended the quarantine while locks with the
+    /// `max_ttl` of this process may still be held.
     pub(crate) fn opened_early(&self, report: &Report) -> bool {
         matches!(&report.state, State::Voting(open) if open.covered_lifetime_ms.is_some_and(|ms| ms < self.quarantine_ms))
     }
 
-    /// Refuses an acquisition whose lifetime is longer than the server has waited since it lost its data. That happens if a
-    /// process with a shorter `max_ttl` ended the quarantine. A forgotten lock with this TTL may then still be held, and
-    /// the key would get two holders (`model --mutant M57`).
+    /// Refuses an acquisition whose lifetime is longer than the server has waited since it lost its
+    /// data. That happens if a process with a shorter `max_ttl` ended the quarantine. A forgotten
+    /// lock with this TTL may then still be held, and the key would get two holders
+    /// (`model --mutant M57`).
     pub(crate) fn refusal_of_ttl(&self, report: &Report, ttl: Duration) -> Option<ServerAnswer> {
         if !self.opened_early(report) {
             return None;
         }
-        // Announce the TTL anyway, so that the next report triggers the warning about different values of `max_ttl`.
+        // Announce the TTL anyway, so that the next report triggers the warning about different
+        // values of `max_ttl`.
         self.note_requested_ttl(ttl);
         let left = self.lifetime(ttl).saturating_sub(report.covered_lifetime_ms()?);
         (left > 0).then(|| ServerAnswer::Quarantined { ready_in: Duration::from_millis(left) })
@@ -202,10 +213,12 @@ impl GuardParameters {
         (ahead.unsigned_abs() > max).then_some(ahead)
     }
 
-    /// Turns a report into a refusal if the server's clock is wrong, because its keys may expire too soon.
+    /// Turns a report into a refusal if the server's clock is wrong, because its keys may expire
+    /// too soon.
     ///
-    /// A quarantine follows, so a slow reply must not look like a wrong clock. The server's time is therefore compared with
-    /// the nearest moment between the request and the reply. Votes have a stricter check in `VotesReader`.
+    /// A quarantine follows, so a slow reply must not look like a wrong clock. The server's time is
+    /// therefore compared with the nearest moment between the request and the reply. Votes have a
+    /// stricter check in `VotesReader`.
     pub(crate) fn check_clock(&self, report: Report) -> Report {
         if matches!(report.state, State::Refused(_)) {
             return report;
@@ -222,7 +235,8 @@ impl GuardParameters {
         }
     }
 
-    /// Explains an error by which the quarantine script refuses the settings of this process. `None` for any other error.
+    /// Explains an error by which the quarantine script refuses the settings of this process.
+    /// `None` for any other error.
     pub(crate) fn refusal(&self, error: &str) -> Option<Vote> {
         let (code, theirs) = error.split_once(' ')?;
         let (kind, why) = match code {
@@ -274,7 +288,8 @@ impl GuardParameters {
     }
 }
 
-/// Splits a fingerprint into its other settings and `max_readers`, which it leaves out if that has the default value.
+/// Splits a fingerprint into its other settings and `max_readers`, which it leaves out if that has
+/// the default value.
 fn split_max_readers(fingerprint: &str) -> (&str, u32) {
     fingerprint
         .strip_suffix(" readers")
@@ -283,7 +298,8 @@ fn split_max_readers(fingerprint: &str) -> (&str, u32) {
         .unwrap_or((fingerprint, DEFAULT_MAX_READERS))
 }
 
-/// Removes the comma-separated parts that two configurations share. Returns both unchanged if one would become empty.
+/// Removes the comma-separated parts that two configurations share. Returns both unchanged if one
+/// would become empty.
 fn without_common_parts(one: &str, other: &str) -> (String, String) {
     let parts_of = |text: &str, other: &str| -> String {
         let others: Vec<&str> = other.split(", ").collect();

@@ -1,13 +1,15 @@
 //! The quarantine of a promoted replica behind a host name.
 //!
-//! The previous primary may be cut off and still grant locks, until the resolver of each process returns the new address.
-//! Two rules give the resolvers `max_ttl - ttl + 1 s` for that, as the model `names.rs` shows:
+//! The previous primary may be cut off and still grant locks, until the resolver of each process
+//! returns the new address. Two rules give the resolvers `max_ttl - ttl + 1 s` for that, as the
+//! model `names.rs` shows:
 //!
-//! - The quarantine is [`LEAVING_TIME`] longer. Otherwise a lock with a TTL of `max_ttl` from the previous primary could
-//!   outlast it (`model --mutant M68`).
-//! - A holder may set its key again on the new primary only if that key outlasts the quarantine. Until then another process
-//!   may acquire the key on the previous primary, where nobody renews it (`model --mutant M67`). This wait ends early if
-//!   the previous primary answers as a replica. A silent one may still grant locks (`model --mutant M71`).
+//! - The quarantine is [`LEAVING_TIME`] longer. Otherwise a lock with a TTL of `max_ttl` from the
+//!   previous primary could outlast it (`model --mutant M68`).
+//! - A holder may set its key again on the new primary only if that key outlasts the quarantine.
+//!   Until then another process may acquire the key on the previous primary, where nobody renews it
+//!   (`model --mutant M67`). This wait ends early if the previous primary answers as a replica. A
+//!   silent one may still grant locks (`model --mutant M71`).
 //!
 //! Both rules only change the arguments `length` and `leaving` of the quarantine script.
 
@@ -36,7 +38,8 @@ struct Seen {
     was_promoted: bool,
     /// The last primary, unless it is known to be a replica now.
     primary: Option<Primary>,
-    /// The earlier primaries that may still grant locks, each with the time at which this process left it.
+    /// The earlier primaries that may still grant locks, each with the time at which this process
+    /// left it.
     old_primaries: VecDeque<(IpAddr, Instant)>,
 }
 
@@ -58,8 +61,9 @@ impl Promotion {
                 || last.run_id.is_some() && last.run_id == primary.run_id
             {
                 primary.has_replica |= last.has_replica;
-            // A promoted replica no longer reports its promotion after a restart. So assume one if the last primary had a
-            // replica, or reclaims would not wait for that primary (`model --mutant M70`).
+            // A promoted replica no longer reports its promotion after a restart. So assume one if
+            // the last primary had a replica, or reclaims would not wait for that primary
+            // (`model --mutant M70`).
             } else if primary.was_promoted || last.has_replica {
                 primary.was_promoted = true;
                 seen.old_primaries.retain(|(old, _)| *old != last.address);
@@ -71,16 +75,16 @@ impl Promotion {
         seen.primary = Some(primary);
     }
 
-    /// Records that the server at this address is a replica. A previous primary that has become a replica grants no locks, as
-    /// after a planned failover.
+    /// Records that the server at this address is a replica. A previous primary that has become a
+    /// replica grants no locks, as after a planned failover.
     pub(crate) fn saw_replica(&self, address: IpAddr) {
         let mut seen = self.0.lock();
         seen.primary.take_if(|last| last.address == address);
         seen.old_primaries.retain(|(old, _)| *old != address);
     }
 
-    /// The addresses of the previous primaries for which reclaims wait. `usual_length` is the length of a quarantine without a
-    /// promotion, in milliseconds.
+    /// The addresses of the previous primaries for which reclaims wait. `usual_length` is the
+    /// length of a quarantine without a promotion, in milliseconds.
     pub(crate) fn old_primaries(&self, usual_length: u64) -> Vec<IpAddr> {
         let length = Duration::from_millis(self.length(usual_length));
         let seen = self.0.lock();
@@ -96,7 +100,8 @@ impl Promotion {
         }
     }
 
-    /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is a reclaim.
+    /// For how many milliseconds from the start of a quarantine the server refuses `op`, if that is
+    /// a reclaim.
     pub(crate) fn leaving(&self, usual_length: u64, op: Op) -> u64 {
         let Op::Reclaim { ttl, .. } = op else { return 0 };
         match self.old_primaries(usual_length).is_empty() {

@@ -1,9 +1,11 @@
 //! The states of the servers are read at intervals, because `FLUSHALL` closes no connection.
 //!
-//! The quarantine of an idle service then begins soon after the loss, and not with its next lock. The read also tells the
-//! server again how long the locks of this process last, before a process with a shorter `max_ttl` ends the quarantine.
+//! The quarantine of an idle service then begins soon after the loss, and not with its next lock.
+//! The read also tells the server again how long the locks of this process last, before a process
+//! with a shorter `max_ttl` ends the quarantine.
 //!
-//! Each read may also run a step of the *sweep*, which removes expired entries (copies of locks) from the server record.
+//! Each read may also run a step of the *sweep*, which removes expired entries (copies of locks)
+//! from the server record.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -16,18 +18,20 @@ use crate::group::Group;
 use crate::quarantine::state::{Report, State};
 use crate::recovery::read_states::read_states;
 
-/// How often the states are read within the length of the shortest quarantine, but at most once a second.
+/// How often the states are read within the length of the shortest quarantine, but at most once a
+/// second.
 const READS: u64 = 10;
 
-/// The time between two reads while each removes many expired entries. It exceeds `HURRIED_PAUSE` in `quarantine.lua`, so
-/// that the next step of the sweep is due at each read.
+/// The time between two reads while each removes many expired entries. It exceeds `HURRIED_PAUSE`
+/// in `quarantine.lua`, so that the next step of the sweep is due at each read.
 const HURRIED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the states of a group until the future is dropped.
 pub(crate) async fn poll_states(group: Weak<Group>) -> Infallible {
     let is_polled = |group: &Group| group.nodes().iter().any(|node| node.is_polled());
     let mut seconds = 0;
-    // Recompute the interval each second, because a server may report a process with a shorter quarantine at any time.
+    // Recompute the interval each second, because a server may report a process with a shorter
+    // quarantine at any time.
     while group.upgrade().is_some_and(|group| is_polled(&group)) {
         sleep(Duration::from_secs(1)).await;
         seconds += 1;

@@ -55,8 +55,8 @@ pub struct WaitingKey {
 
 /// # The locks of this process
 impl Redlock {
-    /// Returns the locks that this process holds, the oldest first: up to 1,000 of them. Keys may be secret,
-    /// so show them to operators only.
+    /// Returns the locks that this process holds, the oldest first: up to 1,000 of them. Keys may
+    /// be secret, so show them to operators only.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -78,11 +78,13 @@ impl Redlock {
         locks.iter().filter_map(|lock| HeldKey::of(lock)).take(MAX_LISTED).collect()
     }
 
-    /// Returns the keys that requests of this process want to lock, those with the most requests first: up to
-    /// 1,000 of them. Another task of this process may hold the key, or another process.
+    /// Returns the keys that requests of this process want to lock, those with the most requests
+    /// first: up to 1,000 of them. Another task of this process may hold the key, or another
+    /// process.
     ///
-    /// Requests that [share](crate::guide::sharing) a key are listed under that key with a suffix. For example, those that
-    /// wait for one of five permits of `provider:acme` are listed under `provider:acme#of 5`.
+    /// Requests that [share](crate::guide::sharing) a key are listed under that key with a suffix.
+    /// For example, those that wait for one of five permits of `provider:acme` are listed under
+    /// `provider:acme#of 5`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

@@ -19,13 +19,14 @@ use crate::request::LockRequest;
 impl Redlock {
     /// Creates a lock service without waiting for its servers. It needs no runtime.
     ///
-    /// Each call creates a separate service with its own connections. Two services in memory do not share their
-    /// locks.
+    /// Each call creates a separate service with its own connections. Two services in memory do not
+    /// share their locks.
     ///
-    /// Inside a runtime, a service in [`Safety::Guarded`](crate::Safety::Guarded) connects to its servers in
-    /// the background. Otherwise it connects on first use. The first locks wait for their connections, for up to 1 second
-    /// by default, and longer with a longer [server deadline](crate::ConfigBuilder::server_deadline). To know that the
-    /// servers are there, use [`connect`](Self::connect).
+    /// Inside a runtime, a service in [`Safety::Guarded`](crate::Safety::Guarded) connects to its
+    /// servers in the background. Otherwise it connects on first use. The first locks wait for
+    /// their connections, for up to 1 second by default, and longer with a longer
+    /// [server deadline](crate::ConfigBuilder::server_deadline). To know that the servers are
+    /// there, use [`connect`](Self::connect).
     #[must_use]
     pub fn new(config: Config) -> Self {
         Self { context: ProcessContext::new(Context::new(config, nodes::nodes_of)) }
@@ -33,11 +34,11 @@ impl Redlock {
 
     /// Locks `key`. If the key is held, the request is retried for less than a second by default.
     ///
-    /// The lock ends after its [`ttl`](LockRequest::ttl), 10 seconds by default. For longer work, add
-    /// [`.renew(true)`](LockRequest::renew).
+    /// The lock ends after its [`ttl`](LockRequest::ttl), 10 seconds by default. For longer work,
+    /// add [`.renew(true)`](LockRequest::renew).
     ///
-    /// [`LockRequest`] has the options, errors and cancel safety. [`Guard`](crate::Guard) describes how the
-    /// lock ends.
+    /// [`LockRequest`] has the options, errors and cancel safety. [`Guard`](crate::Guard) describes
+    /// how the lock ends.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -52,7 +53,8 @@ impl Redlock {
         LockRequest::new(Arc::clone(&self.context), key.into_key())
     }
 
-    /// Locks `key`, or fails without waiting for it. This is a shorthand for `lock(key).wait(Duration::ZERO)`.
+    /// Locks `key`, or fails without waiting for it. This is a shorthand for
+    /// `lock(key).wait(Duration::ZERO)`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -97,9 +99,9 @@ impl Redlock {
 
     /// Locks all of `keys` or none, and returns their [`Guards`](crate::Guards).
     ///
-    /// The keys are locked in the order of their bytes, each once, so that two callers with the same keys
-    /// can't wait for each other. [`wait`](LockRequest::wait) bounds the time for all of them together. The
-    /// error belongs to the first key that could not be locked.
+    /// The keys are locked in the order of their bytes, each once, so that two callers with the
+    /// same keys can't wait for each other. [`wait`](LockRequest::wait) bounds the time for all of
+    /// them together. The error belongs to the first key that could not be locked.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -134,9 +136,9 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) if a group has no majority within 2 seconds by default, not
-    /// counting a quarantine. The limit is twice the time for a connection that [`new`](Self::new) describes. The
-    /// error has the answer of each server of that group.
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) if a group has no majority within 2 seconds
+    /// by default, not counting a quarantine. The limit is twice the time for a connection that
+    /// [`new`](Self::new) describes. The error has the answer of each server of that group.
     ///
     /// # Cancel safety
     ///
@@ -157,8 +159,8 @@ impl Redlock {
         }
     }
 
-    /// Creates a lock service within this process, for demos and tests: the same API and semantics without
-    /// servers. Its leases follow tokio's time, which tests can pause.
+    /// Creates a lock service within this process, for demos and tests: the same API and semantics
+    /// without servers. Its leases follow tokio's time, which tests can pause.
     #[must_use]
     pub fn in_memory() -> Self {
         Self::new(Config::in_memory())

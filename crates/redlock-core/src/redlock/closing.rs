@@ -14,8 +14,8 @@ use crate::node::lane::shutdown::SHUTDOWN_GRACE;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Closed {
-    /// The number of commands, mostly releases, that no server confirmed in time. Their keys expire with
-    /// their time to live.
+    /// The number of commands, mostly releases, that no server confirmed in time. Their keys expire
+    /// with their time to live.
     pub unreleased: usize,
     /// The number of keys that stay locked until they expire, because their work may still run.
     pub left_to_expire: usize,
@@ -25,15 +25,17 @@ pub struct Closed {
 impl Redlock {
     /// Closes the lock service while other tasks or threads may still work under its locks.
     ///
-    /// Each holder learns that its lock is lost, and has 250 ms to stop and release it. The keys of holders that do
-    /// not stay locked, because another process must not get a key whose work may still run. A key with
-    /// [renewal](crate::LockRequest::renew) is renewed for as long as its guard exists and the process lives. It is then left to
-    /// expire, like a key without renewal. A warning in the log has the number of these keys.
+    /// Each holder learns that its lock is lost, and has 250 ms to stop and release it. The keys of
+    /// holders that do not stay locked, because another process must not get a key whose work may
+    /// still run. A key with [renewal](crate::LockRequest::renew) is renewed for as long as its
+    /// guard exists and the process lives. It is then left to expire, like a key without renewal. A
+    /// warning in the log has the number of these keys.
     ///
     /// The work of [`with_lock`](Self::with_lock), of [`run`](crate::LockRequest::run) and of a
-    /// [leader](crate::Election::run) is dropped. Its key is left to expire, because the work may have called
-    /// `spawn_blocking` or `tokio::spawn`. Such work has only the rest of the time to live, so move a guard into longer
-    /// work instead. In all other respects this is [`close`](Self::close).
+    /// [leader](crate::Election::run) is dropped. Its key is left to expire, because the work may
+    /// have called `spawn_blocking` or `tokio::spawn`. Such work has only the rest of the time to
+    /// live, so move a guard into longer work instead. In all other respects this is
+    /// [`close`](Self::close).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -58,21 +60,22 @@ impl Redlock {
         self.close(grace).await
     }
 
-    /// Refuses new locks, releases those that are held, and waits up to `grace` until the servers have
-    /// confirmed everything that was sent. [`Duration::MAX`] means no bound.
+    /// Refuses new locks, releases those that are held, and waits up to `grace` until the servers
+    /// have confirmed everything that was sent. [`Duration::MAX`] means no bound.
     ///
-    /// Holders have 250 ms to stop. Then their keys are released, even if their guards still exist. If a holder may work
-    /// for longer, use [`shutdown`](Self::shutdown).
+    /// Holders have 250 ms to stop. Then their keys are released, even if their guards still exist.
+    /// If a holder may work for longer, use [`shutdown`](Self::shutdown).
     ///
     /// These keys are left to expire:
     ///
-    /// - keys with unfinished work in [`with_lock`](Self::with_lock), [`run`](crate::LockRequest::run) or a layer of
-    ///   `tower-redlock`, because a thread or task that the work has started may still run. A warning in the log has
-    ///   their number.
+    /// - keys with unfinished work in [`with_lock`](Self::with_lock),
+    ///   [`run`](crate::LockRequest::run) or a layer of `tower-redlock`, because a thread or task
+    ///   that the work has started may still run. A warning in the log has their number.
     /// - keys whose [`min_hold`](crate::LockRequest::min_hold) is not over.
     /// - keys of a request that is neither polled nor dropped.
     ///
-    /// All clones are closed as well. A second call waits for the releases that are still unconfirmed.
+    /// All clones are closed as well. A second call waits for the releases that are still
+    /// unconfirmed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -97,15 +100,16 @@ impl Redlock {
         }
         let deadline = Instant::now().checked_add(grace);
         let _new_or_closed = context.closing.set(());
-        // End all leases, and give their holders a moment to stop before dropping `ended` releases the keys to other
-        // processes. The read guard makes a concurrent `close` wait for these releases.
+        // End all leases, and give their holders a moment to stop before dropping `ended` releases
+        // the keys to other processes. The read guard makes a concurrent `close` wait for these
+        // releases.
         let releases = Arc::clone(&context.attempts).try_read_owned();
         let ended = context.renewer.end_all();
         let _let_go_or_late = timeout(SHUTDOWN_GRACE.min(grace / 2), ended.let_go()).await;
         drop(ended);
         drop(releases);
-        // Wait for the attempts in flight. This needs a timeout, because a request that is no longer polled never ends its
-        // attempt.
+        // Wait for the attempts in flight. This needs a timeout, because a request that is no
+        // longer polled never ends its attempt.
         let decided = timeout(context.config.attempt_deadline(), context.attempts.write());
         let _no_more_attempts = before(deadline, decided).await;
         drop(context.renewer.end_all());
@@ -121,8 +125,8 @@ impl Redlock {
         for node in context.groups.iter().flat_map(|group| group.nodes()) {
             let drained = async {
                 while node.outstanding() > 0 {
-                    // Make sure that a driver is running. If a runtime has ended, its releases are left to a thread that
-                    // gives up after `SHUTDOWN_GRACE`.
+                    // Make sure that a driver is running. If a runtime has ended, its releases are
+                    // left to a thread that gives up after `SHUTDOWN_GRACE`.
                     node.connect();
                     let _drained_or_late = timeout(SHUTDOWN_GRACE, node.drained()).await;
                 }
@@ -130,8 +134,8 @@ impl Redlock {
             if before(deadline, drained).await.is_none() {
                 unreleased += node.outstanding();
             }
-            // Keys that are kept for running work still need the connections for renewals. The connections then end with the
-            // last clone and guard.
+            // Keys that are kept for running work still need the connections for renewals. The
+            // connections then end with the last clone and guard.
             if !context.renewer.kept_keys.are_renewed() {
                 node.shut_down();
             }
@@ -140,20 +144,23 @@ impl Redlock {
         Closed { unreleased, left_to_expire }
     }
 
-    /// Lets running jobs finish before the process ends. Call it before [`shutdown`](Self::shutdown), with a timeout.
-    /// `tower_redlock::serve` calls it for you.
+    /// Lets running jobs finish before the process ends. Call it before
+    /// [`shutdown`](Self::shutdown), with a timeout. `tower_redlock::serve` calls it for you.
     ///
-    /// It waits for the work under each lock with [`min_hold`](crate::LockRequest::min_hold) that is held at the time of the call,
-    /// because no other instance repeats [such a job](crate::guide::scheduled_jobs). Then it waits once more, for such work that
-    /// has begun meanwhile. It does not wait for work that begins during the second wait, because a worker may take such locks in a
-    /// loop. Nor does it wait for the end of `min_hold` itself.
+    /// It waits for the work under each lock with [`min_hold`](crate::LockRequest::min_hold) that
+    /// is held at the time of the call, because no other instance repeats
+    /// [such a job](crate::guide::scheduled_jobs). Then it waits once more, for such work that has
+    /// begun meanwhile. It does not wait for work that begins during the second wait, because a
+    /// worker may take such locks in a loop. Nor does it wait for the end of `min_hold` itself.
     ///
-    /// Work that other instances can take over stops at once, with the error [`Closed`](crate::ErrorKind::Closed):
-    /// [elections](crate::Election::run), and scheduled jobs with [`server_wait`](crate::LockRequest::server_wait) that have
-    /// no lock yet. Each such job is logged at the level INFO. Other locks are still granted, because a job may need them.
+    /// Work that other instances can take over stops at once, with the error
+    /// [`Closed`](crate::ErrorKind::Closed): [elections](crate::Election::run), and scheduled jobs
+    /// with [`server_wait`](crate::LockRequest::server_wait) that have no lock yet. Each such job
+    /// is logged at the level INFO. Other locks are still granted, because a job may need them.
     ///
-    /// A job that is part of a leader's future is dropped with it, so spawn the job as a task. From this call on, the key of
-    /// a dropped [`with_lock`](Self::with_lock) or [`run`](crate::LockRequest::run) is left to expire, as after `shutdown`.
+    /// A job that is part of a leader's future is dropped with it, so spawn the job as a task. From
+    /// this call on, the key of a dropped [`with_lock`](Self::with_lock) or
+    /// [`run`](crate::LockRequest::run) is left to expire, as after `shutdown`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -178,8 +185,8 @@ impl Redlock {
         }
         let _new_or_set = context.finishing_jobs.set(());
         let has_ended = |state| matches!(state, LeaseState::Lost(_) | LeaseState::Released);
-        // Wait a second time for locks that were taken during the first wait. Ordinary locks with `min_hold` are still
-        // granted, because a running job may use one as a rate limit.
+        // Wait a second time for locks that were taken during the first wait. Ordinary locks with
+        // `min_hold` are still granted, because a running job may use one as a rate limit.
         for _wait in 0..2 {
             let mut jobs = context.renewer.locks();
             jobs.retain(|lock| !has_ended(lock.state()) && lock.validity.lock().has_min_hold());
@@ -193,7 +200,8 @@ impl Redlock {
     }
 
     /// For `tower_redlock::serve`: sets whether scheduled jobs without a lock are refused, as after
-    /// [`finish_jobs`](Self::finish_jobs). Nothing else stops, because requests are still being answered.
+    /// [`finish_jobs`](Self::finish_jobs). Nothing else stops, because requests are still being
+    /// answered.
     #[doc(hidden)]
     pub fn refuse_jobs(&self, refuses: bool) {
         if self.context.check_process().is_ok() {

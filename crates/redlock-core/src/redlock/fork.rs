@@ -1,7 +1,8 @@
 //! The state of a [`Redlock`](crate::Redlock) in each process that has a copy of it.
 //!
-//! A fork copies neither threads nor the other end of a connection, and it may copy a locked mutex. So a child process
-//! leaves the state of its parent alone, and creates its own state from the same configuration.
+//! A fork copies neither threads nor the other end of a connection, and it may copy a locked mutex.
+//! So a child process leaves the state of its parent alone, and creates its own state from the same
+//! configuration.
 
 use std::ops::Deref;
 use std::process;
@@ -29,15 +30,15 @@ impl ProcessContext {
     #[cold]
     fn in_child(&self) -> &Arc<Context> {
         let Contexts { first, of_child } = &*self.0;
-        // Without servers, or after closing, keep the parent's context, which refuses the child's requests. New in-memory
-        // locks in the child would not exclude those of its parent.
+        // Without servers, or after closing, keep the parent's context, which refuses the child's
+        // requests. New in-memory locks in the child would not exclude those of its parent.
         let has_servers = first.config.all_groups().any(|group| !group.servers().is_empty());
         if !has_servers || first.closing.initialized() {
             return first;
         }
         of_child.get_or_init(|| {
-            // Reseed, because each child inherits the generator's state, and all would draw the same random ids for probes,
-            // quarantines and incarnations.
+            // Reseed, because each child inherits the generator's state, and all would draw the
+            // same random ids for probes, quarantines and incarnations.
             fastrand::seed(fastrand::u64(..) ^ u64::from(process::id()));
             Self::new(Context::new(Config::clone(&first.config), nodes_of))
         })

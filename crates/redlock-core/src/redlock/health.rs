@@ -18,8 +18,8 @@ const PROBE_TTL: Duration = Duration::from_secs(1);
 impl Redlock {
     /// Checks that a majority of every group would grant a lock on a free key now.
     ///
-    /// It acquires such a lock on a key of its own, and releases it. Servers that are full, refuse writes or
-    /// are in quarantine therefore do not count as ready.
+    /// It acquires such a lock on a key of its own, and releases it. Servers that are full, refuse
+    /// writes or are in quarantine therefore do not count as ready.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -38,7 +38,8 @@ impl Redlock {
     /// Dropping the future may leave a key of this library on the servers for a second.
     pub async fn ready(&self) -> Result<(), LockError> {
         match self.probe_once().await {
-            // Retry once: a restart or a backup of a server breaks the connection, but a new one is opened at once.
+            // Retry once: a restart or a backup of a server breaks the connection, but a new one is
+            // opened at once.
             Err(error) if error.was_interrupted() => self.probe_once().await,
             ready => ready,
         }
@@ -57,11 +58,12 @@ impl Redlock {
         ready
     }
 
-    /// Returns the health of every group, in the order of the configuration, for a readiness endpoint. During
-    /// a resharding, the list ends with the groups that only the previous configuration has.
+    /// Returns the health of every group, in the order of the configuration, for a readiness
+    /// endpoint. During a resharding, the list ends with the groups that only the previous
+    /// configuration has.
     ///
-    /// Unlike [`ready`](Self::ready) it waits for all servers, and a server that does not answer is no
-    /// error. It waits for one server deadline, and for at least 1 second if a server was never
+    /// Unlike [`ready`](Self::ready) it waits for all servers, and a server that does not answer is
+    /// no error. It waits for one server deadline, and for at least 1 second if a server was never
     /// connected.
     ///
     /// ```

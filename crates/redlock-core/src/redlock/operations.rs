@@ -12,8 +12,9 @@ use crate::redlock::Redlock;
 pub enum Provisioned {
     /// All servers were new, and vote now.
     New,
-    /// Some servers were in use already, and nothing was done. In [`Safety::Plain`](crate::Safety::Plain)
-    /// this is always the result, because servers vote at once there.
+    /// Some servers were in use already, and nothing was done. In
+    /// [`Safety::Plain`](crate::Safety::Plain) this is always the result, because servers vote at
+    /// once there.
     InUse,
 }
 
@@ -21,16 +22,19 @@ pub enum Provisioned {
 impl Redlock {
     /// Declares that the servers are new, so that they grant locks at once.
     ///
-    /// A new server looks like a server that has lost its data. Without this call it is therefore in
-    /// [quarantine](crate::guide::default_mode) until it has run for one [`max_ttl`](crate::ConfigBuilder::max_ttl).
-    /// On a server with a replica, on a cluster and with Redis 6.2, that time begins only with the first use.
+    /// A new server looks like a server that has lost its data. Without this call it is therefore
+    /// in [quarantine](crate::guide::default_mode) until it has run for one
+    /// [`max_ttl`](crate::ConfigBuilder::max_ttl). On a server with a replica, on a cluster and
+    /// with Redis 6.2, that time begins only with the first use.
     ///
-    /// Call this only if the servers have forgotten no lock, because they are new or have lost no data. Do so in the script
-    /// that sets them up, and never when a service starts. After a loss of data, wait for the end of the quarantine
-    /// instead. The call does nothing if any server of a group is in use already.
+    /// Call this only if the servers have forgotten no lock, because they are new or have lost no
+    /// data. Do so in the script that sets them up, and never when a service starts. After a loss
+    /// of data, wait for the end of the quarantine instead. The call does nothing if any server of
+    /// a group is in use already.
     ///
-    /// Fencing tokens begin at the time on the servers' clocks. If the servers replace others, wait one `max_ttl` after
-    /// the last lock there. The new tokens are then larger than the old ones, if the clocks are right.
+    /// Fencing tokens begin at the time on the servers' clocks. If the servers replace others, wait
+    /// one `max_ttl` after the last lock there. The new tokens are then larger than the old ones,
+    /// if the clocks are right.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -48,8 +52,8 @@ impl Redlock {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, some servers may vote and others not. The others vote when their quarantine
-    /// is over.
+    /// If the future is dropped, some servers may vote and others not. The others vote when their
+    /// quarantine is over.
     pub async fn provision(&self) -> Result<Provisioned, LockError> {
         let context = &self.context;
         context.prepare()?;
@@ -71,13 +75,14 @@ impl Redlock {
         Ok(Provisioned::New)
     }
 
-    /// Ends a resharding: the servers refuse processes with the [`previous`](crate::ConfigBuilder::previous)
-    /// groups, and accept processes with the new ones alone.
+    /// Ends a resharding: the servers refuse processes with the
+    /// [`previous`](crate::ConfigBuilder::previous) groups, and accept processes with the new ones
+    /// alone.
     ///
-    /// This is step 4 of [moving locks to other servers](crate::guide::resharding), so follow the earlier steps first. Call
-    /// it in one process, after all processes have the new groups and `previous`. It takes one
-    /// [`max_ttl`](crate::ConfigBuilder::max_ttl), and about 2 seconds more for each server. In
-    /// [`Safety::Plain`](crate::Safety::Plain), it does nothing.
+    /// This is step 4 of [moving locks to other servers](crate::guide::resharding), so follow the
+    /// earlier steps first. Call it in one process, after all processes have the new groups and
+    /// `previous`. It takes one [`max_ttl`](crate::ConfigBuilder::max_ttl), and about 2 seconds
+    /// more for each server. In [`Safety::Plain`](crate::Safety::Plain), it does nothing.
     ///
     /// ```no_run
     /// # async fn finish() -> Result<(), Box<dyn std::error::Error>> {
@@ -99,8 +104,8 @@ impl Redlock {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, some servers may refuse processes with the previous groups already. Processes
-    /// that have `previous` are not affected. Another call continues.
+    /// If the future is dropped, some servers may refuse processes with the previous groups
+    /// already. Processes that have `previous` are not affected. Another call continues.
     pub async fn finish_resharding(&self) -> Result<(), LockError> {
         let context = &self.context;
         context.prepare()?;

@@ -17,12 +17,14 @@ struct SharedService {
     /// The identity of its configuration.
     identity: Arc<()>,
     context: Weak<Context>,
-    /// The runtime of its connections. `None` if it depends on no runtime, or if that is not known yet.
+    /// The runtime of its connections. `None` if it depends on no runtime, or if that is not known
+    /// yet.
     runtime: Option<runtime::Id>,
 }
 
-/// Returns the lock service that the clones of this configuration share, and creates it if there is none. Layers that
-/// are made from these clones therefore have the same locks and connections, and are closed together.
+/// Returns the lock service that the clones of this configuration share, and creates it if there is
+/// none. Layers that are made from these clones therefore have the same locks and connections, and
+/// are closed together.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -36,12 +38,13 @@ struct SharedService {
 /// # Ok(()) }
 /// ```
 ///
-/// A configuration does not keep its service alive. The conversion creates another service in these cases:
+/// A configuration does not keep its service alive. The conversion creates another service in these
+/// cases:
 ///
 /// - The earlier one was closed or dropped, or belongs to the parent of this process.
 /// - The earlier one was converted in another runtime, and has servers but no
-///   [`own_thread`](crate::ConfigBuilder::own_thread). Its connections stop whenever that runtime does. Both services
-///   exclude each other on the servers.
+///   [`own_thread`](crate::ConfigBuilder::own_thread). Its connections stop whenever that runtime
+///   does. Both services exclude each other on the servers.
 impl From<Config> for Redlock {
     fn from(config: Config) -> Self {
         let needs_runtime = !config.memory && !config.settings.own_thread;

@@ -1,8 +1,9 @@
 //! Log events and metrics of the library's own threads.
 //!
-//! The subscriber and the recorder belong to the application, and may block, for example on a full pipe. A thread that
-//! renews locks must not wait for them, so it passes its reports to other threads. On a thread of the application a report
-//! is made at once, because it belongs to the span and the subscriber of that thread.
+//! The subscriber and the recorder belong to the application, and may block, for example on a full
+//! pipe. A thread that renews locks must not wait for them, so it passes its reports to other
+//! threads. On a thread of the application a report is made at once, because it belongs to the span
+//! and the subscriber of that thread.
 
 use std::cell::{OnceCell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,7 +21,8 @@ const MAX_WAITING: usize = 65_536;
 type Report = Box<dyn FnOnce() + Send>;
 
 thread_local! {
-    /// Set on the threads of the library. Each has its own queues, so they end with it, and a fork shares none of them.
+    /// Set on the threads of the library. Each has its own queues, so they end with it, and a fork
+    /// shares none of them.
     static QUEUES: OnceCell<Queues> = const { OnceCell::new() };
 }
 
@@ -34,8 +36,8 @@ struct Queues {
 
 #[derive(Default)]
 struct Queue {
-    /// The channel to the reporting thread, which starts with the first report. `waiting` bounds it, because a bounded
-    /// channel would allocate its full capacity at once.
+    /// The channel to the reporting thread, which starts with the first report. `waiting` bounds
+    /// it, because a bounded channel would allocate its full capacity at once.
     sender: RefCell<Option<Sender<Report>>>,
     waiting: Arc<AtomicUsize>,
 }
@@ -74,8 +76,8 @@ pub(crate) fn detach_this_thread() {
 
 #[inline]
 fn make(queue: fn(&Queues) -> &Queue, report: impl FnOnce() + Send + 'static) {
-    // `try_with`, because the destructor of another thread-local may release a lock, and so report, after `QUEUES` was
-    // destroyed.
+    // `try_with`, because the destructor of another thread-local may release a lock, and so report,
+    // after `QUEUES` was destroyed.
     if QUEUES.try_with(|queues| queues.get().is_some()).unwrap_or(false) {
         QUEUES.with(|queues| _ = queues.get().map(|queues| queue(queues).push(Box::new(report))));
     } else {
@@ -95,8 +97,9 @@ pub(crate) fn log(call: impl FnOnce() + Send + 'static) {
     make(|queues| &queues.events, call);
 }
 
-/// Whether events of `level` may be logged, judged without calling the subscriber. `OFF` counts as yes: it may mean that
-/// there is no subscriber, and `tracing` may then pass events to the crate `log`.
+/// Whether events of `level` may be logged, judged without calling the subscriber. `OFF` counts as
+/// yes: it may mean that there is no subscriber, and `tracing` may then pass events to the crate
+/// `log`.
 pub(crate) fn may_log(level: Level) -> bool {
     let most = LevelFilter::current();
     most == LevelFilter::OFF || level <= most
@@ -139,8 +142,8 @@ impl<F: Field> Field for Option<F> {
     }
 }
 
-/// Like `tracing::event!`, but copies the fields, so that another thread can emit the event. The macro recurses to handle
-/// one field at a time.
+/// Like `tracing::event!`, but copies the fields, so that another thread can emit the event. The
+/// macro recurses to handle one field at a time.
 macro_rules! event {
     ($level:ident, target: $target:expr, $($rest:tt)+) => {
         if $crate::tasks::reporter::may_log(tracing::Level::$level) {

@@ -1,7 +1,7 @@
 //! The metrics of locks. Each has the name of the lock as the label `lock`.
 //!
-//! Each version of the crate `metrics` has a recorder of its own, and nothing shows which one the application has installed.
-//! So every value goes to both.
+//! Each version of the crate `metrics` has a recorder of its own, and nothing shows which one the
+//! application has installed. So every value goes to both.
 
 use std::sync::OnceLock;
 
@@ -42,8 +42,9 @@ pub(super) struct Metric {
 
 /// The cached metric key for one combination of label values, as a node of a linked list.
 ///
-/// The macros of `metrics` allocate whenever a label is not a literal, so keys are created once. The list only grows,
-/// because it can then be read without a mutex. The number of lock names in the program bounds it.
+/// The macros of `metrics` allocate whenever a label is not a literal, so keys are created once.
+/// The list only grows, because it can then be read without a mutex. The number of lock names in
+/// the program bounds it.
 #[derive(Debug)]
 struct KnownKey {
     value: &'static str,

@@ -10,11 +10,12 @@ use tokio::time::{Duration, Instant};
 use crate::fencing::{FenceBasis, FencingToken};
 use crate::lease::{Lease, LeaseState};
 
-/// Records which work runs under which lock, and reports [`Violation`]s. Clones share their records.
+/// Records which work runs under which lock, and reports [`Violation`]s. Clones share their
+/// records.
 ///
-/// Call [`enter`](Self::enter) when work begins under a lock, and drop the [`Hold`] when the work ends. At
-/// the end of the test, call [`assert_exclusive`](Self::assert_exclusive). Work that continues after its
-/// lease has ended is not a violation, because no lock can exclude it.
+/// Call [`enter`](Self::enter) when work begins under a lock, and drop the [`Hold`] when the work
+/// ends. At the end of the test, call [`assert_exclusive`](Self::assert_exclusive). Work that
+/// continues after its lease has ended is not a violation, because no lock can exclude it.
 ///
 /// See [the module](crate::testing) for an example.
 #[derive(Clone, Debug)]
@@ -52,8 +53,8 @@ pub enum Violation {
         /// The label of the second holder.
         second: Arc<str>,
     },
-    /// A later lock had no larger fencing token, although a majority of the servers remembered the earlier
-    /// one.
+    /// A later lock had no larger fencing token, although a majority of the servers remembered the
+    /// earlier one.
     Token {
         /// The key.
         key: String,
@@ -92,7 +93,8 @@ impl Checker {
         Self { began: Instant::now(), records: Arc::default() }
     }
 
-    /// Records that work begins under the lock of `key`. The work ends when the [`Hold`] is dropped.
+    /// Records that work begins under the lock of `key`. The work ends when the [`Hold`] is
+    /// dropped.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -112,7 +114,8 @@ impl Checker {
         *holds += 1;
         let (number, key, at) = (*holds, key.to_owned(), self.began.elapsed());
         let record = keys.entry(key.clone()).or_default();
-        // Each lease is valid by the clock of its own process, which decides how long the work continues.
+        // Each lease is valid by the clock of its own process, which decides how long the work
+        // continues.
         for (_, other) in
             record.current.iter().filter(|(_, other)| is_valid(other) && is_valid(lease))
         {
@@ -133,8 +136,8 @@ impl Checker {
         Hold { records: Arc::clone(&self.records), key, number }
     }
 
-    /// Returns the number of calls of [`enter`](Self::enter). A test can assert that its workers acquired
-    /// locks at all.
+    /// Returns the number of calls of [`enter`](Self::enter). A test can assert that its workers
+    /// acquired locks at all.
     #[must_use]
     pub fn holds(&self) -> usize {
         self.records.lock().holds
@@ -146,8 +149,8 @@ impl Checker {
         self.records.lock().violations.clone()
     }
 
-    /// Fails the test if two leases on one key were valid at the same time. Also fails it if the fencing
-    /// tokens of a key did not grow.
+    /// Fails the test if two leases on one key were valid at the same time. Also fails it if the
+    /// fencing tokens of a key did not grow.
     ///
     /// # Panics
     ///

@@ -1,5 +1,5 @@
-//! Extreme durations, counts, sizes and shares in the public API. Each one works or returns an error with
-//! the fix. None of them panics or hangs.
+//! Extreme durations, counts, sizes and shares in the public API. Each one works or returns an
+//! error with the fix. None of them panics or hangs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;

@@ -1,4 +1,5 @@
-//! Jobs in a service, also when it stops. The tests of `redlock run` have further cases of the same acquisition.
+//! Jobs in a service, also when it stops. The tests of `redlock run` have further cases of the same
+//! acquisition.
 #![cfg(feature = "test-util")]
 
 use std::time::Duration;
@@ -188,8 +189,8 @@ async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
     assert_eq!(cluster.server(0).holder("report"), None);
 }
 
-/// The key of a finished job is evicted, and no other machine runs the job. During the first quarantine they skip it with an
-/// error.
+/// The key of a finished job is evicted, and no other machine runs the job. During the first
+/// quarantine they skip it with an error.
 #[tokio::test(start_paused = true)]
 async fn a_job_is_skipped_at_the_first_eviction_and_not_repeated_after_later_ones() {
     for servers in [1, 3] {
@@ -212,7 +213,8 @@ async fn a_job_runs_after_the_first_eviction_if_the_server_has_granted_no_lock_l
     assert_eq!(run(&cluster.redlock()).await, Ok(()));
 }
 
-/// An empty server is like a cache on which the first process of a deployment begins its quarantine.
+/// An empty server is like a cache on which the first process of a deployment begins its
+/// quarantine.
 #[tokio::test(start_paused = true)]
 async fn an_eviction_during_another_quarantine_skips_a_job_only_if_the_server_has_had_locks() {
     for (has_had_locks, expected) in [(true, Err(ErrorKind::Unavailable)), (false, Ok(()))] {

@@ -28,8 +28,8 @@ async fn is_held_for(rest: Duration, redlock: &Redlock) {
     assert_eq!(run(redlock).await, Ok(()));
 }
 
-/// The key of a job with a `min_hold` above `max_ttl` stays locked for the hold, even if the job fails, is killed or loses its
-/// lock.
+/// The key of a job with a `min_hold` above `max_ttl` stays locked for the hold, even if the job
+/// fails, is killed or loses its lock.
 #[tokio::test(start_paused = true)]
 async fn a_long_hold_outlasts_renewals_and_a_lost_lock_while_the_lease_stays_short() {
     for servers in [1, 3] {

@@ -86,8 +86,8 @@ async fn locks_succeed_while_a_minority_fails_and_are_unavailable_without_a_majo
         let start = Instant::now();
         let error = redlock.try_lock("k").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
-        // One deadline for a batch without an answer, which is read for another millisecond, and one for
-        // the new connection.
+        // One deadline for a batch without an answer, which is read for another millisecond, and
+        // one for the new connection.
         let most = redlock.config().server_deadline() * 2 + millis(1);
         assert!(start.elapsed() <= most, "{:?}", start.elapsed());
         cluster.heal();

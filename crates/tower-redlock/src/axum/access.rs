@@ -2,26 +2,27 @@
 
 use crate::lock::Access;
 
-/// The kind of lock that [`Locked`](crate::Locked) takes for its argument: [`Exclusive`], [`Read`], [`Write`] or
-/// [`Permits`].
+/// The kind of lock that [`Locked`](crate::Locked) takes for its argument: [`Exclusive`], [`Read`],
+/// [`Write`] or [`Permits`].
 #[diagnostic::on_unimplemented(
     message = "an argument can't be locked with `{Self}`",
     note = "use `Exclusive`, `Read`, `Write` or `Permits<N>`"
 )]
 pub trait LockAccess: sealed::HasAccess {}
 
-/// An ordinary lock: only one request holds the key at a time. This is the default of [`Locked`](crate::Locked).
+/// An ordinary lock: only one request holds the key at a time. This is the default of
+/// [`Locked`](crate::Locked).
 ///
-/// An ordinary lock does not block readers, writers or permit holders. Use it only for keys that are never locked with
-/// [`Read`], [`Write`] or [`Permits`].
+/// An ordinary lock does not block readers, writers or permit holders. Use it only for keys that
+/// are never locked with [`Read`], [`Write`] or [`Permits`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Exclusive;
 
 /// Shares the key with other readers, and excludes [writers](Write).
 ///
-/// Use `Read` or `Write` wherever the key is locked, including in other processes. An ordinary lock blocks neither
-/// readers nor writers.
+/// Use `Read` or `Write` wherever the key is locked, including in other processes. An ordinary lock
+/// blocks neither readers nor writers.
 ///
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::get};
@@ -56,8 +57,8 @@ pub struct Exclusive;
 /// # Ok(()) }
 /// ```
 ///
-/// Up to [`max_readers`](redlock_core::ConfigBuilder::max_readers) requests can read at the same time, counted across
-/// all instances: 32 by default. Further readers wait, or get a 423.
+/// Up to [`max_readers`](redlock_core::ConfigBuilder::max_readers) requests can read at the same
+/// time, counted across all instances: 32 by default. Further readers wait, or get a 423.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -65,32 +66,35 @@ pub struct Read;
 
 /// Excludes all other [readers](Read) and writers of the key.
 ///
-/// Use `Read` or `Write` wherever the key is locked. An ordinary lock blocks neither readers nor writers.
+/// Use `Read` or `Write` wherever the key is locked. An ordinary lock blocks neither readers nor
+/// writers.
 ///
-/// Set a [`wait`](crate::RedlockLayer::wait) on the layer. Without a wait, a writer gets a 423 whenever any request is
-/// reading, so a busy key may never be written.
+/// Set a [`wait`](crate::RedlockLayer::wait) on the layer. Without a wait, a writer gets a 423
+/// whenever any request is reading, so a busy key may never be written.
 ///
-/// On the servers, a writer holds several locks: one for each possible reader, and one that only writers take.
-/// [`Locked::lease`](crate::Locked::lease) returns the lease of the writers' lock, because its fencing token grows from
-/// one writer to the next. The layer stops the handler if any of these locks is lost. With
-/// [`Lost::Continue`](crate::Lost::Continue), the handler keeps running, and that lease does not show the loss of the
-/// other locks.
+/// On the servers, a writer holds several locks: one for each possible reader, and one that only
+/// writers take. [`Locked::lease`](crate::Locked::lease) returns the lease of the writers' lock,
+/// because its fencing token grows from one writer to the next. The layer stops the handler if any
+/// of these locks is lost. With [`Lost::Continue`](crate::Lost::Continue), the handler keeps
+/// running, and that lease does not show the loss of the other locks.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Write;
 
-/// A semaphore: up to `N` requests hold the key at the same time, counted across all instances. `N` is 1 to 1,000. A
-/// further request waits, or gets a 429.
+/// A semaphore: up to `N` requests hold the key at the same time, counted across all instances. `N`
+/// is 1 to 1,000. A further request waits, or gets a 429.
 ///
-/// Use the same number wherever the key is locked. [`LockRequest::permits`](redlock_core::LockRequest::permits) has the
-/// details.
+/// Use the same number wherever the key is locked.
+/// [`LockRequest::permits`](redlock_core::LockRequest::permits) has the details.
 ///
-/// Each [tenant](crate::RedlockLayer::tenant) gets its own permits, also if a layer further out sets the tenant.
-/// [`RedlockLayer::permits`](crate::RedlockLayer::permits) describes how to limit all tenants together.
+/// Each [tenant](crate::RedlockLayer::tenant) gets its own permits, also if a layer further out
+/// sets the tenant. [`RedlockLayer::permits`](crate::RedlockLayer::permits) describes how to limit
+/// all tenants together.
 ///
-/// Permits limit how many requests run at once, not how many run per second. For a rate limit of one call per second,
-/// lock a key with a [`min_hold`](redlock_core::LockRequest::min_hold) of one second before each call.
+/// Permits limit how many requests run at once, not how many run per second. For a rate limit of
+/// one call per second, lock a key with a [`min_hold`](redlock_core::LockRequest::min_hold) of one
+/// second before each call.
 ///
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::post};

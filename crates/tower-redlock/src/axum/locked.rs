@@ -59,12 +59,14 @@ use crate::rejection::Rejection;
 /// # Ok(()) }
 /// ```
 ///
-/// To lock a key from the request body, use `Locked<Json<T>>` as the last argument. The lock is then acquired after the
-/// body was read, so a slow upload holds no lock. A handler with `Locked<Path<T>>` and a separate body argument reads
-/// the body while it holds the lock. Add a [`ReadBodyLayer`](crate::ReadBodyLayer) to read the body first.
+/// To lock a key from the request body, use `Locked<Json<T>>` as the last argument. The lock is
+/// then acquired after the body was read, so a slow upload holds no lock. A handler with
+/// `Locked<Path<T>>` and a separate body argument reads the body while it holds the lock. Add a
+/// [`ReadBodyLayer`](crate::ReadBodyLayer) to read the body first.
 ///
 /// If the lock is not acquired, the handler is not called, unless the layer sets another
-/// [`OnUnavailable`](crate::OnUnavailable) than the default. The client gets one of these responses:
+/// [`OnUnavailable`](crate::OnUnavailable) than the default. The client gets one of these
+/// responses:
 ///
 /// | status | reason |
 /// |---|---|
@@ -74,12 +76,13 @@ use crate::rejection::Rejection;
 /// | 500 | the router has no layer, the key has data of another program, or the request locks it in two ways |
 /// | the status of `R::Rejection` | `R` could not be extracted |
 ///
-/// `Option<Locked<R>>` is `None` only if the request has no `R`. If another request holds the lock, the response is
-/// still a 423. To handle that case in the handler, take a `Result<Locked<R>, LockedRejection<_>>`.
+/// `Option<Locked<R>>` is `None` only if the request has no `R`. If another request holds the lock,
+/// the response is still a 423. To handle that case in the handler, take a
+/// `Result<Locked<R>, LockedRejection<_>>`.
 ///
-/// The layer owns the lock, so dropping this value does not release it. Two arguments with the same key share a lock.
-/// Moving the value into a task or a response stream does not keep the lock either; see
-/// [what the lock does not cover](crate::guide::keys#what-the-lock-does-not-cover).
+/// The layer owns the lock, so dropping this value does not release it. Two arguments with the same
+/// key share a lock. Moving the value into a task or a response stream does not keep the lock
+/// either; see [what the lock does not cover](crate::guide::keys#what-the-lock-does-not-cover).
 ///
 /// # Lock, then load
 ///
@@ -113,20 +116,22 @@ use crate::rejection::Rejection;
 /// | [`Locked<R, Read>`](crate::Read) | readers, but no writer |
 /// | [`Locked<R, Write>`](crate::Write) | one writer, and no reader |
 ///
-/// Use the same kind wherever the key is locked. An ordinary lock does not block readers, writers or permit holders.
+/// Use the same kind wherever the key is locked. An ordinary lock does not block readers, writers
+/// or permit holders.
 ///
-/// If a handler has two locked arguments, a client can send the same id for both. This works if both have the same
-/// kind, or if a `Write` argument comes before a `Read` argument. Any other combination results in a 500.
+/// If a handler has two locked arguments, a client can send the same id for both. This works if
+/// both have the same kind, or if a `Write` argument comes before a `Read` argument. Any other
+/// combination results in a 500.
 ///
 /// # Several resources
 ///
-/// One argument can lock several resources, such as `Locked<Path<(AccountId, AccountId)>>` for both accounts
-/// of a transfer, or `Locked<(Path<AccountId>, Json<Order>)>`. All are locked or none, in an order that can't
-/// deadlock.
+/// One argument can lock several resources, such as `Locked<Path<(AccountId, AccountId)>>` for both
+/// accounts of a transfer, or `Locked<(Path<AccountId>, Json<Order>)>`. All are locked or none, in
+/// an order that can't deadlock.
 ///
-/// Prefer this form to two `Locked` arguments, which are locked one after the other. To prevent a deadlock, the layer
-/// does not wait for a second argument whose key sorts before the first. It makes a single attempt, and responds with
-/// 423 if that key is locked.
+/// Prefer this form to two `Locked` arguments, which are locked one after the other. To prevent a
+/// deadlock, the layer does not wait for a second argument whose key sorts before the first. It
+/// makes a single attempt, and responds with 423 if that key is locked.
 #[derive(Clone, Debug)]
 pub struct Locked<R: LockResource, A: LockAccess = Exclusive> {
     resource: R,
@@ -135,28 +140,31 @@ pub struct Locked<R: LockResource, A: LockAccess = Exclusive> {
 }
 
 impl<R: LockResource, A: LockAccess> Locked<R, A> {
-    /// Returns the lease of the lock, which shows its remaining time and its state. If there are several locks, returns
-    /// the lease with the least time left. Returns `None` if the request runs without a lock on the servers, because of
-    /// the [`OnUnavailable`](crate::OnUnavailable) of its layer.
+    /// Returns the lease of the lock, which shows its remaining time and its state. If there are
+    /// several locks, returns the lease with the least time left. Returns `None` if the request
+    /// runs without a lock on the servers, because of the [`OnUnavailable`](crate::OnUnavailable)
+    /// of its layer.
     #[must_use]
     pub fn lease(&self) -> Option<&Lease> {
         self.leases.iter().min_by_key(|lease| lease.remaining())
     }
 
-    /// Returns the leases of all locks, in the order of [`lock_key`](LockResource::lock_key) and then
-    /// [`further_keys`](LockResource::further_keys).
+    /// Returns the leases of all locks, in the order of [`lock_key`](LockResource::lock_key) and
+    /// then [`further_keys`](LockResource::further_keys).
     #[must_use]
     pub fn leases(&self) -> &[Lease] {
         &self.leases
     }
 
-    /// Returns the fencing token to send along with writes; see [`redlock_core::fencing`]. Returns `None` in these
-    /// cases:
+    /// Returns the fencing token to send along with writes; see [`redlock_core::fencing`]. Returns
+    /// `None` in these cases:
     ///
-    /// - The argument has several locks. Each of the [`leases`](Self::leases) then has its own token.
-    /// - The lock is [`Read`](crate::Read) or [`Permits`](crate::Permits), because the tokens of requests that share a
-    ///   key have no order.
-    /// - The configuration uses [`Safety::Plain`](redlock_core::Safety::Plain), which has no tokens.
+    /// - The argument has several locks. Each of the [`leases`](Self::leases) then has its own
+    ///   token.
+    /// - The lock is [`Read`](crate::Read) or [`Permits`](crate::Permits), because the tokens of
+    ///   requests that share a key have no order.
+    /// - The configuration uses [`Safety::Plain`](redlock_core::Safety::Plain), which has no
+    ///   tokens.
     /// - The request runs without a lock on the servers.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
@@ -270,7 +278,8 @@ impl<R: LockResource, A: LockAccess> Locked<R, A> {
     }
 }
 
-/// The rejection of [`Locked`]. Handlers that take a `Result<Locked<R>, LockedRejection<_>>` can handle it.
+/// The rejection of [`Locked`]. Handlers that take a `Result<Locked<R>, LockedRejection<_>>` can
+/// handle it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum LockedRejection<E> {

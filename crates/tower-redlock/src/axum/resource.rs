@@ -30,14 +30,16 @@ use redlock_core::Key;
 /// assert_eq!(AccountId("7".into()).lock_key().as_bytes(), b"account:7");
 /// ```
 ///
-/// Build the key with [`Key::hashed`], which accepts an id of any length. [`Key::new`] fails for long ids, and a client
-/// can send any id.
+/// Build the key with [`Key::hashed`], which accepts an id of any length. [`Key::new`] fails for
+/// long ids, and a client can send any id.
 ///
-/// `Path<T>`, `Query<T>`, `Form<T>`, `Json<T>` and `Extension<T>` lock the keys of `T`. A pair locks the keys of both
-/// parts. For your own extractor, use [`delegate_lock_resource!`](crate::delegate_lock_resource).
+/// `Path<T>`, `Query<T>`, `Form<T>`, `Json<T>` and `Extension<T>` lock the keys of `T`. A pair
+/// locks the keys of both parts. For your own extractor, use
+/// [`delegate_lock_resource!`](crate::delegate_lock_resource).
 ///
-/// Rust does not let you implement this trait for a type from another crate, such as `Uuid` or `u64`. Such a type also
-/// does not say what kind of resource it identifies. Wrap it in a struct like `AccountId`.
+/// Rust does not let you implement this trait for a type from another crate, such as `Uuid` or
+/// `u64`. Such a type also does not say what kind of resource it identifies. Wrap it in a struct
+/// like `AccountId`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` has no lock key",
     label = "not lockable",
@@ -46,15 +48,17 @@ use redlock_core::Key;
     note = "for your own id or body type `T`, implement `LockResource`; `Path<T>`, `Json<T>` and others then implement it too"
 )]
 pub trait LockResource {
-    /// Returns the key of the lock. Start it with the kind of the resource. [`Key::hashed`] accepts any
-    /// input. The layer adds its [tenant](crate::RedlockLayer::tenant).
+    /// Returns the key of the lock. Start it with the kind of the resource. [`Key::hashed`] accepts
+    /// any input. The layer adds its [tenant](crate::RedlockLayer::tenant).
     ///
-    /// Do not implement a wrapper by forwarding only this method, because the other keys of the wrapped value would not
-    /// be locked. Use [`delegate_lock_resource!`](crate::delegate_lock_resource).
+    /// Do not implement a wrapper by forwarding only this method, because the other keys of the
+    /// wrapped value would not be locked. Use
+    /// [`delegate_lock_resource!`](crate::delegate_lock_resource).
     fn lock_key(&self) -> Key;
 
-    /// Returns further keys to lock, such as the key of a transfer's receiver. Either all keys are locked or none. A
-    /// request may have up to [`max_keys`](crate::RedlockLayer::max_keys) keys. Default: none.
+    /// Returns further keys to lock, such as the key of a transfer's receiver. Either all keys are
+    /// locked or none. A request may have up to [`max_keys`](crate::RedlockLayer::max_keys) keys.
+    /// Default: none.
     ///
     /// ```
     /// # use redlock_core::Key;
@@ -91,7 +95,8 @@ pub trait LockResource {
     }
 }
 
-/// Implements [`LockResource`] for a wrapper by forwarding all keys and the TTL of the wrapped value.
+/// Implements [`LockResource`] for a wrapper by forwarding all keys and the TTL of the wrapped
+/// value.
 ///
 /// ```
 /// use redlock_core::Key;

@@ -32,14 +32,15 @@ where
     let headers = response.headers();
     // A retry is useless if the service has stored this response, because it would be replayed.
     let is_stored = headers.contains_key(EXPIRES_IN) || headers.contains_key(REPLAYED);
-    // A 500 is retried only with an idempotency key, and only if its problem type says below that the handler was
-    // stopped.
+    // A 500 is retried only with an idempotency key, and only if its problem type says below that
+    // the handler was stopped.
     let may_continue = has_key && response.status() == StatusCode::INTERNAL_SERVER_ERROR;
     if is_stored || !may_continue && !is_temporary(response.status()) {
         return Ok(RetryDecision::Final(response));
     }
     let problem = problem(&mut response).await?;
-    // Compare only the name at the end of the problem's `type`, because each service can set its own base URI.
+    // Compare only the name at the end of the problem's `type`, because each service can set its
+    // own base URI.
     let is_of_name = |character: char| character.is_ascii_alphanumeric() || character == '-';
     let uri = problem["type"].as_str().unwrap_or_default();
     let kind = uri.rsplit(|character| !is_of_name(character)).next();
@@ -51,8 +52,8 @@ where
     let millis = problem["retry_after_ms"].as_f64().filter(|millis| *millis >= 0.0);
     let millis = millis.map(|millis| seconds(millis / 1000.0));
     let after = millis.or_else(|| retry_after(response.headers()));
-    // Without a key, a 409 is usually a conflict that the caller must resolve. With one, it may mean that an
-    // earlier try is still running.
+    // Without a key, a 409 is usually a conflict that the caller must resolve. With one, it may
+    // mean that an earlier try is still running.
     if response.status() == StatusCode::CONFLICT && !has_key && after.is_none() {
         return Ok(RetryDecision::Final(response));
     }
@@ -86,8 +87,8 @@ where
     Ok(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
 }
 
-/// Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3). Some services send
-/// a fraction, such as `4.0`.
+/// Reads `Retry-After`, which is a number of seconds or a date (RFC 9110, section 10.2.3). Some
+/// services send a fraction, such as `4.0`.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let date = |name: HeaderName| {
         headers.get(name).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok())
@@ -96,13 +97,14 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     if value.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return value.parse().ok().map(seconds);
     }
-    // Counts from the `Date` of the response, because the clocks may differ. Without one, the local clock is
-    // the best guess.
+    // Counts from the `Date` of the response, because the clocks may differ. Without one, the local
+    // clock is the best guess.
     let now = date(DATE).unwrap_or_else(SystemTime::now);
     Some(date(RETRY_AFTER)?.duration_since(now).unwrap_or_default())
 }
 
-/// Converts seconds to a `Duration`. A value that is too large becomes `Duration::MAX`, which prevents the retry.
+/// Converts seconds to a `Duration`. A value that is too large becomes `Duration::MAX`, which
+/// prevents the retry.
 fn seconds(seconds: f64) -> Duration {
     Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
 }

@@ -18,16 +18,16 @@ use crate::BoxError;
 /// The size in bytes of the largest body that is read before its response is returned.
 const MAX_SMALL: usize = 64 * 1024;
 
-/// How long the layer buffers a response body of unknown length. The time is short, because the body may be a stream
-/// whose first part the caller is waiting for.
+/// How long the layer buffers a response body of unknown length. The time is short, because the
+/// body may be a stream whose first part the caller is waiting for.
 const UNKNOWN_LENGTH_WAIT: Duration = Duration::from_millis(250);
 
 /// The content types of bodies that are streams.
 const STREAMS: [&[u8]; 2] = [b"text/event-stream", b"application/x-ndjson"];
 
-/// Buffers a small response body for up to `limit`, so that the request can be retried if the connection breaks within
-/// the body. Returns `true` if a body of known, small length did not arrive in time. The caller can still read the
-/// whole body afterwards.
+/// Buffers a small response body for up to `limit`, so that the request can be retried if the
+/// connection breaks within the body. Returns `true` if a body of known, small length did not
+/// arrive in time. The caller can still read the whole body afterwards.
 pub(super) async fn read_if_small<B>(
     response: &mut Response<ResponseBody<B>>,
     limit: Duration,
@@ -45,14 +45,16 @@ where
         None if STREAMS.iter().any(|stream| kind.starts_with(stream)) => return Ok(false),
         None => limit.min(UNKNOWN_LENGTH_WAIT),
     };
-    // Twice the size, because `peek` counts one extra byte for each frame, and each frame may have only one byte.
+    // Twice the size, because `peek` counts one extra byte for each frame, and each frame may have
+    // only one byte.
     match timeout(limit, response.body_mut().peek(2 * MAX_SMALL)).await {
         Ok(read) => read.map(|_| false).map_err(Into::into),
         Err(_) => Ok(length.is_some()),
     }
 }
 
-/// The response body of a [`RetryService`](super::RetryService). It yields the frames of the client's body.
+/// The response body of a [`RetryService`](super::RetryService). It yields the frames of the
+/// client's body.
 pub struct ResponseBody<B> {
     /// The frames that the layer has read.
     read: VecDeque<Frame<Bytes>>,
@@ -66,7 +68,8 @@ impl<B> ResponseBody<B> {
 }
 
 impl<B: Body<Data = Bytes> + Unpin> ResponseBody<B> {
-    /// Buffers the body and returns a copy of its data, without consuming it. Returns `None` if it exceeds `max` bytes.
+    /// Buffers the body and returns a copy of its data, without consuming it. Returns `None` if it
+    /// exceeds `max` bytes.
     pub(super) async fn peek(&mut self, max: usize) -> Result<Option<Vec<u8>>, B::Error> {
         let mut data = Vec::new();
         while let Some(rest) = &mut self.rest {

@@ -11,8 +11,8 @@ use crate::BoxError;
 
 /// The error of a request that got no response. Its source is the error of the last attempt.
 ///
-/// The service may have handled the request, unless [`tries`](Self::tries) is 0. To find out, send it again
-/// with the same [`idempotency_key`](Self::idempotency_key).
+/// The service may have handled the request, unless [`tries`](Self::tries) is 0. To find out, send
+/// it again with the same [`idempotency_key`](Self::idempotency_key).
 #[derive(Debug)]
 pub struct RetryError {
     tries: u32,
@@ -31,8 +31,9 @@ impl RetryError {
         self.tries
     }
 
-    /// Returns the `Idempotency-Key` that all attempts had. If you send the request again with this key, even from
-    /// another process, the service does the work only once. Returns `None` if the request had no key, such as a `GET`.
+    /// Returns the `Idempotency-Key` that all attempts had. If you send the request again with this
+    /// key, even from another process, the service does the work only once. Returns `None` if the
+    /// request had no key, such as a `GET`.
     #[must_use]
     pub fn idempotency_key(&self) -> Option<&HeaderValue> {
         self.key.as_ref()

@@ -15,25 +15,30 @@ use super::error::RetryError;
 use super::sender::Sender;
 use crate::{BoxError, BoxFuture};
 
-/// Retries a request if its response was lost or truncated, or has a temporary status such as 423 or 503.
+/// Retries a request if its response was lost or truncated, or has a temporary status such as 423
+/// or 503.
 ///
-/// All attempts of a `POST` or `PATCH` have the same `Idempotency-Key`, so that the service can recognize a retry. Use
-/// the layer only for services that handle each key once. Other services do the work again for each attempt.
+/// All attempts of a `POST` or `PATCH` have the same `Idempotency-Key`, so that the service can
+/// recognize a retry. Use the layer only for services that handle each key once. Other services do
+/// the work again for each attempt.
 ///
-/// If the request has an `Idempotency-Key`, the layer sends it unchanged. Otherwise the layer generates a key of 128
-/// random bits, in quotes. If the service does not accept quotes, set the header yourself.
+/// If the request has an `Idempotency-Key`, the layer sends it unchanged. Otherwise the layer
+/// generates a key of 128 random bits, in quotes. If the service does not accept quotes, set the
+/// header yourself.
 ///
-/// The [guide](crate::guide::client) lists the responses that lead to a retry, and the requests that are sent only
-/// once. If the next attempt would begin after the [`timeout`](Self::timeout), the layer returns the last response or
-/// error at once.
+/// The [guide](crate::guide::client) lists the responses that lead to a retry, and the requests
+/// that are sent only once. If the next attempt would begin after the [`timeout`](Self::timeout),
+/// the layer returns the last response or error at once.
 ///
 /// # Under a lock
 ///
-/// If you make the call while you hold a lock, insert the lock's [`Lease`](redlock_core::Lease) into the extensions of
-/// the request. The layer then sends the [`Fencing-Token`](crate::fencing::HEADER) of that lock, and stops with an
-/// error when the lock is lost or released. Renew the lock, because the attempts may take longer than its TTL. To send
-/// only the header, insert a [`FencingToken`](redlock_core::FencingToken) instead. The layer does not send the token in
-/// the lease of a permit or a reader, because the tokens of simultaneous holders have no common order.
+/// If you make the call while you hold a lock, insert the lock's [`Lease`](redlock_core::Lease)
+/// into the extensions of the request. The layer then sends the
+/// [`Fencing-Token`](crate::fencing::HEADER) of that lock, and stops with an error when the lock is
+/// lost or released. Renew the lock, because the attempts may take longer than its TTL. To send
+/// only the header, insert a [`FencingToken`](redlock_core::FencingToken) instead. The layer does
+/// not send the token in the lease of a permit or a reader, because the tokens of simultaneous
+/// holders have no common order.
 ///
 /// ```
 /// use axum::{Router, body::Body, routing::post};
@@ -91,45 +96,47 @@ impl RetryLayer {
         Self::default()
     }
 
-    /// Sets the methods whose requests get an `Idempotency-Key`, so that they can be repeated. Default: `POST`
-    /// and `PATCH`.
+    /// Sets the methods whose requests get an `Idempotency-Key`, so that they can be repeated.
+    /// Default: `POST` and `PATCH`.
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.settings.methods = methods.into_iter().collect();
         self
     }
 
-    /// Limits the total time of all attempts and pauses. An attempt that has no response by then is stopped. The limit
-    /// does not apply to requests that the layer can't repeat, such as streamed uploads, because these may take long.
-    /// Default: 60 seconds, which outlasts the default quarantine of a lock server.
+    /// Limits the total time of all attempts and pauses. An attempt that has no response by then is
+    /// stopped. The limit does not apply to requests that the layer can't repeat, such as streamed
+    /// uploads, because these may take long. Default: 60 seconds, which outlasts the default
+    /// quarantine of a lock server.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
     }
 
-    /// Limits the time of each attempt. After this time, the request is sent again with the same key. Set it if a
-    /// response can get lost without a connection error. The limit does not apply to requests that the layer can't
-    /// repeat. Default: unlimited.
+    /// Limits the time of each attempt. After this time, the request is sent again with the same
+    /// key. Set it if a response can get lost without a connection error. The limit does not apply
+    /// to requests that the layer can't repeat. Default: unlimited.
     pub fn try_timeout(mut self, timeout: Duration) -> Self {
         self.settings.try_timeout = timeout;
         self
     }
 
-    /// Sets the maximum number of retries after the first attempt. 0 turns retries off. Default: 15.
+    /// Sets the maximum number of retries after the first attempt. 0 turns retries off.
+    /// Default: 15.
     pub fn max_retry(mut self, retries: u32) -> Self {
         self.settings.max_retry = retries;
         self
     }
 
-    /// Sets the random delay that is added to each pause, so that clients do not all retry at the same moment. The
-    /// delay is at most `base` before the first retry, and this limit doubles with each retry up to `cap`. Default: 100
-    /// ms and 5 seconds.
+    /// Sets the random delay that is added to each pause, so that clients do not all retry at the
+    /// same moment. The delay is at most `base` before the first retry, and this limit doubles with
+    /// each retry up to `cap`. Default: 100 ms and 5 seconds.
     pub fn retry_interval(mut self, base: Duration, cap: Duration) -> Self {
         self.settings.retry_interval = (base, cap);
         self
     }
 
-    /// Sets the size in bytes of the largest body that is kept in memory to be sent again. Default: 2 MiB, as
-    /// in [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer::max_request_body).
+    /// Sets the size in bytes of the largest body that is kept in memory to be sent again. Default:
+    /// 2 MiB, as in [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer::max_request_body).
     pub fn max_body(mut self, bytes: usize) -> Self {
         self.settings.max_body = bytes;
         self
@@ -147,14 +154,16 @@ impl<S> Layer<S> for RetryLayer {
 /// A client that retries requests. [`RetryLayer`] creates it.
 ///
 /// Requests have the body type of the inner client. That type must implement `From<Bytes>`, as
-/// `http_body_util::Full<Bytes>`, `reqwest::Body` and `axum::body::Body` do. A request that can be retried is sent
-/// without trailers.
+/// `http_body_util::Full<Bytes>`, `reqwest::Body` and `axum::body::Body` do. A request that can be
+/// retried is sent without trailers.
 ///
-/// This service is always ready. Waiting until the inner client is ready counts as part of each attempt.
+/// This service is always ready. Waiting until the inner client is ready counts as part of each
+/// attempt.
 ///
 /// # Cancel safety
 ///
-/// If the response future is dropped, there are no more attempts. The called service may still handle the last attempt.
+/// If the response future is dropped, there are no more attempts. The called service may still
+/// handle the last attempt.
 #[derive(Clone, Debug)]
 pub struct RetryService<S> {
     inner: S,

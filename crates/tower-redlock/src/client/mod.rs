@@ -1,4 +1,5 @@
-//! Retries requests to a service that handles each `Idempotency-Key` once. All attempts have the same key.
+//! Retries requests to a service that handles each `Idempotency-Key` once. All attempts have the
+//! same key.
 //!
 //! ```
 //! use std::time::Duration;
@@ -33,7 +34,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The [guide](crate::guide::client) lists the responses that lead to a retry, and has the code for hyper and reqwest.
+//! The [guide](crate::guide::client) lists the responses that lead to a retry, and has the code for
+//! hyper and reqwest.
 
 mod answer;
 mod body;
@@ -47,7 +49,8 @@ pub use self::body::ResponseBody;
 pub use self::error::RetryError;
 pub use self::layer::{RetryLayer, RetryService};
 
-/// The number of times that a request was sent. [`RetryLayer`] adds it to the extensions of the response.
+/// The number of times that a request was sent. [`RetryLayer`] adds it to the extensions of the
+/// response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tries(u32);
 
@@ -59,10 +62,12 @@ impl Tries {
     }
 }
 
-/// The `Idempotency-Key` that all attempts of a request had. [`RetryLayer`] adds it to the extensions of the response.
+/// The `Idempotency-Key` that all attempts of a request had. [`RetryLayer`] adds it to the
+/// extensions of the response.
 ///
-/// If the last attempt ends with a temporary error, such as a 503, you do not know whether the work was done. Send the
-/// request again with this key, even from another process. The service then does the work only once.
+/// If the last attempt ends with a temporary error, such as a 503, you do not know whether the work
+/// was done. Send the request again with this key, even from another process. The service then does
+/// the work only once.
 ///
 /// ```
 /// use axum::{Router, body::Body, routing::post};

@@ -77,8 +77,8 @@ impl<S> Sender<S> {
             // Hides the key in the `Debug` of errors and extensions.
             key.set_sensitive(true);
         }
-        // A request body of unknown length may be a stream that waits for the response. It can't be buffered for
-        // retries, so it is sent once.
+        // A request body of unknown length may be a stream that waits for the response. It can't be
+        // buffered for retries, so it is sent once.
         let length = body.size_hint().exact();
         if !may_repeat || length.is_none_or(|length| length > self.settings.max_body as u64) {
             let response =
@@ -96,8 +96,8 @@ impl<S> Sender<S> {
                 Ok(RetryDecision::Final(mut response)) => {
                     let read = read_if_small(&mut response, limit.saturating_sub(began.elapsed()));
                     match while_locked(lease, read).await {
-                        // `Err` means that the lock ended while the body was read. The service has already answered, so
-                        // return its response.
+                        // `Err` means that the lock ended while the body was read. The service has
+                        // already answered, so return its response.
                         Ok(Ok(false)) | Err(_) => return Ok(response),
                         Ok(Ok(true)) => (Ok(response), Duration::ZERO),
                         Ok(Err(cut)) => (Err(cut), Duration::ZERO),
@@ -141,8 +141,8 @@ impl<S> Sender<S> {
         }
         let (base, cap) = self.settings.retry_interval;
         let doubled = base.saturating_mul(2_u32.saturating_pow(self.tries.saturating_sub(1)));
-        // Clients that wait for the same lock get the same `Retry-After`. The random part keeps them from colliding
-        // again.
+        // Clients that wait for the same lock get the same `Retry-After`. The random part keeps
+        // them from colliding again.
         let jitter = u64::try_from(doubled.min(cap).as_nanos()).unwrap_or(u64::MAX);
         let pause = asked.saturating_add(Duration::from_nanos(fastrand::u64(0..=jitter)));
         (pause < self.left()).then_some(pause)
@@ -150,8 +150,8 @@ impl<S> Sender<S> {
 }
 
 fn add_fencing_token(parts: &mut Parts, lease: Option<&Lease>) {
-    // Send no token if the lease is one slot of a shared key, such as a permit. The tokens of its concurrent holders
-    // are not ordered.
+    // Send no token if the lease is one slot of a shared key, such as a permit. The tokens of its
+    // concurrent holders are not ordered.
     let token = lease.filter(|lease| lease.slot().is_none()).and_then(Lease::fencing_token);
     if let Some(token) = token.or_else(|| parts.extensions.get::<FencingToken>().copied()) {
         parts.headers.insert(fencing::HEADER, token.get().into());
@@ -176,8 +176,8 @@ fn add_key(parts: &mut Parts, methods: &[Method]) -> Result<bool, BoxError> {
     Ok(true)
 }
 
-/// Runs `work` until `lease` is lost or released. If the lease has already ended, `work` never begins. Without a
-/// `lease`, it runs to its end.
+/// Runs `work` until `lease` is lost or released. If the lease has already ended, `work` never
+/// begins. Without a `lease`, it runs to its end.
 async fn while_locked<T>(
     lease: Option<&Lease>,
     work: impl Future<Output = T>,

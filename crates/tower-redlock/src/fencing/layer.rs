@@ -20,8 +20,8 @@ use crate::store_call::in_time;
 
 type Observe = Arc<dyn Fn(Key, FencingToken) -> BoxFuture<Result<(), Rejection>> + Send + Sync>;
 
-/// Rejects requests whose fencing token is smaller than an earlier one, with status 412 (RFC 9110, section
-/// 15.5.13).
+/// Rejects requests whose fencing token is smaller than an earlier one, with status 412 (RFC 9110,
+/// section 15.5.13).
 ///
 /// ```
 /// use axum::{Router, body::Body, routing::put};
@@ -45,9 +45,9 @@ type Observe = Arc<dyn Fn(Key, FencingToken) -> BoxFuture<Result<(), Rejection>>
 /// # Ok(()) }
 /// ```
 ///
-/// A request without a token is answered with 428, and one with an invalid token with 400. The layer inserts
-/// the token into the extensions of the request, so that the handler can pass it to its database. See the
-/// [module](crate::fencing) for the limits of this check.
+/// A request without a token is answered with 428, and one with an invalid token with 400. The
+/// layer inserts the token into the extensions of the request, so that the handler can pass it to
+/// its database. See the [module](crate::fencing) for the limits of this check.
 #[derive(Clone)]
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct FenceLayer {
@@ -64,11 +64,13 @@ struct Settings {
 }
 
 impl FenceLayer {
-    /// Creates a layer that checks tokens for the resource that `key_fn` derives from a request. `key_fn` returns the
-    /// same types as the key function of a [`RedlockLayer`](crate::RedlockLayer::new), but at most one key. If it
-    /// returns `None`, the request is not checked.
+    /// Creates a layer that checks tokens for the resource that `key_fn` derives from a request.
+    /// `key_fn` returns the same types as the key function of a
+    /// [`RedlockLayer`](crate::RedlockLayer::new), but at most one key. If it returns `None`, the
+    /// request is not checked.
     ///
-    /// Callers must always lock a resource with the same key, because the tokens of different keys can't be compared.
+    /// Callers must always lock a resource with the same key, because the tokens of different keys
+    /// can't be compared.
     pub fn new<F, T>(store: impl FenceStore, key_fn: F) -> Self
     where
         F: Fn(&Parts) -> T + Send + Sync + 'static,
@@ -93,11 +95,11 @@ impl FenceLayer {
         Self { settings: Settings { observe, key_fn, methods: None, responder, outage } }
     }
 
-    /// Checks only requests with these methods. Other requests reach the handler unchecked, and the key
-    /// function is not called for them.
+    /// Checks only requests with these methods. Other requests reach the handler unchecked, and the
+    /// key function is not called for them.
     ///
-    /// Default: all methods except `OPTIONS`, because a CORS preflight has no token. Set the methods if a handler does
-    /// work for `OPTIONS`, which is possible with axum's `any`.
+    /// Default: all methods except `OPTIONS`, because a CORS preflight has no token. Set the
+    /// methods if a handler does work for `OPTIONS`, which is possible with axum's `any`.
     pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.settings.methods = Some(methods.into_iter().collect());
         self
@@ -158,7 +160,8 @@ impl<S> Layer<S> for FenceLayer {
     }
 }
 
-/// A service that calls the inner service unless the fencing token is stale. [`FenceLayer`] creates it.
+/// A service that calls the inner service unless the fencing token is stale. [`FenceLayer`] creates
+/// it.
 #[derive(Clone)]
 pub struct FenceService<S> {
     inner: S,

@@ -1,8 +1,9 @@
 //! Fencing tokens over HTTP: one service sends them, and another one checks them.
 //!
-//! A request that was sent under a lock can be delayed until the lock has passed to another holder. It would then
-//! overwrite the new holder's work. A [`FencingToken`] lets the called service detect this. Each holder of a key gets a
-//! larger token than the previous holder, so a request with a smaller token than an earlier request is late.
+//! A request that was sent under a lock can be delayed until the lock has passed to another holder.
+//! It would then overwrite the new holder's work. A [`FencingToken`] lets the called service detect
+//! this. Each holder of a key gets a larger token than the previous holder, so a request with a
+//! smaller token than an earlier request is late.
 //!
 //! The calling service sends its token in the [`HEADER`] of the request:
 //!
@@ -68,12 +69,14 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The layer checks a request when it arrives. It can't stop a handler that passed the check and was then paused. To
-//! cover that case, let the database check the token in the transaction that writes; see [`redlock_core::fencing`].
-//! Such a handler needs no layer. It reads the [`token`] from the headers, and responds with [`Rejection::stale_token`]
-//! if the database refuses the write.
+//! The layer checks a request when it arrives. It can't stop a handler that passed the check and
+//! was then paused. To cover that case, let the database check the token in the transaction that
+//! writes; see [`redlock_core::fencing`]. Such a handler needs no layer. It reads the [`token`]
+//! from the headers, and responds with [`Rejection::stale_token`] if the database refuses the
+//! write.
 //!
-//! Authenticate the calling services, because a client that sends a very large token locks out all other clients.
+//! Authenticate the calling services, because a client that sends a very large token locks out all
+//! other clients.
 
 mod layer;
 mod store;
@@ -85,11 +88,12 @@ pub use self::layer::{FenceLayer, FenceService};
 pub use self::store::{FenceStore, MemoryFences};
 use crate::rejection::Rejection;
 
-/// The request header with the fencing token in decimal digits, such as `Fencing-Token: 1764000000000000`.
+/// The request header with the fencing token in decimal digits, such as
+/// `Fencing-Token: 1764000000000000`.
 pub const HEADER: HeaderName = HeaderName::from_static("fencing-token");
 
-/// All real tokens are below 2^53, so that they are exact in JSON. A larger token is rejected, because once stored it
-/// would make all real tokens stale.
+/// All real tokens are below 2^53, so that they are exact in JSON. A larger token is rejected,
+/// because once stored it would make all real tokens stale.
 const LIMIT: u64 = 1 << 53;
 
 /// Reads the fencing token of a request.
@@ -108,8 +112,8 @@ const LIMIT: u64 = 1 << 53;
 ///
 /// # Errors
 ///
-/// A [`Rejection`] with status 428 (RFC 6585, section 3) if there is no token, and with status 400 if there
-/// are several or if the value is not a number below 2^53.
+/// A [`Rejection`] with status 428 (RFC 6585, section 3) if there is no token, and with status 400
+/// if there are several or if the value is not a number below 2^53.
 pub fn token(headers: &HeaderMap) -> Result<FencingToken, Rejection> {
     let mut values = headers.get_all(HEADER).iter();
     let token = match (values.next(), values.next()) {

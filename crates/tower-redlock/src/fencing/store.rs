@@ -42,7 +42,8 @@ use redlock_core::{FencingToken, Key};
     note = "implement `FenceStore`, or use `MemoryFences`"
 )]
 pub trait FenceStore: Send + Sync + 'static {
-    /// Stores the token unless a larger one is stored for the resource. Returns whether the token is current.
+    /// Stores the token unless a larger one is stored for the resource. Returns whether the token
+    /// is current.
     ///
     /// The comparison and the write must be atomic, because requests are concurrent.
     ///
@@ -52,7 +53,8 @@ pub trait FenceStore: Send + Sync + 'static {
     ///
     /// # Cancel safety
     ///
-    /// The future is dropped when the client disconnects, and after five seconds. The token may or may not be stored then.
+    /// The future is dropped when the client disconnects, and after five seconds. The token may or
+    /// may not be stored then.
     fn observe(
         &self,
         resource: &Key,
@@ -70,20 +72,20 @@ impl<T: FenceStore> FenceStore for Arc<T> {
     }
 }
 
-/// A store in the memory of this process. It is for tests, and for services with one process whose data does
-/// not outlive the process.
+/// A store in the memory of this process. It is for tests, and for services with one process whose
+/// data does not outlive the process.
 ///
-/// It stores the tokens of up to 65,536 resources. When it is full, it evicts the half with the smallest tokens. From
-/// then on, a request for a resource that is not stored needs at least the largest evicted token, so an eviction never
-/// lets a stale request through.
+/// It stores the tokens of up to 65,536 resources. When it is full, it evicts the half with the
+/// smallest tokens. From then on, a request for a resource that is not stored needs at least the
+/// largest evicted token, so an eviction never lets a stale request through.
 #[derive(Default)]
 pub struct MemoryFences(Mutex<Tokens>);
 
 #[derive(Default)]
 struct Tokens {
     largest: HashMap<Key, FencingToken>,
-    /// The largest token of all evicted resources. A resource that is not in `largest` is checked against it, so
-    /// eviction lets no stale token in.
+    /// The largest token of all evicted resources. A resource that is not in `largest` is checked
+    /// against it, so eviction lets no stale token in.
     evicted: Option<FencingToken>,
 }
 

@@ -8,26 +8,33 @@
 //!
 //! - [Choosing a key](crate::guide::keys): which requests exclude each other, and what the lock
 //!   does not cover; several keys, permits and tenants.
-//! - [Where to place the layer](crate::guide::placement): the order of authentication, timeouts, transactions and the lock.
-//! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending charges, and what to do about a 409.
-//! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify once.
+//! - [Where to place the layer](crate::guide::placement): the order of authentication, timeouts,
+//!   transactions and the lock.
+//! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending
+//!   charges, and what to do about a 409.
+//! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify
+//!   once.
 //! - [Retrying calls to a service](crate::guide::client): how a client repeats a request safely.
-//! - [Testing handlers](crate::guide::testing): a 423, a replay, a crash and an outage without Redis.
+//! - [Testing handlers](crate::guide::testing): a 423, a replay, a crash and an outage without
+//!   Redis.
 //! - [gRPC](crate::guide::grpc): the statuses that a tonic client gets.
 //! - [Recipes](crate::guide::recipes): OpenAPI with utoipa or aide, and one request per session.
 //!
 //! **Operate**
 //!
-//! - [Records in Redis](crate::guide::redis_records): what a Redis needs to keep idempotency records.
+//! - [Records in Redis](crate::guide::redis_records): what a Redis needs to keep idempotency
+//!   records.
 //! - [Overload](crate::guide::overload): more requests than the store of records can handle.
 //! - [Logs and metrics](crate::guide::monitoring): what the layers log and count.
 //!
 //! **Upgrade**
 //!
-//! - [A layer without a caller](crate::guide::without_caller): what it guesses, and how to add `caller` to a running service.
+//! - [A layer without a caller](crate::guide::without_caller): what it guesses, and how to add
+//!   `caller` to a running service.
 //!
-//! [`redlock_core::guide`] covers the lock itself, scheduled jobs, leader election, and the servers with their
-//! [failovers](redlock_core::guide::failovers) and [eviction](redlock_core::guide::eviction).
+//! [`redlock_core::guide`] covers the lock itself, scheduled jobs, leader election, and the servers
+//! with their [failovers](redlock_core::guide::failovers) and
+//! [eviction](redlock_core::guide::eviction).
 //!
 //! # In the repository
 //!
@@ -62,8 +69,8 @@
 // `lib.rs` tests the examples of the README, with the features that they need.
 #![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
 
-// Links from one guide to another are defined here for rustdoc, and at the end of each file for a repository
-// browser. The first definition of a link applies.
+// Links from one guide to another are defined here for rustdoc, and at the end of each file for a
+// repository browser. The first definition of a link applies.
 
 #[doc = include_str!("client.md")]
 ///
@@ -77,7 +84,8 @@ pub mod client {}
 ///
 /// ## In the API
 ///
-/// [`LockScope`](crate::LockScope), [`Rejection`](crate::Rejection), [the error responses](crate#error-responses).
+/// [`LockScope`](crate::LockScope), [`Rejection`](crate::Rejection),
+/// [the error responses](crate#error-responses).
 pub mod grpc {}
 
 /// [stale]: crate::guide::keys#lock-then-load
@@ -87,9 +95,10 @@ pub mod grpc {}
 ///
 /// ## In the API
 ///
-/// [`RedlockLayer::name`](crate::RedlockLayer::name), [`RedlockLayer::log_keys`](crate::RedlockLayer::log_keys),
-/// [`OnUnavailable`](crate::OnUnavailable), and the [events](redlock_core::status#events) and [metrics](redlock_core::status#metrics) of
-/// `redlock-core`.
+/// [`RedlockLayer::name`](crate::RedlockLayer::name),
+/// [`RedlockLayer::log_keys`](crate::RedlockLayer::log_keys),
+/// [`OnUnavailable`](crate::OnUnavailable), and the [events](redlock_core::status#events) and
+/// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
 /// [idempotency]: crate::idempotency
@@ -101,9 +110,10 @@ pub mod monitoring {}
 ///
 /// ## In the API
 ///
-/// [`key`](mod@crate::key), [`IntoResourceKey`](crate::IntoResourceKey), [`Key`](redlock_core::Key),
-/// [`LockScope::lock_all`](crate::LockScope::lock_all), [`Permits`](crate::Permits), [`Read`](crate::Read),
-/// [`Write`](crate::Write), [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
+/// [`key`](mod@crate::key), [`IntoResourceKey`](crate::IntoResourceKey),
+/// [`Key`](redlock_core::Key), [`LockScope::lock_all`](crate::LockScope::lock_all),
+/// [`Permits`](crate::Permits), [`Read`](crate::Read), [`Write`](crate::Write),
+/// [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
 pub mod keys {}
 
 /// [monitoring]: crate::guide::monitoring#metrics
@@ -114,7 +124,8 @@ pub mod keys {}
 ///
 /// ## In the API
 ///
-/// [`Unfinished`](crate::idempotency::Unfinished), [`PendingRecord`](crate::idempotency::PendingRecord),
+/// [`Unfinished`](crate::idempotency::Unfinished),
+/// [`PendingRecord`](crate::idempotency::PendingRecord),
 /// [`Recovery`](crate::idempotency::Recovery).
 pub mod interrupted_requests {}
 
@@ -156,7 +167,8 @@ pub mod payment_apis {}
 /// ## In the API
 ///
 /// [`RedlockLayer`](crate::RedlockLayer), [`ReadBodyLayer`](crate::ReadBodyLayer),
-/// [`Disconnect`](crate::Disconnect), [`Hold`](crate::Hold), [`OnUnavailable`](crate::OnUnavailable).
+/// [`Disconnect`](crate::Disconnect), [`Hold`](crate::Hold),
+/// [`OnUnavailable`](crate::OnUnavailable).
 pub mod placement {}
 
 /// [programs]: crate::guide#in-the-repository
@@ -181,6 +193,6 @@ pub mod redis_records {}
 ///
 /// ## In the API
 ///
-/// [`Redlock::in_memory`](redlock_core::Redlock::in_memory), and the module `testing` of `redlock-core` with
-/// the feature `test-util`.
+/// [`Redlock::in_memory`](redlock_core::Redlock::in_memory), and the module `testing` of
+/// `redlock-core` with the feature `test-util`.
 pub mod testing {}

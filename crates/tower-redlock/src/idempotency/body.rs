@@ -79,13 +79,14 @@ impl<B> fmt::Debug for ResponseBody<B> {
 
 /// The body of a request below an [`IdempotencyLayer`](super::IdempotencyLayer).
 ///
-/// It yields the part that the layer has read, then the rest of the inner body, and then the trailers.
+/// It yields the part that the layer has read, then the rest of the inner body, and then the
+/// trailers.
 ///
-/// Axum routers and tonic services accept any body type. Middleware in the same `ServiceBuilder` may [need a
-/// conversion](super::IdempotencyLayer#middleware-below-the-layer).
+/// Axum routers and tonic services accept any body type. Middleware in the same `ServiceBuilder`
+/// may [need a conversion](super::IdempotencyLayer#middleware-below-the-layer).
 pub struct BufferedBody<B> {
-    /// The data that was read so far. It is copied, because even a frame of one byte would keep its whole receive
-    /// buffer alive.
+    /// The data that was read so far. It is copied, because even a frame of one byte would keep its
+    /// whole receive buffer alive.
     read: BytesMut,
     trailers: Option<HeaderMap>,
     rest: Option<Pin<Box<B>>>,
@@ -121,8 +122,8 @@ impl<B> BufferedBody<B> {
         Some((bytes, self.trailers.clone().unwrap_or_default()))
     }
 
-    /// Removes and returns the [`Mark`] in the trailers, where a gRPC stream carries it. Returns `None` if no trailers
-    /// were read.
+    /// Removes and returns the [`Mark`] in the trailers, where a gRPC stream carries it. Returns
+    /// `None` if no trailers were read.
     pub(super) fn take_mark(&mut self) -> Option<Mark> {
         Mark::take_from(self.trailers.as_mut()?)
     }
@@ -143,8 +144,8 @@ impl<B> BufferedBody<B> {
 }
 
 impl<B: Body<Error: Into<BoxError>>> BufferedBody<B> {
-    /// Reads until the inner body ends or exceeds `max` bytes. A body whose size hint exceeds `max` is not
-    /// read.
+    /// Reads until the inner body ends or exceeds `max` bytes. A body whose size hint exceeds `max`
+    /// is not read.
     async fn read(&mut self, max: usize) {
         let max = max as u64;
         while let Some(rest) = &mut self.rest {
@@ -161,8 +162,8 @@ impl<B: Body<Error: Into<BoxError>>> BufferedBody<B> {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => self.read.put(data),
                     Err(frame) => {
-                        // Trailers are the last frame, so the body ends here. Another poll could hang until `read_for`
-                        // times out.
+                        // Trailers are the last frame, so the body ends here. Another poll could
+                        // hang until `read_for` times out.
                         self.trailers = frame.into_trailers().ok();
                         self.rest = None;
                     }
@@ -223,8 +224,9 @@ impl<B: Body<Error: Into<BoxError>>> Body for BufferedBody<B> {
             self.rest.as_ref().map_or_else(|| SizeHint::with_exact(0), |rest| rest.size_hint());
         let mut hint = SizeHint::new();
         hint.set_lower(read.saturating_add(rest.lower()));
-        // A body with trailers or an error must not have an exact length, because HTTP/1 would send `Content-Length`
-        // instead of chunks. That drops the trailers, and the client takes the data before an error for the whole body.
+        // A body with trailers or an error must not have an exact length, because HTTP/1 would send
+        // `Content-Length` instead of chunks. That drops the trailers, and the client takes the
+        // data before an error for the whole body.
         if let Some(upper) = rest.upper()
             && self.trailers.is_none()
             && self.error.is_none()

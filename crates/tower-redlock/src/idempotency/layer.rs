@@ -23,7 +23,8 @@ use crate::key::{IntoResourceKey, KeyFn};
 use crate::lock::{Detached, Disconnect, IntoRedlock, RedlockLayer};
 use crate::rejection::{Rejection, RejectionResponse};
 
-/// Handles a request with an `Idempotency-Key` once, and replays its response when the request is repeated.
+/// Handles a request with an `Idempotency-Key` once, and replays its response when the request is
+/// repeated.
 ///
 /// ```
 /// use std::time::Duration;
@@ -79,15 +80,17 @@ use crate::rejection::{Rejection, RejectionResponse};
 /// | [`on_rejection`](Self::on_rejection) | [`Rejection::to_response`] |
 /// | [`problems`](Self::problems) | the problem types of this crate |
 ///
-/// By default, the handler runs in its own task, so that it finishes even if the client disconnects. It therefore does
-/// not see task-local values that outer layers have set. See [`Disconnect::Detach`].
+/// By default, the handler runs in its own task, so that it finishes even if the client
+/// disconnects. It therefore does not see task-local values that outer layers have set. See
+/// [`Disconnect::Detach`].
 ///
 /// See the [module](crate::idempotency) for the behavior in detail and its limits.
 ///
 /// # Middleware below the layer
 ///
-/// Middleware between this layer and the handler gets a request with a [`BufferedBody`](super::BufferedBody). If the
-/// compiler reports that `Service<Request<BufferedBody<Body>>>` is not implemented for `FromFn<…>`, convert the body to
+/// Middleware between this layer and the handler gets a request with a
+/// [`BufferedBody`](super::BufferedBody). If the compiler reports that
+/// `Service<Request<BufferedBody<Body>>>` is not implemented for `FromFn<…>`, convert the body to
 /// axum's `Body`:
 ///
 /// ```
@@ -117,8 +120,8 @@ pub struct IdempotencyLayer<T> {
 
 /// # Creating the layer
 impl<T: RecordStore> IdempotencyLayer<T> {
-    /// Creates a layer that acquires its locks with this [`Redlock`](redlock_core::Redlock) and stores its records in
-    /// this store.
+    /// Creates a layer that acquires its locks with this [`Redlock`](redlock_core::Redlock) and
+    /// stores its records in this store.
     pub fn new(redlock: impl IntoRedlock, store: T) -> Self {
         let redlock = redlock.into();
         Outcome::register();
@@ -136,23 +139,24 @@ impl<T: RecordStore> IdempotencyLayer<T> {
 
 /// # Common settings
 impl<T> IdempotencyLayer<T> {
-    /// Sets the function that returns the caller of a request, which is usually the id of the signed-in user. Two
-    /// callers may then choose the same key, and never get each other's responses. A retry gets its response even if
-    /// its cookies or its token have changed. The function may return the same types as the key function of
-    /// [`RedlockLayer::new`].
+    /// Sets the function that returns the caller of a request, which is usually the id of the
+    /// signed-in user. Two callers may then choose the same key, and never get each other's
+    /// responses. A retry gets its response even if its cookies or its token have changed. The
+    /// function may return the same types as the key function of [`RedlockLayer::new`].
     ///
-    /// Derive the caller from the authentication, not from data that the client can choose. Do not pass the same
-    /// function to [`RedlockLayer::tenant`]: each user would have separate locks, so two users could buy the same seat.
+    /// Derive the caller from the authentication, not from data that the client can choose. Do not
+    /// pass the same function to [`RedlockLayer::tenant`]: each user would have separate locks, so
+    /// two users could buy the same seat.
     ///
-    /// Default: none. The layer then [guesses the caller](crate::guide::without_caller) from the credentials, and logs
-    /// one warning. It does the same if the function returns `None`. So if a request needs a user and has none, return
-    /// an error.
+    /// Default: none. The layer then [guesses the caller](crate::guide::without_caller) from the
+    /// credentials, and logs one warning. It does the same if the function returns `None`. So if a
+    /// request needs a user and has none, return an error.
     ///
-    /// The caller is a part of each record's id. If the layer has handled requests before, add this setting together
-    /// with [`previously_without_caller`](Self::previously_without_caller). After a change of the names that the
-    /// function returns, the layer does not find earlier requests, and handles their retries again. To change them
-    /// safely, use the new function for a new path such as `/v2/payments`. Keep the old function for the old path until
-    /// its clients have moved.
+    /// The caller is a part of each record's id. If the layer has handled requests before, add this
+    /// setting together with [`previously_without_caller`](Self::previously_without_caller). After
+    /// a change of the names that the function returns, the layer does not find earlier requests,
+    /// and handles their retries again. To change them safely, use the new function for a new path
+    /// such as `/v2/payments`. Keep the old function for the old path until its clients have moved.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -192,19 +196,22 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.callers = Callers::Named(caller))
     }
 
-    /// Sets the name of this service, which is a part of each [`RecordId`](super::RecordId). Default: none.
+    /// Sets the name of this service, which is a part of each [`RecordId`](super::RecordId).
+    /// Default: none.
     ///
-    /// Set it if several services share their lock servers or their store. Otherwise requests to two services can get
-    /// the same id. This happens if a client sends one key to the same path of both services, or if a gateway forwards
-    /// the key.
+    /// Set it if several services share their lock servers or their store. Otherwise requests to
+    /// two services can get the same id. This happens if a client sends one key to the same path of
+    /// both services, or if a gateway forwards the key.
     ///
-    /// Set it also if several services share only an account at a payment provider. User 1 with the key `order-1` otherwise has
-    /// the same reference in two shops, so the provider takes the second payment for a retry, and does not charge it.
+    /// Set it also if several services share only an account at a payment provider. User 1 with the
+    /// key `order-1` otherwise has the same reference in two shops, so the provider takes the
+    /// second payment for a retry, and does not charge it.
     ///
-    /// **Do not simply add or change the name in a running service.** That changes all ids, so the layer finds no earlier
-    /// request, and their retries are charged again. One of the services may stay without a name, so name only the new one. If
-    /// both are running, put a layer with the name on a new path, such as `/v2/payments`. Send new payments there, and keep the
-    /// old layer on the old path for the retries of earlier ones.
+    /// **Do not simply add or change the name in a running service.** That changes all ids, so the
+    /// layer finds no earlier request, and their retries are charged again. One of the services may
+    /// stay without a name, so name only the new one. If both are running, put a layer with the
+    /// name on a new path, such as `/v2/payments`. Send new payments there, and keep the old layer
+    /// on the old path for the retries of earlier ones.
     ///
     /// ```
     /// use redlock_core::Redlock;
@@ -219,21 +226,22 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.service = name.into())
     }
 
-    /// Sets how long a response is stored, in whole seconds. The response header `Idempotency-Expires-In` has the
-    /// remaining seconds. Default: 24 hours.
+    /// Sets how long a response is stored, in whole seconds. The response header
+    /// `Idempotency-Expires-In` has the remaining seconds. Default: 24 hours.
     ///
-    /// An interrupted request is remembered for at least 30 days, because its retry could repeat the work.
+    /// An interrupted request is remembered for at least 30 days, because its retry could repeat
+    /// the work.
     pub fn keep_for(self, keep_for: Duration) -> Self {
         self.set(|settings| settings.keep_for = keep_for)
     }
 
-    /// Changes the settings of the lock, such as its TTL and the wait. The HTTP methods and the rejection responses
-    /// that `change` sets are ignored; use this layer's [`methods`](Self::methods) and
-    /// [`on_rejection`](Self::on_rejection) instead. The lock is always exclusive, even if `change` sets
-    /// [`permits`](RedlockLayer::permits).
+    /// Changes the settings of the lock, such as its TTL and the wait. The HTTP methods and the
+    /// rejection responses that `change` sets are ignored; use this layer's
+    /// [`methods`](Self::methods) and [`on_rejection`](Self::on_rejection) instead. The lock is
+    /// always exclusive, even if `change` sets [`permits`](RedlockLayer::permits).
     ///
-    /// With [`Disconnect::Cancel`], the handler is dropped when the client disconnects or when a timeout
-    /// above the layer expires. The outcome of the request is unknown then; see
+    /// With [`Disconnect::Cancel`], the handler is dropped when the client disconnects or when a
+    /// timeout above the layer expires. The outcome of the request is unknown then; see
     /// [`on_unfinished`](Self::on_unfinished).
     ///
     /// ```
@@ -264,9 +272,10 @@ impl<T> IdempotencyLayer<T> {
 
 /// # Interrupted requests
 impl<T> IdempotencyLayer<T> {
-    /// Sets the policy for a repeated request whose earlier attempt was interrupted, for example because its
-    /// process was killed. Part of its work may be done. Default: [`Unfinished::Refuse`], which does no work
-    /// twice, unless the store [loses data](crate::idempotency#limits).
+    /// Sets the policy for a repeated request whose earlier attempt was interrupted, for example
+    /// because its process was killed. Part of its work may be done. Default:
+    /// [`Unfinished::Refuse`], which does no work twice, unless the store
+    /// [loses data](crate::idempotency#limits).
     ///
     /// The [guide](crate::guide::interrupted_requests) compares the policies.
     ///
@@ -284,16 +293,16 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.on_unfinished = policy)
     }
 
-    /// Returns a [`Recovery`], which lists the interrupted requests in the store and stores their outcome. It also sees
-    /// the requests of all other layers and services that share the store.
+    /// Returns a [`Recovery`], which lists the interrupted requests in the store and stores their
+    /// outcome. It also sees the requests of all other layers and services that share the store.
     #[must_use]
     pub fn recovery(&self) -> Recovery<T> {
         let lock = Arc::clone(&self.lock.settings);
         Recovery::new(lock, Arc::clone(&self.settings), Arc::clone(&self.store))
     }
 
-    /// Returns a handle to the handlers that this layer and its clones run in separate tasks, for example to wait for
-    /// them.
+    /// Returns a handle to the handlers that this layer and its clones run in separate tasks, for
+    /// example to wait for them.
     #[must_use]
     pub fn detached(&self) -> Detached {
         self.lock.detached()
@@ -302,9 +311,9 @@ impl<T> IdempotencyLayer<T> {
 
 /// # Callers
 impl<T> IdempotencyLayer<T> {
-    /// Replays a stored response to every caller that repeats the request. Use this for clients that may see each
-    /// other's responses, such as workers that share a queue. By default, a response is replayed only to [the same
-    /// caller](Self::caller).
+    /// Replays a stored response to every caller that repeats the request. Use this for clients
+    /// that may see each other's responses, such as workers that share a queue. By default, a
+    /// response is replayed only to [the same caller](Self::caller).
     ///
     /// If the layer has handled requests before, add this setting together with
     /// [`previously_without_caller`](Self::previously_without_caller).
@@ -312,12 +321,14 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.callers = Callers::Shared)
     }
 
-    /// Makes it safe to add [`caller`](Self::caller), [`shared_between_callers`](Self::shared_between_callers) or
-    /// [`webhooks`](Self::webhooks) to a layer that has handled requests. These settings change the ids of records and
-    /// locks, so without this call, the retry of an earlier request is handled again. Default: off.
+    /// Makes it safe to add [`caller`](Self::caller),
+    /// [`shared_between_callers`](Self::shared_between_callers) or [`webhooks`](Self::webhooks) to
+    /// a layer that has handled requests. These settings change the ids of records and locks, so
+    /// without this call, the retry of an earlier request is handled again. Default: off.
     ///
-    /// The layer also locks and looks up the id that a request had without the setting. Instances with and without the
-    /// setting may run side by side. Each new request takes several more calls of the store, and a second record. The
+    /// The layer also locks and looks up the id that a request had without the setting. Instances
+    /// with and without the setting may run side by side. Each new request takes several more calls
+    /// of the store, and a second record. The
     /// [guide](crate::guide::without_caller#adding-a-caller-later) says when to remove the call.
     ///
     /// ```
@@ -348,10 +359,12 @@ impl<T> IdempotencyLayer<T> {
 
     /// Another name for [`caller`](Self::caller). Both find the same records.
     ///
-    /// **It replaces an earlier call of `caller`.** After `.caller(user).tenant(company)`, the company is the caller, so two
-    /// of its users who send the same key get each other's responses. Call only `caller`, and return a name of the user that
-    /// is unique across tenants. In a running service this changes the names of the callers, so follow the steps that
-    /// [`caller`](Self::caller) gives for such a change. To separate the locks of tenants, use [`RedlockLayer::tenant`].
+    /// **It replaces an earlier call of `caller`.** After `.caller(user).tenant(company)`, the
+    /// company is the caller, so two of its users who send the same key get each other's responses.
+    /// Call only `caller`, and return a name of the user that is unique across tenants. In a
+    /// running service this changes the names of the callers, so follow the steps that
+    /// [`caller`](Self::caller) gives for such a change. To separate the locks of tenants, use
+    /// [`RedlockLayer::tenant`].
     #[deprecated(
         since = "0.2.2",
         note = "use `caller`, which finds the same records; `tenant` replaces an earlier `caller`, so the users of one \
@@ -368,23 +381,25 @@ impl<T> IdempotencyLayer<T> {
 
 /// # Requests and their keys
 impl<T> IdempotencyLayer<T> {
-    /// Applies the layer only to requests with these methods. Default: `POST` and `PATCH`, because the other methods
-    /// are safe or idempotent (RFC 9110, section 9.2). If a `PUT` or `DELETE` has a key and its method is not in this
-    /// list, the key has no effect.
+    /// Applies the layer only to requests with these methods. Default: `POST` and `PATCH`, because
+    /// the other methods are safe or idempotent (RFC 9110, section 9.2). If a `PUT` or `DELETE` has
+    /// a key and its method is not in this list, the key has no effect.
     ///
-    /// The layer warns once of such a key in `Idempotency-Key`, and in the header that you pass to [`key_header`](Self::key_header)
-    /// or [`webhooks`](Self::webhooks). It can't warn of a key from [`key_field`](Self::key_field), [`key_from`](Self::key_from) or
-    /// [`EventId::field`](super::EventId::field), because it does not read the bodies of these requests.
+    /// The layer warns once of such a key in `Idempotency-Key`, and in the header that you pass to
+    /// [`key_header`](Self::key_header) or [`webhooks`](Self::webhooks). It can't warn of a key
+    /// from [`key_field`](Self::key_field), [`key_from`](Self::key_from) or
+    /// [`EventId::field`](super::EventId::field), because it does not read the bodies of these
+    /// requests.
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         let methods = methods.into_iter().collect();
         self.set(|settings| settings.methods = methods)
     }
 
-    /// Accepts requests without a key. They are handled each time, without a lock or a record. By default, they are
-    /// answered with 400.
+    /// Accepts requests without a key. They are handled each time, without a lock or a record. By
+    /// default, they are answered with 400.
     ///
-    /// If the handler takes a [`Locked`](crate::Locked), also add a [`RedlockLayer::scope_only`], so that it can lock
-    /// in these requests.
+    /// If the handler takes a [`Locked`](crate::Locked), also add a [`RedlockLayer::scope_only`],
+    /// so that it can lock in these requests.
     pub fn optional(self) -> Self {
         self.set(|settings| settings.optional = true)
     }
@@ -407,12 +422,13 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.source = KeySource::Header(name))
     }
 
-    /// Takes the key from a field of the JSON body: a string or an integer. `field` is the name of a field, or a JSON
-    /// pointer (RFC 6901) such as `/order/id`. Default: the key is in the header `Idempotency-Key`.
+    /// Takes the key from a field of the JSON body: a string or an integer. `field` is the name of
+    /// a field, or a JSON pointer (RFC 6901) such as `/order/id`. Default: the key is in the header
+    /// `Idempotency-Key`.
     ///
-    /// A request has no key if its body is empty, or if the field is missing or `null`. A body that is not JSON is
-    /// answered with 400, even if the key is [`optional`](Self::optional). For webhooks, call
-    /// [`webhooks`](Self::webhooks) instead.
+    /// A request has no key if its body is empty, or if the field is missing or `null`. A body that
+    /// is not JSON is answered with 400, even if the key is [`optional`](Self::optional). For
+    /// webhooks, call [`webhooks`](Self::webhooks) instead.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -441,9 +457,9 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.source = source)
     }
 
-    /// Takes the key from anywhere in a request. The function `key` returns the key, or `None` if the request has no
-    /// key. `source` tells clients in error responses where the key belongs. Default: the key is in the header
-    /// `Idempotency-Key`.
+    /// Takes the key from anywhere in a request. The function `key` returns the key, or `None` if
+    /// the request has no key. `source` tells clients in error responses where the key belongs.
+    /// Default: the key is in the header `Idempotency-Key`.
     ///
     /// ```
     /// use bytes::Bytes;
@@ -472,8 +488,8 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.source = source)
     }
 
-    /// Sets the minimum length of a key in characters. A request with a shorter key is answered with 400. Default: 1. A
-    /// value above 255, the maximum length of a key, counts as 255.
+    /// Sets the minimum length of a key in characters. A request with a shorter key is answered
+    /// with 400. Default: 1. A value above 255, the maximum length of a key, counts as 255.
     ///
     /// A short key is likely to be used twice by mistake. A UUID has 36 characters.
     ///
@@ -506,9 +522,9 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.min_key_len = characters.min(MAX_LEN))
     }
 
-    /// Adds headers to the fingerprint of a request. A duplicate with other values is answered with 422.
-    /// Default: none. After a change, retries of stored requests are answered with 422, as with
-    /// [`fingerprint`](Self::fingerprint).
+    /// Adds headers to the fingerprint of a request. A duplicate with other values is answered
+    /// with 422. Default: none. After a change, retries of stored requests are answered with 422,
+    /// as with [`fingerprint`](Self::fingerprint).
     pub fn fingerprint_headers(self, headers: impl IntoIterator<Item = HeaderName>) -> Self {
         let headers = headers.into_iter().collect();
         self.set(|settings| {
@@ -517,17 +533,18 @@ impl<T> IdempotencyLayer<T> {
         })
     }
 
-    /// Sets the function that returns the payload for the fingerprint of a request (section 2.4 of the
-    /// draft). A duplicate with another payload is answered with 422. Default: the query and the body,
-    /// without a multipart boundary.
+    /// Sets the function that returns the payload for the fingerprint of a request (section 2.4 of
+    /// the draft). A duplicate with another payload is answered with 422. Default: the query and
+    /// the body, without a multipart boundary.
     ///
-    /// The method, the path and the [`fingerprint_headers`](Self::fingerprint_headers) are always included.
+    /// The method, the path and the [`fingerprint_headers`](Self::fingerprint_headers) are always
+    /// included.
     ///
-    /// After a change of this setting, retries of stored requests are answered with 422. To change it safely, use the
-    /// new function for a new path, as described for [`caller`](Self::caller).
+    /// After a change of this setting, retries of stored requests are answered with 422. To change
+    /// it safely, use the new function for a new path, as described for [`caller`](Self::caller).
     ///
-    /// Use this if clients build the body again for each retry. The order of JSON fields, or the timestamp of a
-    /// compressed body, may then change:
+    /// Use this if clients build the body again for each retry. The order of JSON fields, or the
+    /// timestamp of a compressed body, may then change:
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -579,17 +596,18 @@ impl<T> IdempotencyLayer<T> {
 
 /// # Stored responses
 impl<T> IdempotencyLayer<T> {
-    /// Selects the responses that are stored. If a response is not stored, a repeated request is handled
-    /// again. Default: all responses of the handler.
+    /// Selects the responses that are stored. If a response is not stored, a repeated request is
+    /// handled again. Default: all responses of the handler.
     ///
-    /// After [`begin_work`](super::PendingRecord::begin_work), or in the retry of an interrupted request, an excluded response
-    /// leaves the request unfinished. The exception is a 3xx or 4xx that a first attempt passes through `finish`: its retry is a
-    /// new request. That lets a client try another card, so **never exclude a 3xx or 4xx that follows a charge.**
+    /// After [`begin_work`](super::PendingRecord::begin_work), or in the retry of an interrupted
+    /// request, an excluded response leaves the request unfinished. The exception is a 3xx or 4xx
+    /// that a first attempt passes through `finish`: its retry is a new request. That lets a client
+    /// try another card, so **never exclude a 3xx or 4xx that follows a charge.**
     /// [What is stored](super#what-is-stored) has the whole rule.
     ///
-    /// A status rarely shows whether any work was done. So if the handler knows that it did no work, let it
-    /// [discard](super::PendingRecord::discard) the response. Use this setting for responses that come from other
-    /// layers:
+    /// A status rarely shows whether any work was done. So if the handler knows that it did no
+    /// work, let it [discard](super::PendingRecord::discard) the response. Use this setting for
+    /// responses that come from other layers:
     ///
     /// ```
     /// use http::StatusCode;
@@ -622,7 +640,8 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.record_if = Arc::new(record_if))
     }
 
-    /// Sets the headers and trailers that are neither stored nor replayed. Only the first response has them.
+    /// Sets the headers and trailers that are neither stored nor replayed. Only the first response
+    /// has them.
     ///
     /// This replaces the default, [`CREDENTIAL_HEADERS`](super::CREDENTIAL_HEADERS):
     ///
@@ -647,16 +666,19 @@ impl<T> IdempotencyLayer<T> {
 
 /// # Limits of bodies
 impl<T> IdempotencyLayer<T> {
-    /// Limits the size of the request body in bytes. A request with a larger body is answered with 413. The layer reads
-    /// the body before it acquires the lock, and keeps it in memory until the handler has read it. Default: 2 MiB.
+    /// Limits the size of the request body in bytes. A request with a larger body is answered
+    /// with 413. The layer reads the body before it acquires the lock, and keeps it in memory until
+    /// the handler has read it. Default: 2 MiB.
     pub fn max_request_body(self, bytes: usize) -> Self {
         self.set(|settings| settings.max_request_body = bytes)
     }
 
-    /// Limits the time to read the request body, counted from the arrival of the request. A request with a slower body
-    /// is answered with 408, and nothing is locked. `Duration::MAX` means unlimited. Default: 10 seconds.
+    /// Limits the time to read the request body, counted from the arrival of the request. A request
+    /// with a slower body is answered with 408, and nothing is locked. `Duration::MAX` means
+    /// unlimited. Default: 10 seconds.
     ///
-    /// This limit does not apply to a body that a [`ReadBodyLayer`](crate::ReadBodyLayer) has already read.
+    /// This limit does not apply to a body that a [`ReadBodyLayer`](crate::ReadBodyLayer) has
+    /// already read.
     ///
     /// ```
     /// use std::time::Duration;
@@ -686,16 +708,18 @@ impl<T> IdempotencyLayer<T> {
         self.set(|settings| settings.max_request_wait = wait)
     }
 
-    /// Limits the size of the stored response body in bytes. A larger response is sent in full, but only its status is
-    /// stored. Duplicates are then answered with 410 (RFC 9110, section 15.5.11) and not handled. An HTTP webhook gets
-    /// the stored status with an empty body instead. Default: 1 MiB.
+    /// Limits the size of the stored response body in bytes. A larger response is sent in full, but
+    /// only its status is stored. Duplicates are then answered with 410 (RFC 9110, section 15.5.11)
+    /// and not handled. An HTTP webhook gets the stored status with an empty body instead. Default:
+    /// 1 MiB.
     pub fn max_response_body(self, bytes: usize) -> Self {
         self.set(|settings| settings.max_response_body = bytes)
     }
 
-    /// Limits how long the layer waits for the end of a response body. No data is sent during that time. A slower body,
-    /// such as an endless stream, is sent as it arrives, and only the status of the response is stored. With zero, a
-    /// body is stored only if all its data is available at once. Default: 1 second.
+    /// Limits how long the layer waits for the end of a response body. No data is sent during that
+    /// time. A slower body, such as an endless stream, is sent as it arrives, and only the status
+    /// of the response is stored. With zero, a body is stored only if all its data is available at
+    /// once. Default: 1 second.
     pub fn max_response_wait(self, wait: Duration) -> Self {
         self.set(|settings| settings.max_response_wait = wait)
     }
@@ -703,8 +727,8 @@ impl<T> IdempotencyLayer<T> {
 
 /// # Error responses
 impl<T> IdempotencyLayer<T> {
-    /// Sets the status that a duplicate gets while the first request is in progress. Default: 423, which handlers
-    /// rarely use for anything else. The draft recommends 409 (section 2.7).
+    /// Sets the status that a duplicate gets while the first request is in progress. Default: 423,
+    /// which handlers rarely use for anything else. The draft recommends 409 (section 2.7).
     pub fn in_progress(self, status: StatusCode) -> Self {
         self.set(|settings| settings.responder.set_locked_status(status))
     }

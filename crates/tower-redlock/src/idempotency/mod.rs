@@ -1,11 +1,14 @@
-//! Handles a request with an `Idempotency-Key` once, and replays its response when the request is repeated.
+//! Handles a request with an `Idempotency-Key` once, and replays its response when the request is
+//! repeated.
 //!
-//! **The problem.** A client that gets no response can't know whether its payment was made, so it sends the request again.
-//! A lock alone does not help: it keeps two requests from running at the same time, but a later retry would charge again.
+//! **The problem.** A client that gets no response can't know whether its payment was made, so it
+//! sends the request again. A lock alone does not help: it keeps two requests from running at the
+//! same time, but a later retry would charge again.
 //!
-//! **The rule.** The client chooses a unique key for each operation, and sends it with the request and with every retry.
-//! [`IdempotencyLayer`] runs the handler for the first request with a key, and stores the response. Every later request
-//! with that key gets the stored response, and the handler does not run again.
+//! **The rule.** The client chooses a unique key for each operation, and sends it with the request
+//! and with every retry. [`IdempotencyLayer`] runs the handler for the first request with a key,
+//! and stores the response. Every later request with that key gets the stored response, and the
+//! handler does not run again.
 //!
 //! ```
 //! use axum::{Router, body::Body, routing::post};
@@ -38,26 +41,31 @@
 //!
 //! # How a request is handled
 //!
-//! 1. The layer looks for a stored response, which is called a [`Record`]. If there is one, the layer sends it with the
-//!    header `Idempotent-Replayed: true`. This needs no lock.
-//! 2. Otherwise the layer acquires the lock of the key. A duplicate that arrives while the lock is held gets a 423.
-//! 3. The layer stores an [`Attempt`], which says that the request has begun, and runs the handler. If the client
-//!    disconnects, the handler keeps running under the lock; see [`Disconnect::Detach`](crate::Disconnect::Detach).
-//! 4. The layer replaces the attempt with the record, and releases the lock. By default, the record is kept for 24 hours.
+//! 1. The layer looks for a stored response, which is called a [`Record`]. If there is one, the
+//!    layer sends it with the header `Idempotent-Replayed: true`. This needs no lock.
+//! 2. Otherwise the layer acquires the lock of the key. A duplicate that arrives while the lock is
+//!    held gets a 423.
+//! 3. The layer stores an [`Attempt`], which says that the request has begun, and runs the handler.
+//!    If the client disconnects, the handler keeps running under the lock; see
+//!    [`Disconnect::Detach`](crate::Disconnect::Detach).
+//! 4. The layer replaces the attempt with the record, and releases the lock. By default, the record
+//!    is kept for 24 hours.
 //!
-//! If the process ends between steps 3 and 4, the request is *interrupted*: the attempt stays in the store, and part of the
-//! work may be done. With [`Unfinished::PassToHandler`], the retry looks that work up and finishes the request. By default,
-//! retries get a 409 until a person or a recovery task has found out what happened. The [guide to interrupted
-//! requests](crate::guide::interrupted_requests) explains both.
+//! If the process ends between steps 3 and 4, the request is *interrupted*: the attempt stays in
+//! the store, and part of the work may be done. With [`Unfinished::PassToHandler`], the retry looks
+//! that work up and finishes the request. By default, retries get a 409 until a person or a
+//! recovery task has found out what happened. The
+//! [guide to interrupted requests](crate::guide::interrupted_requests) explains both.
 //!
 //! # What is stored
 //!
-//! **Once work may have been done, only the handler ends the request.** Otherwise the error of an argument or a middleware
-//! would be replayed in place of a receipt, or would erase the only trace of a charge. Work may have been done after
-//! [`begin_work`](PendingRecord::begin_work), and in the retry of an interrupted request, but never under [`Unfinished::Rerun`].
+//! **Once work may have been done, only the handler ends the request.** Otherwise the error of an
+//! argument or a middleware would be replayed in place of a receipt, or would erase the only trace
+//! of a charge. Work may have been done after [`begin_work`](PendingRecord::begin_work), and in the
+//! retry of an interrupted request, but never under [`Unfinished::Rerun`].
 //!
-//! The layer *stores* the response, *keeps* the attempt so that the request counts as interrupted, or *removes* the attempt
-//! so that a retry is a new request. The first row that matches decides:
+//! The layer *stores* the response, *keeps* the attempt so that the request counts as interrupted,
+//! or *removes* the attempt so that a retry is a new request. The first row that matches decides:
 //!
 //! | the response | no work so far | work may have been done |
 //! |---|---|---|
@@ -71,12 +79,14 @@
 //! | is a 3xx or 4xx after `finish` or [`unfinished_since`](PendingRecord::unfinished_since) | store | store |
 //! | is any other error | store | keep |
 //!
-//! A 408 counts as a 5xx. So do the gRPC codes `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`,
-//! `UNAVAILABLE` and `DATA_LOSS`; the other error codes count as a 4xx. If an `IdempotencyLayer` below has kept its attempt, or
-//! its response was replaced by a 5xx, the layer around it keeps its own attempt too, unless it excludes the response.
+//! A 408 counts as a 5xx. So do the gRPC codes `CANCELLED`, `UNKNOWN`, `DEADLINE_EXCEEDED`,
+//! `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`; the other error codes count as a
+//! 4xx. If an `IdempotencyLayer` below has kept its attempt, or its response was replaced by a 5xx,
+//! the layer around it keeps its own attempt too, unless it excludes the response.
 //!
-//! The layer can't see who has built a response. So it believes a middleware that turns a finished 201 into a 4xx, and an
-//! error type of the application that turns a lock which was refused after `finish` into one.
+//! The layer can't see who has built a response. So it believes a middleware that turns a finished
+//! 201 into a 4xx, and an error type of the application that turns a lock which was refused after
+//! `finish` into one.
 //!
 //! # Stores
 //!
@@ -92,8 +102,8 @@
 //!
 //! # Callers
 //!
-//! Two users may choose the same key, and neither may get the other's response. So the layer has to know who has sent a
-//! request: its *caller*.
+//! Two users may choose the same key, and neither may get the other's response. So the layer has to
+//! know who has sent a request: its *caller*.
 //!
 //! **A layer says whose request this is,** with one of three calls:
 //!
@@ -103,35 +113,41 @@
 //! | [`shared_between_callers`](IdempotencyLayer::shared_between_callers) | all clients may see each other's responses |
 //! | [`webhooks`](IdempotencyLayer::webhooks) | the requests are the deliveries of a [webhook](crate::guide::webhooks) |
 //!
-//! A layer that does not say it [guesses from the credentials](crate::guide::without_caller), and says so once in the
-//! log. Adding `caller` later is safe, together with [`previously_without_caller`](IdempotencyLayer::previously_without_caller).
+//! A layer that does not say it [guesses from the credentials](crate::guide::without_caller), and
+//! says so once in the log. Adding `caller` later is safe, together with
+//! [`previously_without_caller`](IdempotencyLayer::previously_without_caller).
 //!
-//! With or without `caller`, the [`CREDENTIAL_HEADERS`] of a response, such as `Set-Cookie`, are sent once and never stored.
+//! With or without `caller`, the [`CREDENTIAL_HEADERS`] of a response, such as `Set-Cookie`, are
+//! sent once and never stored.
 //!
 //! # Limits
 //!
-//! **The work and its record are two separate writes,** unless the handler [saves the record](PendingRecord) in its own
-//! transaction. The layer detects an interruption between the two, but only the application can find out what was done.
+//! **The work and its record are two separate writes,** unless the handler
+//! [saves the record](PendingRecord) in its own transaction. The layer detects an interruption
+//! between the two, but only the application can find out what was done.
 //!
 //! **If the store loses a record, a retry is handled again.**
 //!
-//! - A SQL database loses its latest commits in a failover with asynchronous replication, after a crash with
-//!   `synchronous_commit = off`, and when a backup is restored. Use synchronous replication.
-//! - Redis loses its latest records in a failover, and in a crash unless it has `appendonly yes` and `appendfsync always`.
+//! - A SQL database loses its latest commits in a failover with asynchronous replication, after a
+//!   crash with `synchronous_commit = off`, and when a backup is restored. Use synchronous
+//!   replication.
+//! - Redis loses its latest records in a failover, and in a crash unless it has `appendonly yes`
+//!   and `appendfsync always`.
 //! - [`MemoryRecords`] loses all records when the process ends.
 //!
-//! For a second line of defense, pass the first 32 digits of the [`RecordId`] as the idempotency key to the service that does the
-//! work, such as the payment provider. If you already send all 64, keep that length.
-//! While that service remembers the key, it does the work once, even if your handler runs twice. If it may
-//! have forgotten the key, look the earlier work up first.
+//! For a second line of defense, pass the first 32 digits of the [`RecordId`] as the idempotency
+//! key to the service that does the work, such as the payment provider. If you already send all 64,
+//! keep that length. While that service remembers the key, it does the work once, even if your
+//! handler runs twice. If it may have forgotten the key, look the earlier work up first.
 //!
-//! **The clocks of the instances decide when a record expires.** An instance whose clock is a day ahead treats all records
-//! that are kept for 24 hours as expired, and handles their retries again.
+//! **The clocks of the instances decide when a record expires.** An instance whose clock is a day
+//! ahead treats all records that are kept for 24 hours as expired, and handles their retries again.
 //!
 //! # The draft and this layer
 //!
-//! The layer implements [draft-ietf-httpapi-idempotency-key-header-09] of November 2026, which is not an RFC
-//! yet. The draft leaves some decisions to the service, and its status codes are recommendations.
+//! The layer implements [draft-ietf-httpapi-idempotency-key-header-09] of November 2026, which is
+//! not an RFC yet. The draft leaves some decisions to the service, and its status codes are
+//! recommendations.
 //!
 //! [draft-ietf-httpapi-idempotency-key-header-09]: https://datatracker.ietf.org/doc/html/draft-ietf-httpapi-idempotency-key-header-09
 //!
@@ -150,8 +166,8 @@
 //!
 //! # Failures and other cases
 //!
-//! The draft does not cover the following cases. A layer *below* this one is closer to the handler, and a layer *above* it
-//! is closer to the client.
+//! The draft does not cover the following cases. A layer *below* this one is closer to the handler,
+//! and a layer *above* it is closer to the client.
 //!
 //! | case | what happens |
 //! |---|---|

@@ -8,7 +8,8 @@ use crate::rejection::RejectionKind;
 pub(super) enum Outcome {
     Handled,
     Replayed,
-    /// The response was replayed to a webhook that has the same event id as the first delivery, but other content.
+    /// The response was replayed to a webhook that has the same event id as the first delivery, but
+    /// other content.
     ReplayedToOtherContent,
     WithoutKey,
     Rejected(RejectionKind),
@@ -19,8 +20,8 @@ impl Outcome {
         self.add(1);
     }
 
-    /// Publishes the counter for `outcome_unknown` with the value 0. If it first appeared with 1, an alert on its
-    /// increase would miss that request.
+    /// Publishes the counter for `outcome_unknown` with the value 0. If it first appeared with 1,
+    /// an alert on its increase would miss that request.
     pub(super) fn register() {
         Self::Rejected(RejectionKind::OutcomeUnknown).add(0);
     }

@@ -19,17 +19,19 @@ use crate::work::{Mark, Work};
 
 /// The record of the request that is being handled.
 ///
-/// [`IdempotencyLayer`](super::IdempotencyLayer) inserts it into the extensions of each request that it records. With
-/// axum, a handler takes it as an argument. Take an `Option<PendingRecord>` if the handler also gets requests that the
-/// layer does not record, such as requests without a key when the key is
-/// [`optional`](super::IdempotencyLayer::optional).
+/// [`IdempotencyLayer`](super::IdempotencyLayer) inserts it into the extensions of each request
+/// that it records. With axum, a handler takes it as an argument. Take an `Option<PendingRecord>`
+/// if the handler also gets requests that the layer does not record, such as requests without a key
+/// when the key is [`optional`](super::IdempotencyLayer::optional).
 ///
 /// A handler needs it in these cases:
 ///
-/// - To let each error after a charge leave the request unfinished; see [`begin_work`](Self::begin_work).
-/// - To look up the outcome of an interrupted attempt; see [`unfinished_since`](Self::unfinished_since).
-/// - To store the response in its own database transaction. With the feature `sqlite` or `postgres`, see
-///   `save_in`.
+/// - To let each error after a charge leave the request unfinished; see
+///   [`begin_work`](Self::begin_work).
+/// - To look up the outcome of an interrupted attempt; see
+///   [`unfinished_since`](Self::unfinished_since).
+/// - To store the response in its own database transaction. With the feature `sqlite` or
+///   `postgres`, see `save_in`.
 /// - To allow a retry after the handler has done no work; see [`discard`](Self::discard).
 /// - To report that the outcome is unknown; see [`leave_unfinished`](Self::leave_unfinished).
 #[derive(Clone)]
@@ -37,19 +39,22 @@ pub struct PendingRecord {
     pub(super) id: RecordId,
     pub(super) fingerprint: Fingerprint,
     pub(super) token: Option<FencingToken>,
-    /// The unfinished attempt that was found in the store, if this request is the retry of an interrupted one.
+    /// The unfinished attempt that was found in the store, if this request is the retry of an
+    /// interrupted one.
     pub(super) interrupted: Option<Attempt>,
-    /// The value of the internal header [`NOTE`] to store with the response. It labels the response to a request
-    /// without credentials.
+    /// The value of the internal header [`NOTE`] to store with the response. It labels the response
+    /// to a request without credentials.
     pub(super) note: Option<HeaderValue>,
-    /// Where the handler's calls such as `begin_work` are noted. `None` in a recovery, which has no handler.
+    /// Where the handler's calls such as `begin_work` are noted. `None` in a recovery, which has no
+    /// handler.
     pub(super) work: Option<Work>,
     pub(super) settings: Arc<Settings>,
 }
 
 impl PendingRecord {
-    /// Returns whether a failed write may be repeated, even after the lock has ended. Such a write must not overwrite
-    /// the attempt of a retry. That holds if retries are refused, or if the retry's attempt has a larger fencing token.
+    /// Returns whether a failed write may be repeated, even after the lock has ended. Such a write
+    /// must not overwrite the attempt of a retry. That holds if retries are refused, or if the
+    /// retry's attempt has a larger fencing token.
     pub(super) fn may_be_written_late(&self) -> bool {
         match self.settings.on_unfinished {
             Unfinished::Refuse => true,
@@ -58,21 +63,25 @@ impl PendingRecord {
         }
     }
 
-    /// Returns the id of the record. All attempts of a request have the same id. Pass its first 32 digits on as the
-    /// idempotency key of other services, as [`RecordId`] shows. A running service has to keep the length that it already sends.
+    /// Returns the id of the record. All attempts of a request have the same id. Pass its first 32
+    /// digits on as the idempotency key of other services, as [`RecordId`] shows. A running service
+    /// has to keep the length that it already sends.
     #[must_use]
     pub fn id(&self) -> RecordId {
         self.id
     }
 
-    /// If this request is the retry of an interrupted request, returns the time at which the first attempt began, in
-    /// whole seconds. Otherwise returns `None`. The earlier attempt may have done part of the work, so look that work
-    /// up before you do it again.
+    /// If this request is the retry of an interrupted request, returns the time at which the first
+    /// attempt began, in whole seconds. Otherwise returns `None`. The earlier attempt may have done
+    /// part of the work, so look that work up before you do it again.
     ///
-    /// After this call, the layer takes a 3xx or 4xx as the handler's decision on the earlier attempt, and stores it.
+    /// After this call, the layer takes a 3xx or 4xx as the handler's decision on the earlier
+    /// attempt, and stores it.
     ///
-    /// A handler gets `Some` only with [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) or
-    /// [`Unfinished::Rerun`](super::Unfinished::Rerun). With the default, repeated requests are rejected.
+    /// A handler gets `Some` only with
+    /// [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) or
+    /// [`Unfinished::Rerun`](super::Unfinished::Rerun). With the default, repeated requests are
+    /// rejected.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -114,14 +123,15 @@ impl PendingRecord {
         SystemTime::UNIX_EPOCH.checked_add(started_at)
     }
 
-    /// Tells the layer that work which must not be repeated begins now, such as a charge. From here on, the layer stores
-    /// only a response that the handler passes through [`WorkGuard::finish`].
+    /// Tells the layer that work which must not be repeated begins now, such as a charge. From here
+    /// on, the layer stores only a response that the handler passes through [`WorkGuard::finish`].
     ///
-    /// Any other response is sent but not stored, and the request counts as interrupted. So the handler can use `?` with
-    /// any error type, also for a lock that is refused after the charge. The [`Unfinished`](super::Unfinished) policy
-    /// applies to the retries.
+    /// Any other response is sent but not stored, and the request counts as interrupted. So the
+    /// handler can use `?` with any error type, also for a lock that is refused after the charge.
+    /// The [`Unfinished`](super::Unfinished) policy applies to the retries.
     ///
-    /// A check that reads a balance belongs after the lookup of the earlier work, which may have changed that balance.
+    /// A check that reads a balance belongs after the lookup of the earlier work, which may have
+    /// changed that balance.
     ///
     /// ```
     /// use http::StatusCode;
@@ -151,16 +161,18 @@ impl PendingRecord {
     /// # Ok(()) }
     /// ```
     ///
-    /// A response from [`discard`](Self::discard) or `save_in` says what was done by itself, and needs no `finish`.
+    /// A response from [`discard`](Self::discard) or `save_in` says what was done by itself, and
+    /// needs no `finish`.
     pub fn begin_work(&self) -> WorkGuard {
         self.work.iter().for_each(Work::begin);
         WorkGuard(self.work.clone())
     }
 
-    /// Tells the layer that the handler did no work. The response is sent but not stored, so a retry is handled again.
-    /// The handler must return the response that this method returns.
+    /// Tells the layer that the handler did no work. The response is sent but not stored, so a
+    /// retry is handled again. The handler must return the response that this method returns.
     ///
-    /// If this request is the retry of an interrupted request, the earlier attempt stays in the store.
+    /// If this request is the retry of an interrupted request, the earlier attempt stays in the
+    /// store.
     ///
     /// ```
     /// use axum::response::{IntoResponse, Response};
@@ -191,21 +203,21 @@ impl PendingRecord {
     #[must_use = "the handler has to return this response"]
     pub fn discard<B>(&self, mut response: Response<B>) -> Response<B> {
         if response.extensions().get() == Some(&RejectionKind::Lost) {
-            // The rejection for a lost lock carries `Mark::Unfinished`, which would win over `Discarded`. Remove it,
-            // because the handler knows that it did no work.
+            // The rejection for a lost lock carries `Mark::Unfinished`, which would win over
+            // `Discarded`. Remove it, because the handler knows that it did no work.
             Mark::take(&mut response);
         }
         Mark::Discarded.set(&mut response);
         response
     }
 
-    /// Tells the layer that the handler can't find out whether the work was done, for example because the payment
-    /// provider did not answer in time. The response is sent but not stored. The handler must return the response that
-    /// this method returns.
+    /// Tells the layer that the handler can't find out whether the work was done, for example
+    /// because the payment provider did not answer in time. The response is sent but not stored.
+    /// The handler must return the response that this method returns.
     ///
-    /// The request then counts as interrupted. The [`Unfinished`](super::Unfinished) policy applies to its retries, and
-    /// [`Recovery`](super::Recovery) lists the request. [`begin_work`](Self::begin_work) does the same for all errors of a
-    /// handler at once.
+    /// The request then counts as interrupted. The [`Unfinished`](super::Unfinished) policy applies
+    /// to its retries, and [`Recovery`](super::Recovery) lists the request.
+    /// [`begin_work`](Self::begin_work) does the same for all errors of a handler at once.
     ///
     /// ```
     /// use axum::response::{IntoResponse, Response};
@@ -238,8 +250,8 @@ impl PendingRecord {
         response
     }
 
-    /// Builds the record that stores this response. After an interrupted attempt, the record expires no sooner than
-    /// that attempt would have, because its client may retry late.
+    /// Builds the record that stores this response. After an interrupted attempt, the record
+    /// expires no sooner than that attempt would have, because its client may retry late.
     pub(super) fn finished(
         &self,
         response: &response::Parts,
@@ -254,8 +266,8 @@ impl PendingRecord {
         record
     }
 
-    /// Builds the attempt to store before the handler runs. The retry of an interrupted request keeps the original
-    /// `started_at`.
+    /// Builds the attempt to store before the handler runs. The retry of an interrupted request
+    /// keeps the original `started_at`.
     pub(super) fn attempt(&self) -> Attempt {
         let now = unix_seconds(Duration::ZERO);
         let started_at = self.interrupted.map_or(now, |interrupted| interrupted.started_at);
@@ -273,18 +285,18 @@ impl fmt::Debug for PendingRecord {
     }
 }
 
-/// Work that a handler has [begun](PendingRecord::begin_work). Unless the handler calls [`finish`](Self::finish), its
-/// request counts as interrupted.
+/// Work that a handler has [begun](PendingRecord::begin_work). Unless the handler calls
+/// [`finish`](Self::finish), its request counts as interrupted.
 #[must_use = "without a call of `finish`, no response is stored"]
 pub struct WorkGuard(Option<Work>);
 
 impl WorkGuard {
-    /// Tells the layer that the outcome of the work is known, and returns the response unchanged. Call this last, on the
-    /// value that the handler returns.
+    /// Tells the layer that the outcome of the work is known, and returns the response unchanged.
+    /// Call this last, on the value that the handler returns.
     ///
-    /// The layer stores a success, and a refusal such as the 402 for a declined card. A 5xx or a 408 may come from a step
-    /// that has failed afterwards, so under [`Unfinished::PassToHandler`] it
-    /// [leaves the request unfinished](crate::idempotency#what-is-stored).
+    /// The layer stores a success, and a refusal such as the 402 for a declined card. A 5xx or a
+    /// 408 may come from a step that has failed afterwards, so under [`Unfinished::PassToHandler`]
+    /// it [leaves the request unfinished](crate::idempotency#what-is-stored).
     #[must_use = "the handler has to return this response"]
     pub fn finish<R>(self, response: R) -> R {
         self.0.iter().for_each(Work::finish);

@@ -29,8 +29,9 @@ use crate::work::verdict::{Answer, Facts, Verdict};
 use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
-/// The service that runs under the lock: it handles one request and stores its response. It gets the record ids in
-/// `recording`, and not in the request's extensions, where another layer could remove them.
+/// The service that runs under the lock: it handles one request and stores its response. It gets
+/// the record ids in `recording`, and not in the request's extensions, where another layer could
+/// remove them.
 pub(super) struct Recorder<S, T> {
     pub(super) inner: S,
     pub(super) store: Arc<T>,
@@ -44,14 +45,15 @@ pub(super) struct Recording {
     pub(super) record_ids: RecordIds,
     /// Whether the lookup before the lock found no entry for this request.
     pub(super) is_new: bool,
-    /// Set when the handler is called. Cleared if the attempt is then removed, so that a retry may run.
+    /// Set when the handler is called. Cleared if the attempt is then removed, so that a retry may
+    /// run.
     pub(super) may_have_worked: bool,
     pub(super) work: Work,
     pub(super) scope: LockScope,
 }
 
-/// The result of a step before the handler. `Break` has the response to send instead of calling the handler: a replay
-/// or a rejection.
+/// The result of a step before the handler. `Break` has the response to send instead of calling the
+/// handler: a replay or a rejection.
 type Step<B, T> = ControlFlow<Response<BufferedBody<B>>, T>;
 
 impl<S, T, ReqBody, ResBody> Service<Request<ReqBody>> for Recorder<S, T>
@@ -91,21 +93,23 @@ where
 }
 
 impl Recording {
-    /// Decides under the lock whether the handler runs, and stores the attempt if so. A duplicate may have run since
-    /// the lookup before the lock, so the store is read again, in one of two ways:
+    /// Decides under the lock whether the handler runs, and stores the attempt if so. A duplicate
+    /// may have run since the lookup before the lock, so the store is read again, in one of two
+    /// ways:
     ///
-    /// - A new request with a single id and a fencing token reads and stores its attempt in one call, `find_or_begin`.
-    ///   If that finds no entry, the handler runs.
-    /// - Any other request calls `find`, and stores its attempt in a second call. `Unfinished::Rerun` always takes this
-    ///   path, and stores no attempt.
+    /// - A new request with a single id and a fencing token reads and stores its attempt in one
+    ///   call, `find_or_begin`. If that finds no entry, the handler runs.
+    /// - Any other request calls `find`, and stores its attempt in a second call.
+    ///   `Unfinished::Rerun` always takes this path, and stores no attempt.
     ///
-    /// On both paths, a stored response is replayed, and `on_unfinished` decides about an interrupted attempt.
+    /// On both paths, a stored response is replayed, and `on_unfinished` decides about an
+    /// interrupted attempt.
     async fn admit<T: RecordStore, B>(
         &mut self,
         store: &Arc<T>,
     ) -> Step<B, (Identity, PendingRecord)> {
-        // The lookup before the lock may have used another id, so trust its miss only if the request has a single id.
-        // Check that before `identify`, which can drop ids.
+        // The lookup before the lock may have used another id, so trust its miss only if the
+        // request has a single id. Check that before `identify`, which can drop ids.
         let is_new = self.is_new && self.record_ids.is_one();
         let identity;
         (identity, self.record_ids) =
@@ -124,8 +128,9 @@ impl Recording {
             work: Some(work.clone()),
             settings: Arc::clone(settings),
         };
-        // Read the entry again, because a duplicate may have run before this request got the lock. That is rare, so a
-        // new request saves a round trip and stores its attempt in the same call.
+        // Read the entry again, because a duplicate may have run before this request got the lock.
+        // That is rare, so a new request saves a round trip and stores its attempt in the same
+        // call.
         let found = if is_new && stores_attempts && token.is_some() {
             match available(settings, begin_in_time(store, &record, false, scope).await)? {
                 Begun::Stored => return ControlFlow::Continue((identity, record)),
@@ -158,8 +163,8 @@ impl Recording {
         ControlFlow::Continue((identity, record))
     }
 
-    /// Answers a request whose attempt was not stored because another request's entry is in the way. Replays that entry
-    /// if it is a response, and otherwise rejects the request.
+    /// Answers a request whose attempt was not stored because another request's entry is in the
+    /// way. Replays that entry if it is a response, and otherwise rejects the request.
     async fn superseded<B, C>(
         &self,
         store: &impl RecordStore,
@@ -176,8 +181,9 @@ impl Recording {
         refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
     }
 
-    /// Sets `Idempotency-Expires-In` after the response was stored. If the request has a single id, the response does
-    /// not wait for the release of the lock, because a retry gets its replay without locking.
+    /// Sets `Idempotency-Expires-In` after the response was stored. If the request has a single id,
+    /// the response does not wait for the release of the lock, because a retry gets its replay
+    /// without locking.
     fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
         publish_expiry(expires_at, response);
         if self.record_ids.is_one() {
@@ -205,7 +211,8 @@ impl Recording {
         request.extensions_mut().insert(record.clone());
 
         let (route, has_route) = route(request.extensions());
-        // If the handler returns `Err` or panics, the attempt stays in the store, because part of the work may be done.
+        // If the handler returns `Err` or panics, the attempt stays in the store, because part of
+        // the work may be done.
         let mut response = work.watch(inner.call(request), Rejection::is_in).await?;
         let mut mark = Mark::take(&mut response);
         let (mut parts, body) = response.into_parts();
@@ -214,12 +221,13 @@ impl Recording {
             settings.warnings.waited_before_lock(route.as_deref());
         }
         if parts.headers.contains_key(EXPIRES_IN) {
-            // An inner `IdempotencyLayer` has stored this response. The handler's calls reach only that layer, so trust
-            // its decision that the response is final.
+            // An inner `IdempotencyLayer` has stored this response. The handler's calls reach only
+            // that layer, so trust its decision that the response is final.
             work.set_aware();
         } else if work.is_recorded_below() && answer(&parts, None) == Answer::Failure {
-            // An inner `IdempotencyLayer` has an entry for the request, but has not stored this failure. It may come
-            // from a timeout or a commit between the two layers, so it says nothing about the work.
+            // An inner `IdempotencyLayer` has an entry for the request, but has not stored this
+            // failure. It may come from a timeout or a commit between the two layers, so it says
+            // nothing about the work.
             mark = mark.or(Some(Mark::KeptBelow));
         }
         let mut facts = Facts {
@@ -229,16 +237,16 @@ impl Recording {
             progress: work.progress(),
             mark,
             answer: answer(&parts, None),
-            // Call the application's `record_if` only if no mark on the response has already decided whether to store
-            // it.
+            // Call the application's `record_if` only if no mark on the response has already
+            // decided whether to store it.
             excluded: matches!(mark, None | Some(Mark::KeptBelow))
                 .then(|| settings.excluded(&parts, has_route, identity.owner))
                 .flatten(),
         };
         if facts.verdict() == Verdict::Store {
             body.read_for(settings.max_response_body, settings.max_response_wait).await;
-            // Update the facts after reading the body, because a gRPC stream has its status and its mark in the
-            // trailers.
+            // Update the facts after reading the body, because a gRPC stream has its status and its
+            // mark in the trailers.
             (facts.mark, facts.progress) = (body.take_mark(), work.progress());
             facts.answer = answer(&parts, body.trailers());
         }
@@ -286,8 +294,8 @@ impl Recording {
         let expires_at = finished.expires_at;
         match end(store, &record, Some(finished), scope).await {
             Some(WriteResult::Stored) => self.note_stored(expires_at, &mut parts.headers),
-            // Another attempt of this request may have stored its response first. If that is a success, send it
-            // instead, because this handler may only have answered "already done".
+            // Another attempt of this request may have stored its response first. If that is a
+            // success, send it instead, because this handler may only have answered "already done".
             Some(WriteResult::Superseded) => {
                 if let Ok(Some(Entry::Finished(stored))) = in_time(store.find(&id)).await
                     && settings.mismatch(&identity, stored.fingerprint, Some(&stored)).is_none()
@@ -311,8 +319,8 @@ fn answer(response: &response::Parts, trailers: Option<&HeaderMap>) -> Answer {
     }
 }
 
-/// Returns the route of the application that matches the request, and whether there is one. Without a router of axum
-/// around the layer, the route is unknown, and each request counts as matched.
+/// Returns the route of the application that matches the request, and whether there is one. Without
+/// a router of axum around the layer, the route is unknown, and each request counts as matched.
 #[cfg(feature = "axum")]
 fn route(request: &Extensions) -> (Option<String>, bool) {
     use axum::extract::{MatchedPath, OriginalUri};
@@ -338,8 +346,8 @@ async fn find<B>(
     replay(settings, request, found)
 }
 
-/// If `found` is a stored response, breaks with its replay, or with a rejection if this request can't have it.
-/// Otherwise continues with the unfinished attempt, if there is one.
+/// If `found` is a stored response, breaks with its replay, or with a rejection if this request
+/// can't have it. Otherwise continues with the unfinished attempt, if there is one.
 pub(super) fn replay<B>(
     settings: &Settings,
     request: &Identity,

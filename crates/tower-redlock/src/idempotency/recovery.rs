@@ -24,21 +24,23 @@ use crate::cause::root_cause;
 use crate::lock::{self, Access};
 use crate::store_call::{in_time, within};
 
-/// The pause between two passes of [`Recovery::run`]. It is also the timeout for listing the requests, and for
-/// recovering one.
+/// The pause between two passes of [`Recovery::run`]. It is also the timeout for listing the
+/// requests, and for recovering one.
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The number of requests that a pass of [`Recovery::run`] asks the store for at first.
 const FIRST_LIMIT: usize = 10_000;
 
 /// Finds interrupted requests and stores their outcome, so that their clients get a response.
-/// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`. Call it on the layer that handles the
-/// requests, because the recovery uses the settings of that layer.
+/// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`. Call it
+/// on the layer that handles the requests, because the recovery uses the settings of that layer.
 ///
 /// # A recovery task
 ///
-/// This task belongs to the payment service in the [README](crate::guide#a-complete-payment-service) of this crate, and uses its `provider` and its `Decision`. It needs a
-/// table of payments, which the README's handler does not have. So add two lines to that handler:
+/// This task belongs to the payment service in the
+/// [README](crate::guide#a-complete-payment-service) of this crate, and uses its `provider` and its
+/// `Decision`. It needs a table of payments, which the README's handler does not have. So add two
+/// lines to that handler:
 ///
 /// ```
 /// # use http::StatusCode;
@@ -55,7 +57,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// # Ok(()) }
 /// ```
 ///
-/// The task looks up what each interrupted request has done, and corrects both the table and the record:
+/// The task looks up what each interrupted request has done, and corrects both the table and the
+/// record:
 ///
 #[cfg_attr(feature = "axum", doc = "```")]
 #[cfg_attr(not(feature = "axum"), doc = "```ignore")]
@@ -105,7 +108,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// # task.abort(); }
 /// ```
 ///
-/// The functions of `payments` are yours. Each may run again after a failure, so it must be safe to repeat:
+/// The functions of `payments` are yours. Each may run again after a failure, so it must be safe to
+/// repeat:
 ///
 /// | function | effect on the payment with this reference |
 /// |---|---|
@@ -114,32 +118,36 @@ const FIRST_LIMIT: usize = 10_000;
 /// | `book` | sets it to paid or declined unless it is paid already; only the change to paid credits an account or ships an order, in the same transaction |
 /// | `fail` | sets it to failed only if it is still open, because a retry may have paid since the abort |
 ///
-/// Only *paid* is final. After an abort or `settle --not-done`, the same key begins a new request with the same reference. That
-/// request may have another amount, and may be paid although the first one has failed. Never abort
-/// a declined request, because the search for the new charge could find the old decline instead.
+/// Only *paid* is final. After an abort or `settle --not-done`, the same key begins a new request
+/// with the same reference. That request may have another amount, and may be paid although the
+/// first one has failed. Never abort a declined request, because the search for the new charge
+/// could find the old decline instead.
 ///
-/// Several instances may run the task at the same time, because each request is locked while it is recovered. Follow three
-/// rules:
+/// Several instances may run the task at the same time, because each request is locked while it is
+/// recovered. Follow three rules:
 ///
-/// - **Search for exactly the reference that your handler sends.** A service that already sends all 64 digits keeps that
-///   length, here too. With another length, the search finds nothing, and a paid request is aborted and charged again.
+/// - **Search for exactly the reference that your handler sends.** A service that already sends all
+///   64 digits keeps that length, here too. With another length, the search finds nothing, and a
+///   paid request is aborted and charged again.
 /// - **Abort only after a real search has found no charge,** not even a
 ///   [pending one](crate::guide::interrupted_requests#pending-charges).
-/// - **Choose a `min_age`** above the time that a handler runs, plus the time until the search shows its work.
+/// - **Choose a `min_age`** above the time that a handler runs, plus the time until the search
+///   shows its work.
 ///
-/// The task leaves two cases to you, and neither has a charge. If `open` has failed, the request stays unfinished until a retry or an
-/// operator ends it. If `fail` has failed, the payment stays open in your table.
+/// The task leaves two cases to you, and neither has a charge. If `open` has failed, the request
+/// stays unfinished until a retry or an operator ends it. If `fail` has failed, the payment stays
+/// open in your table.
 ///
 /// Without a task, an operator does the same with the command `redlock records`.
 pub struct Recovery<T> {
     lock: Arc<lock::Settings>,
     settings: Arc<Settings>,
     store: Arc<T>,
-    /// The `min_age` of `run`, or zero outside of it. It is checked again under the lock, because a retry may have
-    /// begun since the request was listed.
+    /// The `min_age` of `run`, or zero outside of it. It is checked again under the lock, because a
+    /// retry may have begun since the request was listed.
     min_age: Duration,
-    /// The Unix time at which `run` called the application's function. Ages are measured at this time, because that
-    /// function may search for the work before it takes the lock.
+    /// The Unix time at which `run` called the application's function. Ages are measured at this
+    /// time, because that function may search for the work before it takes the lock.
     called_at: Option<u64>,
 }
 
@@ -153,12 +161,13 @@ impl<T> Recovery<T> {
         Duration::from_secs(now.saturating_sub(time)) >= self.min_age
     }
 
-    /// Returns whether the latest attempt is at least `min_age` old. A younger one may have done work that the
-    /// application's search can't see yet.
+    /// Returns whether the latest attempt is at least `min_age` old. A younger one may have done
+    /// work that the application's search can't see yet.
     fn may_abort(&self, attempt: &Attempt) -> bool {
         let Settings { on_unfinished, keep_for, .. } = *self.settings;
-        // Without `latest_at`, the age is estimated from the expiry, which a long `keep_for` makes useless. Under
-        // `Refuse` no estimate is needed: retries do not run, so the only attempt began at `started_at`.
+        // Without `latest_at`, the age is estimated from the expiry, which a long `keep_for` makes
+        // useless. Under `Refuse` no estimate is needed: retries do not run, so the only attempt
+        // began at `started_at`.
         let is_only = attempt.latest_at.is_none()
             && keep_for > KEEP_UNFINISHED
             && on_unfinished == Unfinished::Refuse;
@@ -167,21 +176,22 @@ impl<T> Recovery<T> {
 }
 
 impl<T: RecordStore> Recovery<T> {
-    /// Once a minute, calls `recover` for each unfinished request that began at least `min_age` ago. This future never
-    /// ends, so spawn it. [`Recovery`] has an example.
+    /// Once a minute, calls `recover` for each unfinished request that began at least `min_age`
+    /// ago. This future never ends, so spawn it. [`Recovery`] has an example.
     ///
-    /// The calls come one after the other, the oldest request first. The request is not locked yet, so that `recover`
-    /// can skip those of other services. If a call fails, panics or takes more than a minute, the next pass repeats it, and
-    /// the other requests are still recovered. A pass with failures logs one warning. So does a pass that finds damaged records in
-    /// `SqlRecords` or `RedisRecords`: it leaves them to an operator, and recovers the others.
+    /// The calls come one after the other, the oldest request first. The request is not locked yet,
+    /// so that `recover` can skip those of other services. If a call fails, panics or takes more
+    /// than a minute, the next pass repeats it, and the other requests are still recovered. A pass
+    /// with failures logs one warning. So does a pass that finds damaged records in `SqlRecords` or
+    /// `RedisRecords`: it leaves them to an operator, and recovers the others.
     ///
     /// `recover` has to stay within your provider's rate limit, for example by sleeping before each
     /// search. Every pass has the same order, so old pending charges could otherwise use up the
     /// quota each time, and newer requests would wait until those are decided. Your buyers and the
     /// tasks of other instances share that quota.
     ///
-    /// In these calls, [`abort`](LockedAttempt::abort) changes nothing until the latest attempt is `min_age` old too, because
-    /// the call of a retry may still be on its way to the provider.
+    /// In these calls, [`abort`](LockedAttempt::abort) changes nothing until the latest attempt is
+    /// `min_age` old too, because the call of a retry may still be on its way to the provider.
     ///
     /// # Cancel safety
     ///
@@ -219,8 +229,9 @@ impl<T: RecordStore> Recovery<T> {
         }
     }
 
-    /// Lists all unfinished requests that have reached `min_age`. Stores have no paging, so this repeats the query with
-    /// larger limits. With a fixed limit, old requests that nobody settles would hide newer ones.
+    /// Lists all unfinished requests that have reached `min_age`. Stores have no paging, so this
+    /// repeats the query with larger limits. With a fixed limit, old requests that nobody settles
+    /// would hide newer ones.
     async fn all_unfinished(&self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         let list = async |limit| {
             let mut listed = Readable::of(within(MINUTE, self.store.unfinished(limit)).await)?;
@@ -244,13 +255,14 @@ impl<T: RecordStore> Recovery<T> {
         Ok(listed.attempts)
     }
 
-    /// Returns up to `limit` requests without a response, the oldest first. This includes requests that are still
-    /// running, and the requests of all other layers and services that share the store. Requests of a layer with
-    /// [`Unfinished::Rerun`](super::Unfinished::Rerun) are never listed, because that layer stores no attempts.
+    /// Returns up to `limit` requests without a response, the oldest first. This includes requests
+    /// that are still running, and the requests of all other layers and services that share the
+    /// store. Requests of a layer with [`Unfinished::Rerun`](super::Unfinished::Rerun) are never
+    /// listed, because that layer stores no attempts.
     ///
-    /// A request stays in this list until it is recovered or expires, after 30 days or later. Choose a limit that is
-    /// larger than the number of requests that you leave unrecovered. Otherwise those old requests fill the list and
-    /// hide the newer ones.
+    /// A request stays in this list until it is recovered or expires, after 30 days or later.
+    /// Choose a limit that is larger than the number of requests that you leave unrecovered.
+    /// Otherwise those old requests fill the list and hide the newer ones.
     ///
     /// # Errors
     ///
@@ -265,19 +277,21 @@ impl<T: RecordStore> Recovery<T> {
         Ok(attempts)
     }
 
-    /// Locks an interrupted request, so that its outcome can be stored. Returns `None` if the request is still running,
-    /// or if it has finished or been recovered in the meantime. This never waits for a lock.
+    /// Locks an interrupted request, so that its outcome can be stored. Returns `None` if the
+    /// request is still running, or if it has finished or been recovered in the meantime. This
+    /// never waits for a lock.
     ///
-    /// The lock has a later fencing token than the interrupted attempt. So if the process of that attempt was only
-    /// paused, it can no longer store a response.
+    /// The lock has a later fencing token than the interrupted attempt. So if the process of that
+    /// attempt was only paused, it can no longer store a response.
     ///
     /// # Errors
     ///
     /// - An error of the store.
     /// - A [`LockError`](redlock_core::LockError) if the lock servers are unavailable.
-    /// - An error if the request began with [`Safety::Guarded`](redlock_core::Safety::Guarded), and the locks of this
-    ///   layer are [`Safety::Plain`](redlock_core::Safety::Plain). A lock without a fencing token can't replace the
-    ///   attempt. Recover the request with a layer that has `Safety::Guarded` and the same lock servers.
+    /// - An error if the request began with [`Safety::Guarded`](redlock_core::Safety::Guarded), and
+    ///   the locks of this layer are [`Safety::Plain`](redlock_core::Safety::Plain). A lock without
+    ///   a fencing token can't replace the attempt. Recover the request with a layer that has
+    ///   `Safety::Guarded` and the same lock servers.
     ///
     /// # Cancel safety
     ///
@@ -302,16 +316,17 @@ impl<T: RecordStore> Recovery<T> {
             }
         };
         let (token, may_abort) = (guard.lease().fencing_token(), self.may_abort(&attempt));
-        // If `latest_at` is missing, store its upper bound, which is safe because no attempt can begin under this lock.
-        // Otherwise that bound could be "now" in every pass, and the request would never be old enough to abort.
+        // If `latest_at` is missing, store its upper bound, which is safe because no attempt can
+        // begin under this lock. Otherwise that bound could be "now" in every pass, and the request
+        // would never be old enough to abort.
         let attempt = attempt.with_latest_at(Some(attempt.idle_since()));
         let begin = self.store.begin(id, attempt, Existing::Replace, token);
         if in_time(begin).await? == WriteResult::Superseded {
             let found = in_time(self.store.find(id)).await?;
             guard.release().await;
             return match found {
-                // The stored attempt has a fencing token and our lock has none, so the store will refuse each write of
-                // this recovery.
+                // The stored attempt has a fencing token and our lock has none, so the store will
+                // refuse each write of this recovery.
                 Some(Entry::Unfinished(_)) if token.is_none() => Err(NEEDS_TOKEN.into()),
                 _ => Ok(None),
             };
@@ -331,7 +346,8 @@ impl<T: RecordStore> Recovery<T> {
 
 impl Attempt {
     /// Returns the id that this attempt leads to, if it is no request but a
-    /// [second record](crate::guide::without_caller#what-is-stored) of one. Such a record needs no recovery.
+    /// [second record](crate::guide::without_caller#what-is-stored) of one. Such a record needs no
+    /// recovery.
     #[must_use]
     pub fn alias_of(&self) -> Option<RecordId> {
         Alias::target_of(self)
@@ -353,9 +369,9 @@ impl<T: fmt::Debug> fmt::Debug for Recovery<T> {
 
 /// An interrupted request whose lock is held. Duplicates of the request get a 423 meanwhile.
 ///
-/// Call [`complete`](Self::complete) if the work was done, or [`abort`](Self::abort) if it was not. Dropping this value
-/// releases the lock, and the request stays interrupted. Each request that these methods complete or abort is logged with its
-/// `id`, at the level INFO.
+/// Call [`complete`](Self::complete) if the work was done, or [`abort`](Self::abort) if it was not.
+/// Dropping this value releases the lock, and the request stays interrupted. Each request that
+/// these methods complete or abort is logged with its `id`, at the level INFO.
 #[must_use = "dropping this releases the lock"]
 pub struct LockedAttempt<T> {
     record: PendingRecord,
@@ -366,24 +382,27 @@ pub struct LockedAttempt<T> {
 }
 
 impl<T: RecordStore> LockedAttempt<T> {
-    /// Returns the record, with its id and the start of the attempt. To store the response in your own SQL transaction,
-    /// call `save_in` on the record, commit, and then drop this `LockedAttempt`.
+    /// Returns the record, with its id and the start of the attempt. To store the response in your
+    /// own SQL transaction, call `save_in` on the record, commit, and then drop this
+    /// `LockedAttempt`.
     #[must_use]
     pub fn record(&self) -> &PendingRecord {
         &self.record
     }
 
-    /// Returns the lease of the lock, which is renewed automatically. If the lease is lost, a retry may be handled
-    /// while the recovery is still working, unless the policy is [`Unfinished::Refuse`](super::Unfinished::Refuse).
+    /// Returns the lease of the lock, which is renewed automatically. If the lease is lost, a retry
+    /// may be handled while the recovery is still working, unless the policy is
+    /// [`Unfinished::Refuse`](super::Unfinished::Refuse).
     #[must_use]
     pub fn lease(&self) -> &Lease {
         self.guard.lease()
     }
 
-    /// Stores the response of the request, and releases the lock. The client gets this response when it retries. For a
-    /// response of axum, use `complete_with`.
+    /// Stores the response of the request, and releases the lock. The client gets this response
+    /// when it retries. For a response of axum, use `complete_with`.
     ///
-    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the record.
+    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the
+    /// record.
     ///
     /// # Errors
     ///
@@ -406,7 +425,8 @@ impl<T: RecordStore> LockedAttempt<T> {
     ///
     /// An error of the store, or a body that fails or exceeds the layer's
     /// [`max_response_body`](super::IdempotencyLayer::max_response_body) or
-    /// [`max_response_wait`](super::IdempotencyLayer::max_response_wait). The outcome stays unknown then.
+    /// [`max_response_wait`](super::IdempotencyLayer::max_response_wait). The outcome stays unknown
+    /// then.
     ///
     /// # Cancel safety
     ///
@@ -426,8 +446,9 @@ impl<T: RecordStore> LockedAttempt<T> {
         self.save(&parts, Some(whole)).await
     }
 
-    /// Like [`complete`](Self::complete), if the work was done and only its status is known. Retries are not handled, and
-    /// get a 410 that names this status. The deliveries of a webhook get the status itself.
+    /// Like [`complete`](Self::complete), if the work was done and only its status is known.
+    /// Retries are not handled, and get a 410 that names this status. The deliveries of a webhook
+    /// get the status itself.
     ///
     /// # Errors
     ///
@@ -452,7 +473,8 @@ impl<T: RecordStore> LockedAttempt<T> {
         self.log_and_release(written, "completed", Some(parts.status.as_u16())).await
     }
 
-    /// Logs the outcome and releases the lock. An aborted request leaves no record, so this event is its only trace.
+    /// Logs the outcome and releases the lock. An aborted request leaves no record, so this event
+    /// is its only trace.
     async fn log_and_release(
         self,
         written: Result<WriteResult, BoxError>,
@@ -470,15 +492,18 @@ impl<T: RecordStore> LockedAttempt<T> {
         Ok(written)
     }
 
-    /// Removes the attempt and releases the lock, so that the next retry is handled. Call this only if the attempt did
-    /// no work. A [pending charge](crate::guide::interrupted_requests#pending-charges) is work.
+    /// Removes the attempt and releases the lock, so that the next retry is handled. Call this only
+    /// if the attempt did no work. A
+    /// [pending charge](crate::guide::interrupted_requests#pending-charges) is work.
     ///
-    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the record. In `run`, it
-    /// also returns that, and changes nothing, if the latest attempt is younger than `min_age`. A later pass comes back to the
-    /// request. So mark the work as failed in your own data only after [`WriteResult::Stored`].
+    /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the
+    /// record. In `run`, it also returns that, and changes nothing, if the latest attempt is
+    /// younger than `min_age`. A later pass comes back to the request. So mark the work as failed
+    /// in your own data only after [`WriteResult::Stored`].
     ///
-    /// Outside of [`Recovery::run`], check that age yourself. **Read the attempt again under this lock,** because a retry may
-    /// have charged since [`Recovery::unfinished`] listed it. Here, `records` is the store of the layer:
+    /// Outside of [`Recovery::run`], check that age yourself. **Read the attempt again under this
+    /// lock,** because a retry may have charged since [`Recovery::unfinished`] listed it. Here,
+    /// `records` is the store of the layer:
     ///
     /// ```
     /// # use std::time::{Duration, Instant};

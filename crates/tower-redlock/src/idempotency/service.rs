@@ -25,8 +25,8 @@ use crate::store_call::in_time;
 use crate::work::{Mark, Work};
 use crate::{BoxError, BoxFuture};
 
-/// A service that handles a request with an `Idempotency-Key` once. [`IdempotencyLayer`](super::IdempotencyLayer)
-/// creates this service.
+/// A service that handles a request with an `Idempotency-Key` once.
+/// [`IdempotencyLayer`](super::IdempotencyLayer) creates this service.
 ///
 /// This service is always ready. It polls the readiness of the inner service under the lock.
 #[derive(Debug)]
@@ -85,8 +85,8 @@ where
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
             };
             settings.outage.succeeded();
-            // An unfinished attempt is not refused yet. Only the lock shows whether it is still running or was
-            // interrupted.
+            // An unfinished attempt is not refused yet. Only the lock shows whether it is still
+            // running or was interrupted.
             let is_new = match replay(&settings, &identity, found) {
                 ControlFlow::Continue(attempt) => attempt.is_none(),
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
@@ -94,7 +94,8 @@ where
             let keys = record_ids.lock_keys();
             let work = Work::new(settings.responder.refuses_with_503(), parts.extensions.get());
             parts.extensions.insert(work.clone());
-            // This id is provisional. `Recorder` chooses the id again under the lock, and replaces it.
+            // This id is provisional. `Recorder` chooses the id again under the lock, and replaces
+            // it.
             parts.extensions.insert(identity.id);
             let request = (parts, BufferedBody::whole(bytes, trailers));
             let mut is_locked = false;
@@ -107,7 +108,8 @@ where
                 Recorder { inner, store, recording }
             })
             .await?;
-            // Count a refused lock in the metrics. `Recorder` counts the requests that got their lock.
+            // Count a refused lock in the metrics. `Recorder` counts the requests that got their
+            // lock.
             if !is_locked && let Some(kind) = response.extensions().get::<RejectionKind>() {
                 settings.count_rejection(*kind, None);
             }
@@ -116,8 +118,9 @@ where
         Box::pin(async move {
             let mut response = handled.await?;
             if is_outermost {
-                // The mark says "do not store this response", and applies only to this request. Remove it, because the
-                // handler of another request may forward the response, which then has to be stored.
+                // The mark says "do not store this response", and applies only to this request.
+                // Remove it, because the handler of another request may forward the response, which
+                // then has to be stored.
                 Mark::take(&mut response);
             }
             Ok(response)
@@ -137,7 +140,8 @@ enum Incoming<B> {
     Unrecorded(BufferedBody<B>),
 }
 
-/// Reads the idempotency key and the body. This comes before the lock, so that a slow upload holds no lock.
+/// Reads the idempotency key and the body. This comes before the lock, so that a slow upload holds
+/// no lock.
 async fn read_request<B: Body<Error: Into<BoxError>>>(
     settings: &Settings,
     parts: &Parts,
@@ -165,8 +169,8 @@ async fn read_request<B: Body<Error: Into<BoxError>>>(
     })
 }
 
-/// Looks the request up before it is locked. If the store is busy, this waits in the store's `Admission` queue. Later
-/// calls of the same request skip that queue.
+/// Looks the request up before it is locked. If the store is busy, this waits in the store's
+/// `Admission` queue. Later calls of the same request skip that queue.
 async fn look_up(
     store: &impl RecordStore,
     record_ids: RecordIds,

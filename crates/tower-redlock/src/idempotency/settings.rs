@@ -23,16 +23,17 @@ use crate::key::idempotency_key::{HEADER, Named};
 use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
 use crate::work::verdict::Excluded;
 
-/// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These headers are neither stored
-/// nor replayed, because they contain credentials that are meant only for the client that got the first response.
+/// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These
+/// headers are neither stored nor replayed, because they contain credentials that are meant only
+/// for the client that got the first response.
 ///
 /// `Set-Cookie`, `Set-Cookie2`, `Cookie`, `Authorization`, `Proxy-Authorization`,
 /// `Authentication-Info`, `Proxy-Authentication-Info`, `Csrf-Token`, `X-Csrf-Token`,
 /// `X-Xsrf-Token`, `Xsrf-Token`, `X-Auth-Token`, `X-Access-Token`, `X-Refresh-Token`,
 /// `X-Session-Token` and `X-Api-Key`.
 ///
-/// `WWW-Authenticate` is not included, because a 401 requires it (RFC 9110, section 15.5.2) and most
-/// challenges are not secret.
+/// `WWW-Authenticate` is not included, because a 401 requires it (RFC 9110, section 15.5.2) and
+/// most challenges are not secret.
 pub static CREDENTIAL_HEADERS: &[HeaderName] = &CREDENTIALS;
 
 static CREDENTIALS: [HeaderName; 16] = [
@@ -54,36 +55,39 @@ static CREDENTIALS: [HeaderName; 16] = [
     HeaderName::from_static("x-api-key"),
 ];
 
-/// The policy for a repeated request whose earlier attempt was interrupted, so that its outcome is unknown.
+/// The policy for a repeated request whose earlier attempt was interrupted, so that its outcome is
+/// unknown.
 ///
-/// An attempt is interrupted when its process ends, when its handler panics, when a lost lock stops it, when it fails
-/// after [`begin_work`](super::PendingRecord::begin_work), or when its client disconnects with
-/// [`Disconnect::Cancel`](crate::Disconnect::Cancel). Part of its work may be done. A request that is still running does
-/// not count as interrupted, and its duplicates get a 423.
+/// An attempt is interrupted when its process ends, when its handler panics, when a lost lock stops
+/// it, when it fails after [`begin_work`](super::PendingRecord::begin_work), or when its client
+/// disconnects with [`Disconnect::Cancel`](crate::Disconnect::Cancel). Part of its work may be
+/// done. A request that is still running does not count as interrupted, and its duplicates get
+/// a 423.
 ///
 /// An attempt without a response is stored for 30 days, or for
-/// [`keep_for`](super::IdempotencyLayer::keep_for) if that is longer. After that, a retry is handled like a
-/// new request.
+/// [`keep_for`](super::IdempotencyLayer::keep_for) if that is longer. After that, a retry is
+/// handled like a new request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Unfinished {
-    /// The retry gets a 409 of the type `outcome-unknown`, until the attempt is [recovered](super::Recovery) or
-    /// expires. This is the default, because no work is done twice, unless the store [loses
-    /// data](crate::idempotency#limits).
+    /// The retry gets a 409 of the type `outcome-unknown`, until the attempt is
+    /// [recovered](super::Recovery) or expires. This is the default, because no work is done twice,
+    /// unless the store [loses data](crate::idempotency#limits).
     ///
-    /// The cost is one more write to the store for each request. An operator or a task has to recover the
-    /// interrupted requests.
+    /// The cost is one more write to the store for each request. An operator or a task has to
+    /// recover the interrupted requests.
     #[default]
     Refuse,
-    /// The handler runs, and has to look up what the earlier attempt has done. It gets the start of that
-    /// attempt from [`PendingRecord::unfinished_since`](super::PendingRecord::unfinished_since). The cost is
-    /// one more write to the store for each request.
+    /// The handler runs, and has to look up what the earlier attempt has done. It gets the start of
+    /// that attempt from
+    /// [`PendingRecord::unfinished_since`](super::PendingRecord::unfinished_since). The cost is one
+    /// more write to the store for each request.
     PassToHandler,
-    /// The handler runs as if there were no earlier attempt. The layer stores no attempts at all, which saves one write
-    /// for each request.
+    /// The handler runs as if there were no earlier attempt. The layer stores no attempts at all,
+    /// which saves one write for each request.
     ///
-    /// Use this if it is safe to do the work twice, or if the handler does all of its work in the transaction that
-    /// [saves the record](super::PendingRecord).
+    /// Use this if it is safe to do the work twice, or if the handler does all of its work in the
+    /// transaction that [saves the record](super::PendingRecord).
     Rerun,
 }
 
@@ -94,7 +98,8 @@ pub(super) type Payload = Arc<dyn Fn(&Parts, &Bytes) -> Vec<u8> + Send + Sync>;
 pub(super) struct Settings {
     pub(super) service: Arc<str>,
     pub(super) callers: Callers,
-    /// Set by `previously_without_caller`: the store may have records whose ids were computed without `caller`.
+    /// Set by `previously_without_caller`: the store may have records whose ids were computed
+    /// without `caller`.
     pub(super) has_legacy_ids: bool,
     pub(super) is_for_webhooks: bool,
     pub(super) source: KeySource,
@@ -107,7 +112,8 @@ pub(super) struct Settings {
     pub(super) unrecorded_headers: Arc<[HeaderName]>,
     pub(super) fingerprint_headers: Arc<[HeaderName]>,
     pub(super) payload: Option<Payload>,
-    /// If this is `false`, fingerprints are not compared, and every request with the id of an entry counts as a retry.
+    /// If this is `false`, fingerprints are not compared, and every request with the id of an entry
+    /// counts as a retry.
     pub(super) compares_requests: bool,
     pub(super) max_request_body: usize,
     pub(super) max_request_wait: Duration,
@@ -148,8 +154,9 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Computes the fingerprint of a request. `parts` is the request as sent, which the application's `payload`
-    /// function gets. The hashed headers come from `spelled`, which is either `parts` or its normalized copy.
+    /// Computes the fingerprint of a request. `parts` is the request as sent, which the
+    /// application's `payload` function gets. The hashed headers come from `spelled`, which is
+    /// either `parts` or its normalized copy.
     pub(super) fn fingerprint(&self, parts: &Parts, spelled: &Parts, body: &Bytes) -> Fingerprint {
         match &self.payload {
             Some(payload) => {
@@ -159,8 +166,9 @@ impl Settings {
         }
     }
 
-    /// Warns if a request has a key although its method is not in `methods`, because its client relies on that key.
-    /// A key in the body goes unnoticed, because the layer does not read the body of such a request.
+    /// Warns if a request has a key although its method is not in `methods`, because its client
+    /// relies on that key. A key in the body goes unnoticed, because the layer does not read the
+    /// body of such a request.
     pub(super) fn warn_if_key_is_ignored(&self, parts: &Parts) {
         let is_recorded_outside = parts.extensions.get::<RecordId>().is_some();
         if parts.method.is_safe() || is_recorded_outside {
@@ -175,7 +183,8 @@ impl Settings {
         }
     }
 
-    /// Returns why the layer does not want to store this response. `has_route` is false if no route matches the request.
+    /// Returns why the layer does not want to store this response. `has_route` is false if no route
+    /// matches the request.
     pub(super) fn excluded(
         &self,
         response: &response::Parts,
@@ -185,14 +194,16 @@ impl Settings {
         if !(self.record_if)(response) {
             return Some(Excluded::ByRecordIf);
         }
-        // The router's own 404 is not stored. During a deployment, the retry may reach an instance that has the route.
+        // The router's own 404 is not stored. During a deployment, the retry may reach an instance
+        // that has the route.
         let is_unknown = response.status == StatusCode::NOT_FOUND && !has_route;
         let has_to_sign_in =
             owner.is_some_and(|owner| owner.has_to_sign_in(response.status, &response.headers));
         (is_unknown || has_to_sign_in).then_some(Excluded::ByDefault)
     }
 
-    /// Creates the record of a response. `whole` has the body and the trailers if they were read to the end.
+    /// Creates the record of a response. `whole` has the body and the trailers if they were read to
+    /// the end.
     pub(super) fn record(
         &self,
         fingerprint: Fingerprint,
@@ -206,12 +217,12 @@ impl Settings {
         Record::new(fingerprint, response.status, headers, body, expires_at).with_trailers(trailers)
     }
 
-    /// Builds the response to replay. Credentials are removed again, because `unrecorded_headers` may have grown since
-    /// the record was stored.
+    /// Builds the response to replay. Credentials are removed again, because `unrecorded_headers`
+    /// may have grown since the record was stored.
     pub(super) fn replay<B>(&self, record: &Record) -> Option<Response<BufferedBody<B>>> {
         if record.body.is_none() && self.is_for_webhooks && !self.responder.is_grpc() {
-            // Replay the status with an empty body instead of a 410. The sender of a webhook needs only the status, and
-            // may disable the endpoint after a 410.
+            // Replay the status with an empty body instead of a 410. The sender of a webhook needs
+            // only the status, and may disable the endpoint after a 410.
             let Record { fingerprint, status, expires_at, .. } = *record;
             let empty = Some(Bytes::new());
             return self.replay(&Record::new(
@@ -237,7 +248,8 @@ impl Settings {
         headers
     }
 
-    /// Returns the settings to use for this request. A gRPC request gets a copy whose rejections are gRPC statuses.
+    /// Returns the settings to use for this request. A gRPC request gets a copy whose rejections
+    /// are gRPC statuses.
     pub(super) fn for_request(self: Arc<Self>, request: &Parts) -> Arc<Self> {
         let responder = self.responder.to(request);
         match responder.is_grpc() {
@@ -252,8 +264,8 @@ impl Settings {
         rejection.logged(&self.outage).respond()
     }
 
-    /// Counts a rejected request in the metrics, and may warn if it is a webhook. `rejection` is `None` for a refused
-    /// lock, of which only the `kind` is known.
+    /// Counts a rejected request in the metrics, and may warn if it is a webhook. `rejection` is
+    /// `None` for a refused lock, of which only the `kind` is known.
     pub(super) fn count_rejection(&self, kind: RejectionKind, rejection: Option<&Rejection>) {
         Outcome::Rejected(kind).count();
         if self.is_for_webhooks {

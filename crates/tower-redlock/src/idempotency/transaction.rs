@@ -17,23 +17,27 @@ use crate::BoxError;
 use crate::work::Mark;
 
 impl PendingRecord {
-    /// Saves the response in a transaction of the handler, so that the work and its record are committed
-    /// together. Return this response after the commit. The layer then stores nothing more.
+    /// Saves the response in a transaction of the handler, so that the work and its record are
+    /// committed together. Return this response after the commit. The layer then stores nothing
+    /// more.
     ///
-    /// The transaction must be in the same database as the layer's [`SqlRecords`](super::SqlRecords), because this
-    /// method writes to the table of that store. It does not work with any other store.
+    /// The transaction must be in the same database as the layer's
+    /// [`SqlRecords`](super::SqlRecords), because this method writes to the table of that store. It
+    /// does not work with any other store.
     ///
     /// If the handler does all of its work in this transaction, the work is done exactly once:
     ///
-    /// - Set [`Unfinished::Rerun`](super::Unfinished::Rerun). A request without a record has done no
-    ///   work, so a retry may be handled.
-    /// - [Discard](Self::discard) the response if the transaction fails. If the commit has succeeded although it
-    ///   returned an error, the record stays, and the retry gets the stored response.
-    /// - If two handlers run at once because a lock was lost, one of them gets [`SaveError::Superseded`].
+    /// - Set [`Unfinished::Rerun`](super::Unfinished::Rerun). A request without a record has done
+    ///   no work, so a retry may be handled.
+    /// - [Discard](Self::discard) the response if the transaction fails. If the commit has
+    ///   succeeded although it returned an error, the record stays, and the retry gets the stored
+    ///   response.
+    /// - If two handlers run at once because a lock was lost, one of them gets
+    ///   [`SaveError::Superseded`].
     ///
     /// The body is stored if its length is known and at most
-    /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise only the status is stored,
-    /// and duplicates get a 410, or that status if they are HTTP webhooks.
+    /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise only the status
+    /// is stored, and duplicates get a 410, or that status if they are HTTP webhooks.
     ///
     /// The response is stored as the handler passes it here. So if layers between the
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.
@@ -136,7 +140,8 @@ impl PendingRecord {
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum SaveError {
-    /// This request lost its lock. Another request with the same key has finished, or is running under a later lock.
+    /// This request lost its lock. Another request with the same key has finished, or is running
+    /// under a later lock.
     Superseded,
     /// The body of the response failed.
     Body(BoxError),
@@ -166,8 +171,9 @@ impl Error for SaveError {
     }
 }
 
-/// The connections in which [`PendingRecord::save_in`] can save a record: `AnyConnection`, `PgConnection`
-/// with the feature `postgres`, `SqliteConnection` with the feature `sqlite`, and their transactions.
+/// The connections in which [`PendingRecord::save_in`] can save a record: `AnyConnection`,
+/// `PgConnection` with the feature `postgres`, `SqliteConnection` with the feature `sqlite`, and
+/// their transactions.
 ///
 /// The trait is sealed. The connection must come from `sqlx` 0.9.
 #[diagnostic::on_unimplemented(

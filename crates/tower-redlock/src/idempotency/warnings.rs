@@ -15,8 +15,8 @@ use crate::work::verdict::Mistake;
 pub(super) const NEEDS_TOKEN: &str = "the request began under a lock with a fencing token, but the locks of this layer \
                            have no tokens: recover the request with a layer whose `Redlock` has `Safety::Guarded`";
 
-/// The maximum number of interrupted requests that a layer remembers as logged. It then forgets all, and may log each
-/// again.
+/// The maximum number of interrupted requests that a layer remembers as logged. It then forgets
+/// all, and may log each again.
 const MAX_INTERRUPTED: usize = 10_000;
 
 /// What a layer and its clones have logged.
@@ -25,7 +25,8 @@ pub(super) struct Warnings(Arc<Mutex<Logged>>);
 
 #[derive(Default)]
 struct Logged {
-    /// The causes that were already logged. The set is bounded, because no `Cause` contains data that a client chooses.
+    /// The causes that were already logged. The set is bounded, because no `Cause` contains data
+    /// that a client chooses.
     causes: HashSet<Cause>,
     interrupted: HashSet<RecordId>,
 }
@@ -35,15 +36,15 @@ enum Cause {
     NoCaller,
     CallerIsNone,
     IgnoredKey(HeaderName),
-    /// Logged once per route, so that the warning about a harmless handler does not suppress the one about a handler
-    /// that charges.
+    /// Logged once per route, so that the warning about a harmless handler does not suppress the
+    /// one about a handler that charges.
     WaitedBeforeLock(Option<String>),
     Refused(RejectionKind, Option<StatusCode>),
     OtherContent,
     /// A response was not stored. Logged once per route and mistake.
     StaysUnfinished(Option<String>, Mistake),
-    /// Only the status of a response was stored. Logged once per route for a failed body (`true`), and once for a large
-    /// or slow one.
+    /// Only the status of a response was stored. Logged once per route for a failed body (`true`),
+    /// and once for a large or slow one.
     WithoutBody(Option<String>, bool),
 }
 
@@ -56,8 +57,8 @@ impl Warnings {
         self.is_first(Cause::IgnoredKey(header.clone()))
     }
 
-    /// Returns whether this is the first refused retry of an interrupted request. Only that one is logged, so that a
-    /// client can't flood the log.
+    /// Returns whether this is the first refused retry of an interrupted request. Only that one is
+    /// logged, so that a client can't flood the log.
     fn is_first_retry(&self, id: RecordId) -> bool {
         let interrupted = &mut self.0.lock().interrupted;
         if interrupted.len() >= MAX_INTERRUPTED && !interrupted.contains(&id) {
@@ -66,7 +67,8 @@ impl Warnings {
         interrupted.insert(id)
     }
 
-    /// Warns once that the retries of an interrupted request are refused. `id` is the record id that its handler got.
+    /// Warns once that the retries of an interrupted request are refused. `id` is the record id
+    /// that its handler got.
     pub(super) fn interrupted(&self, id: RecordId) {
         if self.is_first_retry(id) {
             tracing::warn!(%id, "a request was interrupted, so its retries get a 409: find out whether the work was done, and store the outcome with `redlock records settle`");
@@ -147,13 +149,13 @@ impl Warnings {
         }
     }
 
-    /// Warns of a rejected webhook, once per kind and status. `rejection` is `None` for a refused lock, of which only
-    /// the `kind` is known.
+    /// Warns of a rejected webhook, once per kind and status. `rejection` is `None` for a refused
+    /// lock, of which only the `kind` is known.
     pub(super) fn delivery_refused(&self, kind: RejectionKind, rejection: Option<&Rejection>) {
         // An outage and a lost lock have warnings of their own.
         let is_logged = kind.is_outage() || kind == RejectionKind::Lost;
-        // A locked key needs no warning: senders often deliver an event twice at once, and the delivery that holds the
-        // lock handles it.
+        // A locked key needs no warning: senders often deliver an event twice at once, and the
+        // delivery that holds the lock handles it.
         let is_duplicate = kind == RejectionKind::Locked;
         if !is_logged
             && !is_duplicate
@@ -175,8 +177,8 @@ impl Warnings {
     }
 }
 
-/// Warns that a 5xx was stored after the handler had finished its work. Each such request is logged, because it counts
-/// as finished, so no recovery will show it to an operator.
+/// Warns that a 5xx was stored after the handler had finished its work. Each such request is
+/// logged, because it counts as finished, so no recovery will show it to an operator.
 pub(super) fn log_stored_failure(route: Option<&str>, id: RecordId, status: StatusCode) {
     tracing::warn!(route, %id, status = status.as_u16(), "a server error after `finish` is stored, and replayed to all retries: check whether the work of this request was done, because a later step such as a commit may have failed");
 }

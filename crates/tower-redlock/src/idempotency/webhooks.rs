@@ -9,8 +9,8 @@ use super::identity::key_source::KeySource;
 use super::layer::IdempotencyLayer;
 use super::settings::Unfinished;
 
-/// How long the ids of webhook events are remembered. Senders retry for about three days, and a person can resend an
-/// event for some weeks.
+/// How long the ids of webhook events are remembered. Senders retry for about three days, and a
+/// person can resend an event for some weeks.
 const KEEP_EVENTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Where a webhook has the id of its event, which is the same in all deliveries of that event.
@@ -34,13 +34,15 @@ impl EventId {
 
 /// # Webhooks
 impl<T> IdempotencyLayer<T> {
-    /// Sets the layer up for webhooks: the handler runs for each delivery of an event until one delivery succeeds.
-    /// Later deliveries get the stored response.
+    /// Sets the layer up for webhooks: the handler runs for each delivery of an event until one
+    /// delivery succeeds. Later deliveries get the stored response.
     ///
-    /// **Check the signature of the sender outside of this layer,** in middleware that runs first. This layer does not
-    /// check signatures, and replays a stored response to any request that has the event's id.
+    /// **Check the signature of the sender outside of this layer,** in middleware that runs first.
+    /// This layer does not check signatures, and replays a stored response to any request that has
+    /// the event's id.
     ///
-    /// The [guide](crate::guide::webhooks) shows that middleware, and has the `id` for common senders.
+    /// The [guide](crate::guide::webhooks) shows that middleware, and has the `id` for common
+    /// senders.
     ///
     /// ```
     /// use std::time::Duration;
@@ -71,8 +73,8 @@ impl<T> IdempotencyLayer<T> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The [guide](crate::guide::webhooks#what-the-call-sets) also lists the settings that this call changes. A later
-    /// call can change them again.
+    /// The [guide](crate::guide::webhooks#what-the-call-sets) also lists the settings that this
+    /// call changes. A later call can change them again.
     pub fn webhooks(self, id: EventId) -> Self {
         self.keep_for(KEEP_EVENTS)
             .record_if(|response| response.status.is_success())

@@ -1,8 +1,9 @@
 //! Stores the attempt of a request, and later replaces it with the response or removes it.
 //!
-//! An attempt that is left in the store without a lock counts as an interrupted request, whose retries are refused by
-//! default. A slow store or a client that disconnects must not cause that. So writes run in tasks that outlive the
-//! request and keep its key locked. The request itself waits for at most [`STORE_WAIT`].
+//! An attempt that is left in the store without a lock counts as an interrupted request, whose
+//! retries are refused by default. A slow store or a client that disconnects must not cause that.
+//! So writes run in tasks that outlive the request and keep its key locked. The request itself
+//! waits for at most [`STORE_WAIT`].
 //!
 //! | case | who removes the attempt |
 //! |---|---|
@@ -12,8 +13,9 @@
 //! | The request timed out or was dropped before it read the result of that write. | the task of `begin_in_time`, with [`abort_late`] |
 //! | The request is the retry of an interrupted one. | nobody, because the first attempt may have done work |
 //!
-//! Without a fencing token, a late removal could hit the attempt of another request. So `abort` then tries only once,
-//! within the request, and `abort_late` removes only a confirmed attempt under `Unfinished::Refuse`.
+//! Without a fencing token, a late removal could hit the attempt of another request. So `abort`
+//! then tries only once, within the request, and `abort_late` removes only a confirmed attempt
+//! under `Unfinished::Refuse`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,22 +36,24 @@ use crate::store_call::{STORE_WAIT, in_time, no_answer, within};
 /// For how long a background task keeps waiting for a write to the store, or repeating it.
 const LATE_WAIT: Duration = Duration::from_secs(120);
 
-/// The time limit for one try of a write. The connection may be dead by then, and the next try can use another one.
+/// The time limit for one try of a write. The connection may be dead by then, and the next try can
+/// use another one.
 const TRY_WAIT: Duration = Duration::from_secs(30);
 
 /// The limit of the exponential backoff between two tries of a write.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// Limits how many requests of this process retry a failed `save` or `abort` at the same time. Without a limit, their
-/// responses would fill the memory while the store is down.
+/// Limits how many requests of this process retry a failed `save` or `abort` at the same time.
+/// Without a limit, their responses would fill the memory while the store is down.
 static REPEATED: Semaphore = Semaphore::const_new(1000);
 
-/// Stores the attempt in a task, and waits up to [`STORE_WAIT`] for the result. After a timeout the handler does not
-/// run, so the task removes the attempt once it is stored. Otherwise a retry would find an interrupted request.
+/// Stores the attempt in a task, and waits up to [`STORE_WAIT`] for the result. After a timeout the
+/// handler does not run, so the task removes the attempt once it is stored. Otherwise a retry would
+/// find an interrupted request.
 ///
-/// `has_looked_up` says that the caller has already read the entry under the lock. If it has not, `record` must have a
-/// fencing token: after an error this function removes the attempt, and only the token keeps it from removing the
-/// unseen attempt of an interrupted request.
+/// `has_looked_up` says that the caller has already read the entry under the lock. If it has not,
+/// `record` must have a fencing token: after an error this function removes the attempt, and only
+/// the token keeps it from removing the unseen attempt of an interrupted request.
 pub(super) async fn begin_in_time<T: RecordStore>(
     store: &Arc<T>,
     record: &PendingRecord,
@@ -57,13 +61,13 @@ pub(super) async fn begin_in_time<T: RecordStore>(
     scope: &LockScope,
 ) -> Result<Begun, BoxError> {
     let (answer, mut answered) = oneshot::channel();
-    // If the write hangs, keep the key locked for `TRY_WAIT` and not for the longer `LATE_WAIT`. The handler has not
-    // run, so a retry should soon get its chance.
+    // If the write hangs, keep the key locked for `TRY_WAIT` and not for the longer `LATE_WAIT`.
+    // The handler has not run, so a retry should soon get its chance.
     let begins = (Arc::clone(store), record.clone(), scope.keep_until_dropped(TRY_WAIT));
     scope.detached().spawn(async move {
         let (store, record, locked) = begins;
-        // Replace only an interrupted attempt that the lookup has seen. An attempt that has appeared since then comes
-        // from a second holder of the lock, and must stay.
+        // Replace only an interrupted attempt that the lookup has seen. An attempt that has
+        // appeared since then comes from a second holder of the lock, and must stay.
         let existing =
             if record.interrupted.is_some() { Existing::Replace } else { Existing::Keep };
         let (id, attempt, token) = (&record.id, record.attempt(), record.token);
@@ -80,8 +84,8 @@ pub(super) async fn begin_in_time<T: RecordStore>(
             Err(error) if is_refused(error) => Ok(WriteResult::Superseded),
             Err(error) => Err(error.to_string().into()),
         };
-        // The request confirms through `reader` that it has read the result. If it ends without doing so, this task
-        // removes the attempt, and `locked` keeps the key locked until then.
+        // The request confirms through `reader` that it has read the result. If it ends without
+        // doing so, this task removes the attempt, and `locked` keeps the key locked until then.
         let (reader, is_read) = oneshot::channel();
         let locked = Arc::new(Mutex::new(Some(locked)));
         _ = answer.send((begun, reader, Arc::clone(&locked)));
@@ -92,16 +96,17 @@ pub(super) async fn begin_in_time<T: RecordStore>(
     let answer = match timeout(STORE_WAIT, &mut answered).await {
         Ok(answer) => answer,
         Err(_) => {
-            // Closing the channel makes the task remove the attempt. A result that arrived just before the close is
-            // still used.
+            // Closing the channel makes the task remove the attempt. A result that arrived just
+            // before the close is still used.
             answered.close();
             Ok(answered.try_recv().map_err(|_| no_answer(STORE_WAIT))?)
         }
     };
     let begun = match answer {
         Ok((begun, reader, locked)) => {
-            // Ends the write here, because a busy runtime may not poll the task again before the request ends. The lock would
-            // then be released in the background, and an immediate retry would get a 423.
+            // Ends the write here, because a busy runtime may not poll the task again before the
+            // request ends. The lock would then be released in the background, and an immediate
+            // retry would get a 423.
             *locked.lock() = None;
             _ = reader.send(());
             begun
@@ -115,8 +120,8 @@ pub(super) async fn begin_in_time<T: RecordStore>(
     begun
 }
 
-/// Removes the attempt of a request that timed out or was dropped while the attempt was being stored, so that its
-/// handler never ran. `late` is the result of that write.
+/// Removes the attempt of a request that timed out or was dropped while the attempt was being
+/// stored, so that its handler never ran. `late` is the result of that write.
 async fn abort_late(
     store: &impl RecordStore,
     record: &PendingRecord,
@@ -127,11 +132,11 @@ async fn abort_late(
         Ok(WriteResult::Superseded) => return,
         _ if record.interrupted.is_some() => return,
         _ if record.token.is_some() => write_end(store, record, None).await,
-        // Without a fencing token, `abort` can't tell whose attempt it removes. That is safe here: our write succeeded,
-        // and under `Refuse` no retry replaces it.
+        // Without a fencing token, `abort` can't tell whose attempt it removes. That is safe here:
+        // our write succeeded, and under `Refuse` no retry replaces it.
         Ok(_) if is_refusing => within(LATE_WAIT, store.abort(&record.id, None)).await,
-        // Under `PassToHandler`, a retry may have replaced the attempt, so leave it. It blocks nothing, because that
-        // policy lets retries run.
+        // Under `PassToHandler`, a retry may have replaced the attempt, so leave it. It blocks
+        // nothing, because that policy lets retries run.
         Ok(_) => return,
         Err(error) => Err(error),
     };
@@ -140,8 +145,8 @@ async fn abort_late(
     }
 }
 
-/// Removes the attempt of a request whose handler did no work. Does nothing for the retry of an interrupted request,
-/// because the first attempt may have done work.
+/// Removes the attempt of a request whose handler did no work. Does nothing for the retry of an
+/// interrupted request, because the first attempt may have done work.
 pub(super) async fn abort<T: RecordStore>(
     store: &Arc<T>,
     record: &PendingRecord,
@@ -153,13 +158,14 @@ pub(super) async fn abort<T: RecordStore>(
     if record.token.is_some() {
         end(store, record, None, scope).await;
     } else if let Err(error) = in_time(store.abort(&record.id, None)).await {
-        // Do not repeat the call. Without a fencing token, a late `abort` could remove the attempt of a later request.
+        // Do not repeat the call. Without a fencing token, a late `abort` could remove the attempt
+        // of a later request.
         log_unfinished(&record.id, &error);
     }
 }
 
-/// Returns whether this error proves that the store has written nothing. Only the errors of `SqlRecords` and
-/// `RedisRecords` can.
+/// Returns whether this error proves that the store has written nothing. Only the errors of
+/// `SqlRecords` and `RedisRecords` can.
 fn is_refused(error: &BoxError) -> bool {
     let checks: &[fn(&BoxError) -> bool] = &[
         #[cfg(feature = "bb8-redis")]
@@ -170,11 +176,11 @@ fn is_refused(error: &BoxError) -> bool {
     checks.iter().any(|is_refused| is_refused(error))
 }
 
-/// Saves `response`, or removes the attempt if `response` is `None`. The write runs in a task, which goes on if the
-/// lock is lost or the client disconnects.
+/// Saves `response`, or removes the attempt if `response` is `None`. The write runs in a task,
+/// which goes on if the lock is lost or the client disconnects.
 ///
-/// Returns `None` if the write fails or takes longer than [`STORE_WAIT`]. That is only logged, because the client must
-/// still get its response.
+/// Returns `None` if the write fails or takes longer than [`STORE_WAIT`]. That is only logged,
+/// because the client must still get its response.
 pub(super) async fn end<T: RecordStore>(
     store: &Arc<T>,
     record: &PendingRecord,
@@ -209,11 +215,12 @@ pub(super) async fn end<T: RecordStore>(
     }
 }
 
-/// Saves `response`, or removes the attempt if `response` is `None`. Where that is safe, a failed write is repeated for
-/// up to [`LATE_WAIT`], so that a short failover of the database does not leave the request interrupted.
+/// Saves `response`, or removes the attempt if `response` is `None`. Where that is safe, a failed
+/// write is repeated for up to [`LATE_WAIT`], so that a short failover of the database does not
+/// leave the request interrupted.
 ///
-/// A 5xx or a gRPC error gets only one try. The same outage may have caused it, and then the request should stay
-/// unfinished, so that a recovery finds it.
+/// A 5xx or a gRPC error gets only one try. The same outage may have caused it, and then the
+/// request should stay unfinished, so that a recovery finds it.
 async fn write_end(
     store: &impl RecordStore,
     record: &PendingRecord,

@@ -7,7 +7,8 @@ use http::request::Parts;
 
 use super::resource::KeyRejection;
 
-/// The request header with the key, such as `Idempotency-Key: "8e03978e-40d5-43dd-bc93-6894a57f9324"`.
+/// The request header with the key, such as
+/// `Idempotency-Key: "8e03978e-40d5-43dd-bc93-6894a57f9324"`.
 pub const HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// The maximum length of a key.
@@ -25,7 +26,8 @@ impl fmt::Display for Named<'_> {
     }
 }
 
-/// Returns the `Idempotency-Key` of a request without its quotes, or `None` if the header is missing.
+/// Returns the `Idempotency-Key` of a request without its quotes, or `None` if the header is
+/// missing.
 ///
 /// Use this function in a service that stores its own records. With an
 /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer), you do not need it.
@@ -41,8 +43,9 @@ impl fmt::Display for Named<'_> {
 ///
 /// # Errors
 ///
-/// [`KeyRejection`] with status 400 if there are several keys, or if the key is neither a string (RFC 9651,
-/// section 3.3.3) nor 1 to 255 visible ASCII characters. The parameters of a string are ignored.
+/// [`KeyRejection`] with status 400 if there are several keys, or if the key is neither a string
+/// (RFC 9651, section 3.3.3) nor 1 to 255 visible ASCII characters. The parameters of a string are
+/// ignored.
 pub fn key(parts: &Parts) -> Result<Option<String>, KeyRejection> {
     in_header(parts, &HEADER)
 }
@@ -76,14 +79,16 @@ fn unquoted(value: &str) -> Option<String> {
         return bare.then(|| value.to_owned());
     };
     let (key, mut parameters) = string(rest)?;
-    // An unknown parameter is no error, so that later versions of a header can add some (RFC 9651, section 2).
+    // An unknown parameter is no error, so that later versions of a header can add some (RFC 9651,
+    // section 2).
     while !parameters.is_empty() {
         parameters = after_parameter(parameters)?;
     }
     Some(key)
 }
 
-/// Parses a string after its opening quote, and returns the rest of the value (RFC 9651, section 4.2.5).
+/// Parses a string after its opening quote, and returns the rest of the value (RFC 9651, section
+/// 4.2.5).
 fn string(rest: &str) -> Option<(String, &str)> {
     let mut string = String::with_capacity(rest.len());
     let mut chars = rest.chars();

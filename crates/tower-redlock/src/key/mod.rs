@@ -19,21 +19,22 @@ pub use self::resource::{IntoResourceKey, KeyRejection};
 pub use crate::path::normalized as normalized_path;
 use crate::spelling;
 
-/// A function that derives lock keys, a tenant or a caller from a request. `Keys` is `Option<Key>` or `Vec<Key>`.
+/// A function that derives lock keys, a tenant or a caller from a request. `Keys` is `Option<Key>`
+/// or `Vec<Key>`.
 pub(crate) type KeyFn<Keys = Option<Key>> =
     Arc<dyn Fn(&Parts) -> Result<Keys, KeyRejection> + Send + Sync>;
 
 /// The prefix of each lock key that belongs to a tenant.
 const TENANT: &str = "tenant:";
 
-/// Returns whether a layer applies to this method. By default it applies to all but `OPTIONS`, because a CORS
-/// preflight has neither the headers of the actual request nor its effect.
+/// Returns whether a layer applies to this method. By default it applies to all but `OPTIONS`,
+/// because a CORS preflight has neither the headers of the actual request nor its effect.
 pub(crate) fn is_selected(methods: Option<&[Method]>, method: &Method) -> bool {
     methods.map_or(method != Method::OPTIONS, |methods| methods.contains(method))
 }
 
-/// Calls `key_fn` with the headers as sent and with normalized headers (`Bearer` for `bearer`), and returns the keys of
-/// both calls. Fails only if both calls fail.
+/// Calls `key_fn` with the headers as sent and with normalized headers (`Bearer` for `bearer`), and
+/// returns the keys of both calls. Fails only if both calls fail.
 ///
 /// The keys for the headers as sent are needed because instances of version 0.2.0 lock only those.
 pub(crate) fn in_each_spelling<Keys: IntoIterator<Item = Key>>(
@@ -55,12 +56,15 @@ pub(crate) fn in_each_spelling<Keys: IntoIterator<Item = Key>>(
 }
 
 /// Locks the value of a header. The key is `header:`, the name, `:` and the value, such as
-/// `header:idempotency-key:42`. The response is 400 if the header is missing, empty or sent more than once.
+/// `header:idempotency-key:42`. The response is 400 if the header is missing, empty or sent more
+/// than once.
 ///
-/// An `Idempotency-Key` is the same key with and without quotes, as for [`idempotency::key`](crate::idempotency::key).
+/// An `Idempotency-Key` is the same key with and without quotes, as for
+/// [`idempotency::key`](crate::idempotency::key).
 ///
-/// The prefix separates these keys from others, so that a client that sends `account:7` does not lock
-/// account 7. If two tenants may send the same value, write a key function that includes the tenant.
+/// The prefix separates these keys from others, so that a client that sends `account:7` does not
+/// lock account 7. If two tenants may send the same value, write a key function that includes the
+/// tenant.
 ///
 /// ```
 /// use http::{HeaderName, Request};
@@ -104,10 +108,11 @@ pub fn header(name: HeaderName) -> impl Fn(&Parts) -> Result<Key, KeyRejection> 
     }
 }
 
-/// Locks the [normalized path](normalized_path) of the request, without the query. The key is `path:` and the
-/// path, such as `path:/orders/42`.
+/// Locks the [normalized path](normalized_path) of the request, without the query. The key is
+/// `path:` and the path, such as `path:/orders/42`.
 ///
-/// `/orders/042` has a different key than `/orders/42`. If the handler reads both as one id, use [`path_params()`].
+/// `/orders/042` has a different key than `/orders/42`. If the handler reads both as one id, use
+/// [`path_params()`].
 ///
 /// ```
 /// use http::Request;
@@ -123,8 +128,8 @@ pub fn path() -> impl Fn(&Parts) -> Key + Clone {
     |parts| Key::hashed(format!("path:{}", normalized_path(parts)))
 }
 
-/// Locks the method and the [normalized path](normalized_path) of the request. The key is `method:`, the
-/// method, `:` and the path, such as `method:POST:/payments`.
+/// Locks the method and the [normalized path](normalized_path) of the request. The key is
+/// `method:`, the method, `:` and the path, such as `method:POST:/payments`.
 ///
 /// ```
 /// use http::Request;
@@ -164,12 +169,12 @@ where
     }
 }
 
-/// Returns the key that a layer with a [`tenant`](crate::RedlockLayer::tenant) locks for this tenant and `key`. Use it
-/// in a background job that must exclude the tenant's requests.
+/// Returns the key that a layer with a [`tenant`](crate::RedlockLayer::tenant) locks for this
+/// tenant and `key`. Use it in a background job that must exclude the tenant's requests.
 ///
-/// The result is `tenant:`, the length of the tenant, `:`, the tenant, `:` and the key. The length keeps two different
-/// pairs of tenant and key from having the same result, even if they contain `:`. [`Key::hashed`] shortens the result
-/// if necessary.
+/// The result is `tenant:`, the length of the tenant, `:`, the tenant, `:` and the key. The length
+/// keeps two different pairs of tenant and key from having the same result, even if they contain
+/// `:`. [`Key::hashed`] shortens the result if necessary.
 ///
 /// ```
 /// use redlock_core::{Key, Redlock};

@@ -10,8 +10,9 @@ use super::{IntoResourceKey, KeyRejection};
 
 /// Locks the key that `key_fn` derives from the parameters of the route.
 ///
-/// The parameters are parsed in the same way as by a handler's [`Path<T>`](Path). If `T` is a number, `/shows/1`,
-/// `/shows/01` and `/shows/%31` therefore have the same key. Use the same types as the handler.
+/// The parameters are parsed in the same way as by a handler's [`Path<T>`](Path). If `T` is a
+/// number, `/shows/1`, `/shows/01` and `/shows/%31` therefore have the same key. Use the same types
+/// as the handler.
 ///
 /// ```
 /// use axum::{Router, body::Body, routing::post};
@@ -44,9 +45,9 @@ use super::{IntoResourceKey, KeyRejection};
 /// | several parameters | a tuple of all of them, such as `(u64, String)` |
 /// | parameters that the key does not need | a struct that derives `Deserialize` and has only the needed parameters as fields |
 ///
-/// Add the layer with `route_layer`, because the parameters are known only after a route has matched. The response is
-/// 400 if a parameter can't be parsed as its type. It is 500 if the route has a different number of parameters than
-/// `T`, or if the layer wraps the whole router.
+/// Add the layer with `route_layer`, because the parameters are known only after a route has
+/// matched. The response is 400 if a parameter can't be parsed as its type. It is 500 if the route
+/// has a different number of parameters than `T`, or if the layer wraps the whole router.
 pub fn path_params<T, F, K>(key_fn: F) -> impl Fn(&Parts) -> Result<K, KeyRejection> + Clone
 where
     Path<T>: FromRequestParts<(), Rejection = PathRejection>,
@@ -54,8 +55,8 @@ where
     K: IntoResourceKey,
 {
     move |parts| {
-        // axum's `Path` extractor needs `&mut Parts` but reads only the extensions, so give it a copy of those. Its
-        // future is ready at once.
+        // axum's `Path` extractor needs `&mut Parts` but reads only the extensions, so give it a
+        // copy of those. Its future is ready at once.
         let (mut copy, ()) = Request::new(()).into_parts();
         copy.extensions.clone_from(&parts.extensions);
         match Path::<T>::from_request_parts(&mut copy, &()).now_or_never() {
@@ -70,8 +71,8 @@ fn rejected(parts: &Parts, rejection: &PathRejection) -> KeyRejection {
     let is_routed = parts.extensions.get::<OriginalUri>().is_some();
     match (is_routed, parts.extensions.get::<MatchedPath>()) {
         (false, None) => before_the_router(),
-        // No route has matched, and the layer runs for the router's fallback. That is the client's 404, and not a
-        // misplaced layer.
+        // No route has matched, and the layer runs for the router's fallback. That is the client's
+        // 404, and not a misplaced layer.
         (true, None) => KeyRejection::new(StatusCode::NOT_FOUND, "no route matches the path"),
         (_, Some(route)) if rejection.status().is_server_error() => {
             let (route, cause) = (route.as_str(), rejection.body_text());

@@ -24,7 +24,8 @@ pub enum Access {
 }
 
 impl Access {
-    /// Returns whether holding a key as `self` already grants the access `wanted`, as a write lock grants reading.
+    /// Returns whether holding a key as `self` already grants the access `wanted`, as a write lock
+    /// grants reading.
     pub(super) fn includes(self, wanted: Self) -> bool {
         self == wanted || (self, wanted) == (Self::Write, Self::Read)
     }
@@ -57,7 +58,8 @@ impl Access {
         }
     }
 
-    /// Adapts the rejection for a locked key to this kind of lock: a semaphore answers 429 instead of 423.
+    /// Adapts the rejection for a locked key to this kind of lock: a semaphore answers 429 instead
+    /// of 423.
     pub(super) fn rejected(self, rejection: Rejection) -> Rejection {
         match self {
             Self::Permits(_) => rejection.without_permit(),

@@ -20,8 +20,8 @@ pub(super) struct Missing {
     pub(super) coverage: Coverage,
 }
 
-/// Whether an acquisition uses the lock servers or the [`OnUnavailable`] fallback. A request never mixes both, so its
-/// first lock decides.
+/// Whether an acquisition uses the lock servers or the [`OnUnavailable`] fallback. A request never
+/// mixes both, so its first lock decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Coverage {
     Servers,
@@ -37,11 +37,11 @@ pub(super) struct Locks {
     /// The keys in the order in which they were requested, without duplicates.
     pub(super) keys: Vec<Key>,
     pub(super) access: Access,
-    // Declared before `guards`, so that it is dropped first. Otherwise the next request could get the locks on the
-    // servers, and find the in-process lock still taken.
+    // Declared before `guards`, so that it is dropped first. Otherwise the next request could get
+    // the locks on the servers, and find the in-process lock still taken.
     pub(super) process: Vec<ProcessLock>,
-    /// The locks on the servers, sorted by key. A key has one guard, except that a write lock has several, of which the
-    /// first is the lock that only writers take.
+    /// The locks on the servers, sorted by key. A key has one guard, except that a write lock has
+    /// several, of which the first is the lock that only writers take.
     pub(super) guards: Vec<Guard>,
     /// The fallback that was used because the servers were unavailable. `guards` is then empty.
     pub(super) fallback: Option<OnUnavailable>,
@@ -91,8 +91,8 @@ impl Settings {
                 Err(error) => return Err(access.rejected(error.into())),
             },
         };
-        // Take the in-process locks even while the servers are available. A handler that began during an outage may
-        // still run, and holds only those.
+        // Take the in-process locks even while the servers are available. A handler that began
+        // during an outage may still run, and holds only those.
         let process = match self.on_unavailable {
             OnUnavailable::ThisProcessOnly => {
                 let left = wait.saturating_sub(began.elapsed());
@@ -114,8 +114,8 @@ impl Settings {
         wait: Duration,
     ) -> Result<Guards, LockError> {
         let request = |wait| self.lock_request(keys.to_vec(), access, ttl).wait(wait);
-        // During a known outage, try the servers once without waiting, so that the fallback is not delayed. Wait only
-        // if they answer that the key is locked.
+        // During a known outage, try the servers once without waiting, so that the fallback is not
+        // delayed. Wait only if they answer that the key is locked.
         if self.on_unavailable != OnUnavailable::Refuse && self.state.outage.is_on() {
             match request(Duration::ZERO).await {
                 Err(error) if error.is_contended() && !wait.is_zero() => {}
@@ -125,22 +125,23 @@ impl Settings {
         request(wait).await
     }
 
-    /// Returns whether the `on_unavailable` fallback applies after an acquisition of `keys` keys has failed with this
-    /// error.
+    /// Returns whether the `on_unavailable` fallback applies after an acquisition of `keys` keys
+    /// has failed with this error.
     fn falls_back(&self, keys: usize, access: Access, error: &LockError) -> bool {
-        // The error proves an outage of only one group of servers. If the lock spans several groups, a healthy group
-        // may have a holder, so there is no fallback. Even one semaphore or read-write lock can span groups, because it
-        // has several keys on the servers.
+        // The error proves an outage of only one group of servers. If the lock spans several
+        // groups, a healthy group may have a holder, so there is no fallback. Even one semaphore or
+        // read-write lock can span groups, because it has several keys on the servers.
         let is_one_key = keys == 1 && access == Access::Exclusive;
-        // While keys migrate from the `previous` servers, even a single key may be locked in two groups.
+        // While keys migrate from the `previous` servers, even a single key may be locked in two
+        // groups.
         let config = self.redlock.config();
         let is_one_group =
             (is_one_key || config.groups().count() == 1) && config.previous().next().is_none();
         self.on_unavailable != OnUnavailable::Refuse && is_one_group && has_no_majority(error)
     }
 
-    /// Sets the `Retry-After` of a rejection for locked keys, and warns if their holder is unusually slow. Other
-    /// rejections stay unchanged.
+    /// Sets the `Retry-After` of a rejection for locked keys, and warns if their holder is
+    /// unusually slow. Other rejections stay unchanged.
     pub(super) fn with_retry_after(&self, rejection: Rejection, keys: &[Key]) -> Rejection {
         if !matches!(rejection.kind(), RejectionKind::Locked | RejectionKind::TooManyRequests) {
             return rejection;

@@ -24,10 +24,11 @@ use crate::{BoxError, BoxFuture};
 const READ_WAIT: Duration = Duration::from_secs(5);
 
 pin_project! {
-    /// The response body of the layers of this crate. It is either the handler's body or the body of a rejection.
+    /// The response body of the layers of this crate. It is either the handler's body or the body
+    /// of a rejection.
     ///
-    /// It passes on the errors of the handler's body. With [`Hold::Body`](crate::Hold::Body) it fails with
-    /// [`LockLost`] if the lock is lost before the body ends.
+    /// It passes on the errors of the handler's body. With [`Hold::Body`](crate::Hold::Body) it
+    /// fails with [`LockLost`] if the lock is lost before the body ends.
     pub struct ResponseBody<B> {
         #[pin]
         kind: Kind<B>,
@@ -52,15 +53,15 @@ struct HeldLocks {
     lost: Option<BoxFuture<LostReason>>,
     watches_hold: BoxFuture<Infallible>,
     owner: ScopeOwner,
-    /// `true` from when a frame is handed out until the next poll, which is while the body waits for its client.
-    /// Declared last, because dropping it lets a graceful shutdown close the `Redlock`, and the locks must be dropped
-    /// before that.
+    /// `true` from when a frame is handed out until the next poll, which is while the body waits
+    /// for its client. Declared last, because dropping it lets a graceful shutdown close the
+    /// `Redlock`, and the locks must be dropped before that.
     is_unread: watch::Sender<bool>,
 }
 
 impl HeldLocks {
-    /// Notes that the body is polled again, so its client is reading. If the graceful shutdown had stopped tracking the
-    /// body as stalled, it tracks the body again.
+    /// Notes that the body is polled again, so its client is reading. If the graceful shutdown had
+    /// stopped tracking the body as stalled, it tracks the body again.
     fn read(&self) {
         if self.is_unread.is_closed() && self.owner.has_locks() {
             Detached::track_body(is_sent(self.is_unread.subscribe()));
@@ -69,7 +70,8 @@ impl HeldLocks {
     }
 }
 
-/// Resolves when the response body has ended or was dropped, or when its client has read nothing for [`READ_WAIT`].
+/// Resolves when the response body has ended or was dropped, or when its client has read nothing
+/// for [`READ_WAIT`].
 async fn is_sent(mut is_unread: watch::Receiver<bool>) {
     while is_unread.wait_for(|is_unread| *is_unread).await.is_ok() {
         let reads = is_unread.wait_for(|is_unread| !is_unread);
@@ -89,8 +91,8 @@ impl<B> ResponseBody<B> {
         Self { kind: Kind::Inner { body, held: None } }
     }
 
-    /// Creates a body that holds the locks of `owner` until it ends. `body` must not have ended already: hyper would
-    /// not poll it, so no poll would release the locks.
+    /// Creates a body that holds the locks of `owner` until it ends. `body` must not have ended
+    /// already: hyper would not poll it, so no poll would release the locks.
     pub(super) fn held(body: B, owner: ScopeOwner) -> Self {
         let lost = (owner.settings().on_lost == Lost::Abort)
             .then(|| -> BoxFuture<LostReason> { Box::pin(owner.lost()) });

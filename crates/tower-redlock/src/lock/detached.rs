@@ -6,16 +6,17 @@ use std::sync::LazyLock;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
-/// The background tasks of all layers in this process. It is global because `serve` has to wait for them, and can't see
-/// the layers inside its router.
+/// The background tasks of all layers in this process. It is global because `serve` has to wait for
+/// them, and can't see the layers inside its router.
 static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// The background tasks of a layer: handlers that run in their own tasks because of [`Disconnect::Detach`], and
-/// responses that an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) is still storing.
+/// The background tasks of a layer: handlers that run in their own tasks because of
+/// [`Disconnect::Detach`], and responses that an
+/// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) is still storing.
 ///
-/// These tasks must finish before the process ends. Otherwise the end of the runtime stops them halfway, and the layer
-/// logs a warning. [`serve`](crate::serve()) waits for them. With another server, wait for them yourself after the
-/// server has stopped:
+/// These tasks must finish before the process ends. Otherwise the end of the runtime stops them
+/// halfway, and the layer logs a warning. [`serve`](crate::serve()) waits for them. With another
+/// server, wait for them yourself after the server has stopped:
 ///
 /// ```
 /// # use std::time::Duration;
@@ -53,8 +54,9 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// # Ok(()) }
 /// ```
 ///
-/// Closing the [`Redlock`](redlock_core::Redlock) stops the remaining handlers, because their locks are lost, and
-/// leaves their keys to expire. With [`Lost::Continue`](crate::Lost::Continue), the handlers keep running.
+/// Closing the [`Redlock`](redlock_core::Redlock) stops the remaining handlers, because their locks
+/// are lost, and leaves their keys to expire. With [`Lost::Continue`](crate::Lost::Continue), the
+/// handlers keep running.
 ///
 /// [`Disconnect::Detach`]: crate::Disconnect::Detach
 #[derive(Clone, Default)]
@@ -85,12 +87,14 @@ impl Detached {
         self.0.wait().await;
     }
 
-    /// Lets [`all_finished`](Self::all_finished) wait for a response body that is sent under a lock.
+    /// Lets [`all_finished`](Self::all_finished) wait for a response body that is sent under a
+    /// lock.
     pub(super) fn track_body(sent: impl Future<Output = ()> + Send + 'static) {
         ALL.spawn(sent);
     }
 
-    /// Waits until no layer of this process has a running handler, or a response body that is sent under a lock.
+    /// Waits until no layer of this process has a running handler, or a response body that is sent
+    /// under a lock.
     #[cfg(feature = "serve")]
     pub(crate) async fn all_finished() {
         ALL.close();

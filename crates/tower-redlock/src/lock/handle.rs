@@ -1,5 +1,5 @@
-//! The life of a request: it acquires its locks, waits until the inner service is ready, runs the handler, and
-//! releases its locks.
+//! The life of a request: it acquires its locks, waits until the inner service is ready, runs the
+//! handler, and releases its locks.
 
 use std::future::{pending, poll_fn};
 use std::iter::once;
@@ -42,7 +42,8 @@ where
     S::Error: Send + 'static,
     ResBody: Body + Send + 'static,
 {
-    // Declared first and therefore dropped last, so that the locks outlive the service and its handler.
+    // Declared first and therefore dropped last, so that the locks outlive the service and its
+    // handler.
     let owner = ScopeOwner::new(settings, &parts, by);
     let scope = owner.scope();
     scope.held().server = parts.extensions.get().cloned();
@@ -129,8 +130,8 @@ where
 
 /// Runs the handler until it returns or loses a lock, and releases the locks.
 ///
-/// `around` keeps the locks of outer layers for a detached handler, which may outlive those layers. `is_watched` says
-/// that an outer `IdempotencyLayer` records the response.
+/// `around` keeps the locks of outer layers for a detached handler, which may outlive those layers.
+/// `is_watched` says that an outer `IdempotencyLayer` records the response.
 async fn run<F, B, E>(
     owner: ScopeOwner,
     around: Vec<ScopeOwner>,
@@ -150,10 +151,11 @@ where
             biased;
             reason = owner.lost(), if owner.settings().on_lost == Lost::Abort => Err(Rejection::lost(reason)),
             reason = lost_around(&around), if !around.is_empty() => Err(Rejection::lost(reason)),
-            // Check the locks again, because a handler that blocks its thread can lose one and still finish.
+            // Check the locks again, because a handler that blocks its thread can lose one and
+            // still finish.
             result = handler => match lost_by_now(once(&owner).chain(&around)) {
-                // Keep the response, so that the `IdempotencyLayer` stores it. The work is done, and after an error a
-                // retry might repeat it.
+                // Keep the response, so that the `IdempotencyLayer` stores it. The work is done,
+                // and after an error a retry might repeat it.
                 Some(reason) if is_watched => {
                     let _logged = owner.scope().reject_lost(Rejection::finished_after_loss(reason));
                     Ok(result)
@@ -166,8 +168,8 @@ where
         }
     };
     running.end();
-    // `_counted` makes a graceful shutdown wait until the locks are released below. A body that keeps the locks is
-    // tracked separately.
+    // `_counted` makes a graceful shutdown wait until the locks are released below. A body that
+    // keeps the locks is tracked separately.
     let _counted = owner.scope().held().responded();
     let result = match outcome {
         Ok(Ok(mut response)) => {
@@ -196,16 +198,16 @@ async fn lost_around(around: &[ScopeOwner]) -> LostReason {
     select_all(lost).await.0
 }
 
-/// Resolves when a request has run for `max_hold` under the `on_unavailable` fallback. Usually the lease enforces
-/// `max_hold`, but such a request has no lease.
+/// Resolves when a request has run for `max_hold` under the `on_unavailable` fallback. Usually the
+/// lease enforces `max_hold`, but such a request has no lease.
 async fn max_hold_without_lease(owner: &ScopeOwner) {
     let settings = owner.settings();
     let applies =
         settings.on_unavailable != OnUnavailable::Refuse && settings.on_lost == Lost::Abort;
     let Some(max_hold) = settings.max_hold.filter(|_| applies) else { return pending().await };
     loop {
-        // The time counts from the start of the fallback, which a `Locked` argument may cause later. So check again
-        // after each sleep.
+        // The time counts from the start of the fallback, which a `Locked` argument may cause
+        // later. So check again after each sleep.
         let passed = owner.scope().held().replaced_for().unwrap_or_default();
         if passed >= max_hold {
             return;

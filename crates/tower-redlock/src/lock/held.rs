@@ -22,22 +22,24 @@ use crate::rejection::Rejection;
 pub(super) struct Held {
     layer: Locks,
     handler: Vec<Locks>,
-    /// For each held key, the index of its `Locks` in `handler`, or `None` if it is in `layer`. A client may choose the
-    /// number of keys, so a linear search would let it cause quadratic work.
+    /// For each held key, the index of its `Locks` in `handler`, or `None` if it is in `layer`. A
+    /// client may choose the number of keys, so a linear search would let it cause quadratic work.
     indexes: BTreeMap<Key, Option<usize>>,
-    /// The largest key in `handler`. The request waits only for larger keys, which prevents deadlocks.
+    /// The largest key in `handler`. The request waits only for larger keys, which prevents
+    /// deadlocks.
     last: Option<Key>,
     /// The number of keys that count for `max_keys`.
     key_count: usize,
     /// The fallback under which the request runs, if the lock servers were unavailable.
     fallback: Option<OnUnavailable>,
-    /// Whether the handler has called `LockScope::lock` or `lock_all`. It may have done work since then, even if that
-    /// lock was refused.
+    /// Whether the handler has called `LockScope::lock` or `lock_all`. It may have done work since
+    /// then, even if that lock was refused.
     handler_has_called: bool,
-    /// The writes to the idempotency store that delay the release of the layer's locks. Each has a channel that closes
-    /// when the write ends, and the maximum delay.
+    /// The writes to the idempotency store that delay the release of the layer's locks. Each has a
+    /// channel that closes when the write ends, and the maximum delay.
     pub(super) writes: Vec<(oneshot::Receiver<()>, Duration)>,
-    /// If set, the response is sent without waiting for the servers to confirm the release of the layer's locks.
+    /// If set, the response is sent without waiting for the servers to confirm the release of the
+    /// layer's locks.
     pub(super) releases_in_background: bool,
     /// When the request got its first lock on the servers.
     since: Option<Instant>,
@@ -55,8 +57,8 @@ pub(super) struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     Layer,
-    /// The `IdempotencyLayer`, which locks record ids. These locks are always exclusive and never use the
-    /// `on_unavailable` fallback. They have no tenant, and do not count for `max_keys`.
+    /// The `IdempotencyLayer`, which locks record ids. These locks are always exclusive and never
+    /// use the `on_unavailable` fallback. They have no tenant, and do not count for `max_keys`.
     Internal,
     /// A `Locked` argument, which is extracted before the handler begins.
     #[cfg(feature = "axum")]
@@ -100,7 +102,8 @@ impl Held {
         self.locks().all(|locks| locks.guards.is_empty() && locks.process.is_empty())
     }
 
-    /// Returns whether the request has acquired a key, on the servers or through the `on_unavailable` fallback.
+    /// Returns whether the request has acquired a key, on the servers or through the
+    /// `on_unavailable` fallback.
     pub(super) fn has_begun(&self) -> bool {
         self.locks().any(|locks| !locks.keys.is_empty())
     }
@@ -112,7 +115,8 @@ impl Held {
         }
     }
 
-    /// Notes that the handler has returned. A graceful shutdown waits until the returned token is dropped.
+    /// Notes that the handler has returned. A graceful shutdown waits until the returned token is
+    /// dropped.
     pub(super) fn responded(&mut self) -> Option<TaskTrackerToken> {
         self.has_responded = true;
         self.counted.take()
@@ -130,7 +134,8 @@ impl Held {
         self.ended
     }
 
-    /// Notes that the handler calls `LockScope::lock` or `lock_all`. Returns whether this is its first call.
+    /// Notes that the handler calls `LockScope::lock` or `lock_all`. Returns whether this is its
+    /// first call.
     pub(super) fn handler_locks(&mut self) -> bool {
         !mem::replace(&mut self.handler_has_called, true)
     }
@@ -154,8 +159,8 @@ impl Held {
         self.replaced_at.map(|since| since.elapsed())
     }
 
-    /// Returns the leases of the layer's own keys, in the order of its key function, or `None` if that function
-    /// returned no key.
+    /// Returns the leases of the layer's own keys, in the order of its key function, or `None` if
+    /// that function returned no key.
     pub(super) fn of_layer(&self) -> Option<Vec<Lease>> {
         let has_keys = self.ended || !self.layer.keys.is_empty();
         has_keys.then(|| self.leases(&self.layer.keys))
@@ -169,8 +174,8 @@ impl Held {
 
     /// Returns the keys that have to be acquired, and how.
     ///
-    /// Fails if the request has ended, has lost a lock with one of the keys, holds one of them in another way, or would
-    /// have too many keys.
+    /// Fails if the request has ended, has lost a lock with one of the keys, holds one of them in
+    /// another way, or would have too many keys.
     pub(super) fn missing(
         &self,
         keys: &[Key],
@@ -201,8 +206,9 @@ impl Held {
                 }
             }
         }
-        // Wait only for keys that sort after all keys that the handler holds, because two requests that wait in
-        // opposite orders would deadlock. The layer's own keys are always locked first, so they are not compared.
+        // Wait only for keys that sort after all keys that the handler holds, because two requests
+        // that wait in opposite orders would deadlock. The layer's own keys are always locked
+        // first, so they are not compared.
         let is_in_order = missing.iter().all(|key| self.last.as_ref() < Some(key));
         let wait = if is_in_order { settings.wait } else { Duration::ZERO };
         let coverage = match self.fallback() {
@@ -224,8 +230,8 @@ impl Held {
     }
 
     pub(super) fn add(&mut self, locks: Locks, by: Requester) {
-        // Closing the `Redlock` must not release these locks. It stops the handler, but threads and tasks that the
-        // handler has started may still be working.
+        // Closing the `Redlock` must not release these locks. It stops the handler, but threads and
+        // tasks that the handler has started may still be working.
         locks.guards.iter().for_each(Guard::keep_on_close);
         if !locks.guards.is_empty() {
             self.since.get_or_insert_with(Instant::now);
@@ -258,8 +264,8 @@ impl Held {
         mem::take(&mut self.layer.guards)
     }
 
-    /// Releases the in-process locks, and returns the guards of the locks on the servers. In this order, the next
-    /// request that gets the locks on the servers finds the in-process locks free.
+    /// Releases the in-process locks, and returns the guards of the locks on the servers. In this
+    /// order, the next request that gets the locks on the servers finds the in-process locks free.
     pub(super) fn into_guards(self) -> Vec<Guard> {
         iter::once(self.layer).chain(self.handler).flat_map(|locks| locks.guards).collect()
     }

@@ -2,11 +2,11 @@
 
 use redlock_core::Redlock;
 
-/// The first argument of a layer: a [`Redlock`], or any value that converts to a `Redlock`. With the feature
-/// `bb8-redis`, this includes a pool of `bb8-redis` 0.26.
+/// The first argument of a layer: a [`Redlock`], or any value that converts to a `Redlock`. With
+/// the feature `bb8-redis`, this includes a pool of `bb8-redis` 0.26.
 ///
-/// If your application uses another Redis client, create a `Redlock` from the URL of the server. The `Redlock` opens
-/// its own connections:
+/// If your application uses another Redis client, create a `Redlock` from the URL of the server.
+/// The `Redlock` opens its own connections:
 ///
 /// ```
 /// use redlock_core::{Config, Redlock};

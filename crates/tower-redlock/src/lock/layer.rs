@@ -45,16 +45,17 @@ use crate::rejection::{Rejection, RejectionResponse, Responder};
 /// # Ok(()) }
 /// ```
 ///
-/// The layer acquires the lock before it calls the handler, renews the lock while the handler runs, and releases it
-/// before it returns the response. A client that waits for a response before it sends its next request is therefore
-/// never blocked by its own lock. A request that does not get the lock is answered with a
-/// [`Rejection`](crate::Rejection).
+/// The layer acquires the lock before it calls the handler, renews the lock while the handler runs,
+/// and releases it before it returns the response. A client that waits for a response before it
+/// sends its next request is therefore never blocked by its own lock. A request that does not get
+/// the lock is answered with a [`Rejection`](crate::Rejection).
 ///
-/// By default, a handler is stopped when its client disconnects. For a payment or other work that must not stop
-/// halfway, add [`finish_within`](Self::finish_within).
+/// By default, a handler is stopped when its client disconnects. For a payment or other work that
+/// must not stop halfway, add [`finish_within`](Self::finish_within).
 ///
-/// A handler that reads the request body holds the lock while it reads. Place a [`ReadBodyLayer`](crate::ReadBodyLayer)
-/// outside of this layer, so that a slow client does not hold the lock.
+/// A handler that reads the request body holds the lock while it reads. Place a
+/// [`ReadBodyLayer`](crate::ReadBodyLayer) outside of this layer, so that a slow client does not
+/// hold the lock.
 ///
 /// | setting | default |
 /// |---|---|
@@ -83,12 +84,13 @@ pub struct RedlockLayer {
 
 /// # Locking a route
 impl RedlockLayer {
-    /// Locks the key that the key function derives from the URI, headers and extensions of a request.
+    /// Locks the key that the key function derives from the URI, headers and extensions of a
+    /// request.
     ///
-    /// The key function returns a `String`, a `&'static str` or a [`Key`], or several of them in a `Vec` or an
-    /// array. It may wrap them in an `Option`, where `None` locks nothing, or in a `Result`, whose error
-    /// becomes the response. See [`IntoResourceKey`] for all return types, and the module
-    /// [`key`](mod@crate::key) for ready-made key functions.
+    /// The key function returns a `String`, a `&'static str` or a [`Key`], or several of them in a
+    /// `Vec` or an array. It may wrap them in an `Option`, where `None` locks nothing, or in a
+    /// `Result`, whose error becomes the response. See [`IntoResourceKey`] for all return types,
+    /// and the module [`key`](mod@crate::key) for ready-made key functions.
     ///
     /// A request locks all of its keys or none, in an order in which requests can't deadlock.
     ///
@@ -122,8 +124,8 @@ impl RedlockLayer {
     /// # Ok(()) }
     /// ```
     ///
-    /// If there are several tenants, add [`tenant`](Self::tenant). Otherwise a client can lock the resources
-    /// of another tenant.
+    /// If there are several tenants, add [`tenant`](Self::tenant). Otherwise a client can lock the
+    /// resources of another tenant.
     pub fn new<F, T>(redlock: impl IntoRedlock, key_fn: F) -> Self
     where
         F: Fn(&Parts) -> T + Send + Sync + 'static,
@@ -136,22 +138,24 @@ impl RedlockLayer {
         Self::with(redlock.into(), Arc::new(keys))
     }
 
-    /// Creates a layer that locks nothing itself. Handlers acquire their locks with `Locked<R>` or with a
-    /// [`LockScope`](crate::LockScope), and the layer renews and releases these locks.
+    /// Creates a layer that locks nothing itself. Handlers acquire their locks with `Locked<R>` or
+    /// with a [`LockScope`](crate::LockScope), and the layer renews and releases these locks.
     pub fn scope_only(redlock: impl IntoRedlock) -> Self {
         Self::with(redlock.into(), Arc::new(|_| Ok(Vec::new())))
     }
 
-    /// Lets a handler finish even if its client disconnects, and stops a handler that runs longer than `limit`. Use
-    /// this setting for payments, and for other work that must not stop halfway.
+    /// Lets a handler finish even if its client disconnects, and stops a handler that runs longer
+    /// than `limit`. Use this setting for payments, and for other work that must not stop halfway.
     ///
-    /// - If the client disconnects, or a timeout outside of this layer expires, the handler finishes under its lock.
-    /// - A handler that is still running `limit` after it got its lock is dropped. Its key is released, and its client
-    ///   gets a 500. Choose a limit far above the timeouts of the calls that the handler makes.
+    /// - If the client disconnects, or a timeout outside of this layer expires, the handler
+    ///   finishes under its lock.
+    /// - A handler that is still running `limit` after it got its lock is dropped. Its key is
+    ///   released, and its client gets a 500. Choose a limit far above the timeouts of the calls
+    ///   that the handler makes.
     ///
-    /// This method sets [`Disconnect::Detach`] and [`max_hold`](Self::max_hold), so the log events and metrics of
-    /// `redlock_core` call the limit `max_hold`. Run the server with [`serve`](crate::serve()), which waits for these
-    /// handlers before the process ends.
+    /// This method sets [`Disconnect::Detach`] and [`max_hold`](Self::max_hold), so the log events
+    /// and metrics of `redlock_core` call the limit `max_hold`. Run the server with
+    /// [`serve`](crate::serve()), which waits for these handlers before the process ends.
     ///
     /// ```
     /// use std::time::Duration;
@@ -174,7 +178,8 @@ impl RedlockLayer {
     ///
     /// # Errors
     ///
-    /// [`Invalid`](redlock_core::ErrorKind::Invalid) if the limit is shorter than 1 ms. The error calls it `max_hold`.
+    /// [`Invalid`](redlock_core::ErrorKind::Invalid) if the limit is shorter than 1 ms. The error
+    /// calls it `max_hold`.
     pub fn finish_within(self, limit: Duration) -> Result<Self, LockError> {
         self.on_disconnect(Disconnect::Detach).max_hold(limit)
     }
@@ -184,11 +189,13 @@ impl RedlockLayer {
         self.set(|settings| settings.wait = wait)
     }
 
-    /// Locks only requests with these methods. Other requests reach the handler without a lock, and the key function is
-    /// not called for them. If you list `GET`, list `HEAD` too, because axum's `get` handles both.
+    /// Locks only requests with these methods. Other requests reach the handler without a lock, and
+    /// the key function is not called for them. If you list `GET`, list `HEAD` too, because axum's
+    /// `get` handles both.
     ///
-    /// Default: all methods except `OPTIONS`, because a CORS preflight has neither the headers nor the effect of the
-    /// actual request. Set the methods if a handler does work for `OPTIONS`, which is possible with axum's `any`.
+    /// Default: all methods except `OPTIONS`, because a CORS preflight has neither the headers nor
+    /// the effect of the actual request. Set the methods if a handler does work for `OPTIONS`,
+    /// which is possible with axum's `any`.
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         let methods = methods.into_iter().collect();
         self.set(|settings| settings.methods = Some(methods))
@@ -197,22 +204,24 @@ impl RedlockLayer {
 
 /// # Keys and sharing
 impl RedlockLayer {
-    /// Sets the function that returns the tenant of a request, so that one tenant can't lock the resources of another.
-    /// The tenant becomes part of every key that the request locks: the layer's key, the keys of each `Locked<R>`, and
-    /// the keys of its [`LockScope`](crate::LockScope). Default: none.
+    /// Sets the function that returns the tenant of a request, so that one tenant can't lock the
+    /// resources of another. The tenant becomes part of every key that the request locks: the
+    /// layer's key, the keys of each `Locked<R>`, and the keys of its
+    /// [`LockScope`](crate::LockScope). Default: none.
     ///
-    /// Derive the tenant from the authentication, not from data that the client can choose. Do not return the user:
-    /// users that compete for one thing, such as a seat, need the same lock. To keep the stored responses of users
-    /// apart, use [`IdempotencyLayer::caller`](crate::idempotency::IdempotencyLayer::caller).
+    /// Derive the tenant from the authentication, not from data that the client can choose. Do not
+    /// return the user: users that compete for one thing, such as a seat, need the same lock. To
+    /// keep the stored responses of users apart, use
+    /// [`IdempotencyLayer::caller`](crate::idempotency::IdempotencyLayer::caller).
     ///
     /// The function returns the same types as a key function, but at most one value:
     ///
     /// - With `None`, the keys are unchanged. Use this for the requests of operators, for example.
-    /// - With an error, a request that needs a lock gets the error as its response. A request that locks nothing is
-    ///   handled.
+    /// - With an error, a request that needs a lock gets the error as its response. A request that
+    ///   locks nothing is handled.
     ///
-    /// Lock layers inside of this layer use the same tenant, unless they set their own. Background jobs lock the keys
-    /// of a tenant with [`key::of_tenant`](crate::key::of_tenant).
+    /// Lock layers inside of this layer use the same tenant, unless they set their own. Background
+    /// jobs lock the keys of a tenant with [`key::of_tenant`](crate::key::of_tenant).
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -254,20 +263,22 @@ impl RedlockLayer {
         self.set(|settings| settings.tenant = Some(tenant))
     }
 
-    /// Turns the lock into a semaphore: up to `permits` requests with the same key run at the same time, counted across
-    /// all instances of the service. The number is 1 to 1,000. A further request waits for as long as
-    /// [`wait`](Self::wait) allows, and then gets a 429 with `Retry-After`. By default, one request runs, and other
-    /// requests get a 423.
+    /// Turns the lock into a semaphore: up to `permits` requests with the same key run at the same
+    /// time, counted across all instances of the service. The number is 1 to 1,000. A further
+    /// request waits for as long as [`wait`](Self::wait) allows, and then gets a 429 with
+    /// `Retry-After`. By default, one request runs, and other requests get a 423.
     ///
-    /// Use the same number wherever the key is locked. [`LockRequest::permits`](redlock_core::LockRequest::permits)
-    /// describes how to change it.
+    /// Use the same number wherever the key is locked.
+    /// [`LockRequest::permits`](redlock_core::LockRequest::permits) describes how to change it.
     ///
-    /// Each [tenant](Self::tenant) gets its own permits, and a layer inherits the tenant of a layer around it. That includes
-    /// a tenant on the [locks of an `IdempotencyLayer`](crate::IdempotencyLayer::lock): inside of it, `permits(3)` lets
-    /// four tenants run 12 requests at a time. To limit all tenants together, set the tenant only on layers inside of this
-    /// one, or end the inheritance with `.tenant(|_: &Parts| None::<String>)` on this layer, which also takes the tenant
-    /// from the locks of the handler. The
-    /// [guide](crate::guide::keys#permits-for-all-tenants-together) shows the order of the layers.
+    /// Each [tenant](Self::tenant) gets its own permits, and a layer inherits the tenant of a layer
+    /// around it. That includes a tenant on the
+    /// [locks of an `IdempotencyLayer`](crate::IdempotencyLayer::lock): inside of it, `permits(3)`
+    /// lets four tenants run 12 requests at a time. To limit all tenants together, set the tenant
+    /// only on layers inside of this one, or end the inheritance with
+    /// `.tenant(|_: &Parts| None::<String>)` on this layer, which also takes the tenant from the
+    /// locks of the handler. The [guide](crate::guide::keys#permits-for-all-tenants-together) shows
+    /// the order of the layers.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -292,7 +303,8 @@ impl RedlockLayer {
     /// # Ok(()) }
     /// ```
     ///
-    /// This setting applies only to the layer's own key. For a handler's argument, use [`Permits`](crate::Permits).
+    /// This setting applies only to the layer's own key. For a handler's argument, use
+    /// [`Permits`](crate::Permits).
     ///
     /// # Errors
     ///
@@ -302,9 +314,11 @@ impl RedlockLayer {
         self.try_set(|settings| settings.access = Access::Permits(permits))
     }
 
-    /// Shares the key with other readers, and excludes [writers](Self::write). Default: the lock is exclusive.
+    /// Shares the key with other readers, and excludes [writers](Self::write). Default: the lock is
+    /// exclusive.
     ///
-    /// Use `read` or `write` wherever the key is locked. An ordinary lock blocks neither readers nor writers.
+    /// Use `read` or `write` wherever the key is locked. An ordinary lock blocks neither readers
+    /// nor writers.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::get};
@@ -332,27 +346,30 @@ impl RedlockLayer {
     /// # Ok(()) }
     /// ```
     ///
-    /// This setting applies only to the layer's own key. For a handler's argument, use [`Read`](crate::Read).
+    /// This setting applies only to the layer's own key. For a handler's argument, use
+    /// [`Read`](crate::Read).
     #[doc(alias = "rwlock")]
     pub fn read(self) -> Self {
         self.set(|settings| settings.access = Access::Read)
     }
 
-    /// Excludes all [readers](Self::read) and other writers of the key. For a handler's argument, use
-    /// [`Write`](crate::Write).
+    /// Excludes all [readers](Self::read) and other writers of the key. For a handler's argument,
+    /// use [`Write`](crate::Write).
     ///
-    /// Set a [`wait`](Self::wait) as well. Without a wait, a writer gets a 423 whenever any request is reading, so a
-    /// busy key may never be written.
+    /// Set a [`wait`](Self::wait) as well. Without a wait, a writer gets a 423 whenever any request
+    /// is reading, so a busy key may never be written.
     #[doc(alias = "rwlock")]
     pub fn write(self) -> Self {
         self.set(|settings| settings.access = Access::Write)
     }
 
-    /// Limits the number of different keys that one request can lock through this layer. The keys of the key function,
-    /// of `Locked<R>` and of the [`LockScope`](crate::LockScope) count together. Default: 1,000.
+    /// Limits the number of different keys that one request can lock through this layer. The keys
+    /// of the key function, of `Locked<R>` and of the [`LockScope`](crate::LockScope) count
+    /// together. Default: 1,000.
     ///
-    /// Each key is a lock on the servers, so a client that sends a long list would slow down all other requests. A call
-    /// that would exceed the limit locks none of its keys, and is rejected with a 400 of the type `bad-lock-key`.
+    /// Each key is a lock on the servers, so a client that sends a long list would slow down all
+    /// other requests. A call that would exceed the limit locks none of its keys, and is rejected
+    /// with a 400 of the type `bad-lock-key`.
     pub fn max_keys(self, max_keys: usize) -> Self {
         self.set(|settings| settings.max_keys = max_keys)
     }
@@ -360,9 +377,9 @@ impl RedlockLayer {
 
 /// # How long a lock is held
 impl RedlockLayer {
-    /// Sets the time to live (TTL): how long the servers keep a lock that is not renewed, in whole milliseconds. If a
-    /// process crashes, its keys stay locked for up to this time. Default: the TTL of the
-    /// [`Redlock`](redlock_core::Redlock).
+    /// Sets the time to live (TTL): how long the servers keep a lock that is not renewed, in whole
+    /// milliseconds. If a process crashes, its keys stay locked for up to this time. Default: the
+    /// TTL of the [`Redlock`](redlock_core::Redlock).
     ///
     /// The value must be longer than the clock drift plus two server deadlines, and at most
     /// [`max_ttl`](redlock_core::ConfigBuilder::max_ttl).
@@ -387,20 +404,21 @@ impl RedlockLayer {
     ///
     /// # Errors
     ///
-    /// [`Invalid`](redlock_core::ErrorKind::Invalid) if the configuration does not allow the value. The error
-    /// names the value and a fix.
+    /// [`Invalid`](redlock_core::ErrorKind::Invalid) if the configuration does not allow the value.
+    /// The error names the value and a fix.
     pub fn ttl(self, ttl: Duration) -> Result<Self, LockError> {
         self.try_set(|settings| settings.ttl = Some(ttl))
     }
 
-    /// Sets whether the lock is renewed while the handler runs. Without renewal, a handler that takes longer
-    /// than the TTL loses its lock and is stopped. Default: `true`.
+    /// Sets whether the lock is renewed while the handler runs. Without renewal, a handler that
+    /// takes longer than the TTL loses its lock and is stopped. Default: `true`.
     pub fn renew(self, renew: bool) -> Self {
         self.set(|settings| settings.renew = renew)
     }
 
-    /// Limits how long a lock is held, renewals included. The lock counts as lost after that. The limit also stops a
-    /// handler that runs [without locks on the servers](Self::on_unavailable). Default: unlimited.
+    /// Limits how long a lock is held, renewals included. The lock counts as lost after that. The
+    /// limit also stops a handler that runs [without locks on the servers](Self::on_unavailable).
+    /// Default: unlimited.
     ///
     /// # Errors
     ///
@@ -409,8 +427,8 @@ impl RedlockLayer {
         self.try_set(|settings| settings.max_hold = Some(max_hold))
     }
 
-    /// Sets whether the lock is released when the handler returns, or after the response body was sent. Default:
-    /// [`Hold::Response`].
+    /// Sets whether the lock is released when the handler returns, or after the response body was
+    /// sent. Default: [`Hold::Response`].
     pub fn hold(self, hold: Hold) -> Self {
         self.set(|settings| settings.hold = hold)
     }
@@ -418,10 +436,12 @@ impl RedlockLayer {
 
 /// # Disconnects and failures
 impl RedlockLayer {
-    /// Sets what happens to the handler when the client disconnects. Default: [`Disconnect::Cancel`].
+    /// Sets what happens to the handler when the client disconnects. Default:
+    /// [`Disconnect::Cancel`].
     ///
-    /// If you do not call this method, the layer logs a warning when it drops the handler of a method such as `POST`,
-    /// at most once per minute. Choosing `Cancel` explicitly turns the warning off.
+    /// If you do not call this method, the layer logs a warning when it drops the handler of a
+    /// method such as `POST`, at most once per minute. Choosing `Cancel` explicitly turns the
+    /// warning off.
     pub fn on_disconnect(self, on_disconnect: Disconnect) -> Self {
         self.set(|settings| settings.on_disconnect = Some(on_disconnect))
     }
@@ -438,8 +458,8 @@ impl RedlockLayer {
     }
 
     /// Sets what happens to a request while a majority of the lock servers is unavailable. Default:
-    /// [`OnUnavailable::Refuse`], which responds with 503. With the other policies, two handlers may run with the same
-    /// key. [`OnUnavailable`] lists the cases.
+    /// [`OnUnavailable::Refuse`], which responds with 503. With the other policies, two handlers
+    /// may run with the same key. [`OnUnavailable`] lists the cases.
     ///
     /// ```
     /// use std::time::Duration;
@@ -478,11 +498,12 @@ impl RedlockLayer {
 
 /// # Error responses
 impl RedlockLayer {
-    /// Sets the function that returns the response for a rejected request. With the feature `axum`, it returns
-    /// anything that implements `IntoResponse`. [`RejectionResponse`] has the details. The layer adds `Retry-After`.
-    /// Default: [`Rejection::to_response`].
+    /// Sets the function that returns the response for a rejected request. With the feature `axum`,
+    /// it returns anything that implements `IntoResponse`. [`RejectionResponse`] has the details.
+    /// The layer adds `Retry-After`. Default: [`Rejection::to_response`].
     ///
-    /// For an error type that implements `From<Rejection>`, pass [`Rejection::convert::<ApiError>`](Rejection::convert).
+    /// For an error type that implements `From<Rejection>`, pass
+    /// [`Rejection::convert::<ApiError>`](Rejection::convert).
     ///
     /// ```
     /// use axum::{Json, Router, body::Body, routing::post};
@@ -516,8 +537,8 @@ impl RedlockLayer {
     /// # Ok(()) }
     /// ```
     ///
-    /// The function is also called for gRPC requests, for which [`is_grpc`](Rejection::is_grpc) returns `true`. Return
-    /// [`Rejection::to_response`] to keep their gRPC status.
+    /// The function is also called for gRPC requests, for which [`is_grpc`](Rejection::is_grpc)
+    /// returns `true`. Return [`Rejection::to_response`] to keep their gRPC status.
     pub fn on_rejection<F, R>(self, respond: F) -> Self
     where
         F: Fn(&Rejection) -> R + Send + Sync + 'static,
@@ -526,12 +547,12 @@ impl RedlockLayer {
         self.set(|settings| settings.responder.set_render(respond))
     }
 
-    /// Sets the beginning of each problem's `type`, so that it points to your own documentation. The layer appends the
-    /// name from the [table](crate::layer#problem-types), such as `locked`, and adds a header `Link` with the relation
-    /// `describedby`.
+    /// Sets the beginning of each problem's `type`, so that it points to your own documentation.
+    /// The layer appends the name from the [table](crate::layer#problem-types), such as `locked`,
+    /// and adds a header `Link` with the relation `describedby`.
     ///
-    /// By default, the `type` begins with `https://docs.rs/tower-redlock/#`, and there is no `Link`. That URI is only
-    /// an identifier.
+    /// By default, the `type` begins with `https://docs.rs/tower-redlock/#`, and there is no
+    /// `Link`. That URI is only an identifier.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
@@ -557,7 +578,8 @@ impl RedlockLayer {
         self.set(|settings| settings.responder.set_problems(base.as_ref()))
     }
 
-    /// Sets how the `Retry-After` for a locked key is calculated. Default: [`RetryAfter::Estimate`].
+    /// Sets how the `Retry-After` for a locked key is calculated. Default:
+    /// [`RetryAfter::Estimate`].
     ///
     /// ```
     /// use std::time::Duration;
@@ -588,14 +610,15 @@ impl RedlockLayer {
 
 /// # Logs and metrics
 impl RedlockLayer {
-    /// Sets the name of the locks of this layer, such as `"payments"`. Metrics have it as the label `lock`, and
-    /// log events as the field `name`. Default: none.
+    /// Sets the name of the locks of this layer, such as `"payments"`. Metrics have it as the label
+    /// `lock`, and log events as the field `name`. Default: none.
     pub fn name(self, name: &'static str) -> Self {
         self.set(|settings| settings.name = name)
     }
 
-    /// Sets whether the [log events](crate::guide::monitoring#logs) of this layer include the keys of the lock, as the field `key`.
-    /// Default: `false`, because keys may contain personal data or secrets.
+    /// Sets whether the [log events](crate::guide::monitoring#logs) of this layer include the keys
+    /// of the lock, as the field `key`. Default: `false`, because keys may contain personal data or
+    /// secrets.
     pub fn log_keys(self, log_keys: bool) -> Self {
         self.set(|settings| settings.log_keys = log_keys)
     }
@@ -616,7 +639,8 @@ impl RedlockLayer {
         self
     }
 
-    /// Changes a setting, and fails if the configuration of the [`Redlock`] does not allow the new value.
+    /// Changes a setting, and fails if the configuration of the [`Redlock`] does not allow the new
+    /// value.
     fn try_set(self, set: impl FnOnce(&mut Settings)) -> Result<Self, LockError> {
         let layer = self.set(set);
         // The check does not depend on the key, so any key will do.

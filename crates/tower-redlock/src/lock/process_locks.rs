@@ -1,4 +1,5 @@
-//! In-process locks, which `OnUnavailable::ThisProcessOnly` relies on while the lock servers are unavailable.
+//! In-process locks, which `OnUnavailable::ThisProcessOnly` relies on while the lock servers are
+//! unavailable.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -14,8 +15,8 @@ use tokio::time::{Instant, timeout};
 /// The number of requests that may wait for one key. It equals the default of [`redlock_core`].
 const MAX_WAITERS: usize = 1024;
 
-/// The size of each key's semaphore. If a key allows N holders, each takes `PERMITS / N` permits. The size is so large
-/// that the remainder of that division is never enough for one more holder.
+/// The size of each key's semaphore. If a key allows N holders, each takes `PERMITS / N` permits.
+/// The size is so large that the remainder of that division is never enough for one more holder.
 const PERMITS: u32 = 1 << 24;
 
 type Keys = Mutex<HashMap<Key, Requests>>;

@@ -9,47 +9,49 @@ use tokio::time::Instant;
 
 use crate::rejection::{Rejection, RejectionKind, is_ours};
 
-/// The estimated `Retry-After` is at least the lock's age divided by this number, so that clients back off from a
-/// holder that hangs.
+/// The estimated `Retry-After` is at least the lock's age divided by this number, so that clients
+/// back off from a holder that hangs.
 const PART_OF_AGE: u32 = 4;
 
 /// The number of locked keys whose age a layer remembers.
 const MAX_KEYS: usize = 128;
 
-/// A key is assumed to have stayed locked between two refusals if their gap is at most this time plus half of the
-/// lock's estimated age.
+/// A key is assumed to have stayed locked between two refusals if their gap is at most this time
+/// plus half of the lock's estimated age.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// The `Retry-After` of the response to a request whose key is locked, or has no free permit.
 ///
-/// The header is missing if the time is unknown. This happens if another program has stored a value without an expiry
-/// under the key.
+/// The header is missing if the time is unknown. This happens if another program has stored a value
+/// without an expiry under the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RetryAfter {
     /// An estimate of how long this layer holds its locks. This is the default.
     ///
-    /// The estimate is the mean hold time of recent requests plus four times their mean deviation. TCP calculates its
-    /// retransmission timeout in the same way (RFC 6298). Until the first request has ended, the estimate is 1 second.
+    /// The estimate is the mean hold time of recent requests plus four times their mean deviation.
+    /// TCP calculates its retransmission timeout in the same way (RFC 6298). Until the first
+    /// request has ended, the estimate is 1 second.
     ///
-    /// The time grows while one holder keeps the key, so that clients back off from a handler that hangs: it is at
-    /// least a quarter of the lock's age. The layer does not know the age of permits or of another process's lock. For
-    /// these, it counts from the first of the consecutive requests that it has refused.
+    /// The time grows while one holder keeps the key, so that clients back off from a handler that
+    /// hangs: it is at least a quarter of the lock's age. The layer does not know the age of
+    /// permits or of another process's lock. For these, it counts from the first of the consecutive
+    /// requests that it has refused.
     ///
-    /// The time is never longer than the holder's remaining lease. If the holder does not use this library, the time is
-    /// that lease.
+    /// The time is never longer than the holder's remaining lease. If the holder does not use this
+    /// library, the time is that lease.
     #[default]
     Estimate,
-    /// The remaining lease of the holder. The holder may renew it, and usually releases the lock much
-    /// earlier.
+    /// The remaining lease of the holder. The holder may renew it, and usually releases the lock
+    /// much earlier.
     Lease,
     /// A fixed time.
     Fixed(Duration),
 }
 
 impl RetryAfter {
-    /// Sets the `Retry-After` of a rejection by this policy. `age` says for how long the key has been locked. If the
-    /// lock's expiry is unknown, the rejection stays unchanged.
+    /// Sets the `Retry-After` of a rejection by this policy. `age` says for how long the key has
+    /// been locked. If the lock's expiry is unknown, the rejection stays unchanged.
     pub(super) fn of(
         self,
         rejection: Rejection,
@@ -72,8 +74,9 @@ impl RetryAfter {
     }
 }
 
-/// Estimates for how long keys have been locked from the times of refused requests, because the servers do not store a
-/// lock's age. It is a hash table of fixed size, in which a colliding key replaces the previous one.
+/// Estimates for how long keys have been locked from the times of refused requests, because the
+/// servers do not store a lock's age. It is a hash table of fixed size, in which a colliding key
+/// replaces the previous one.
 #[derive(Debug)]
 pub(super) struct LockedKeys {
     hasher: RandomState,
@@ -102,8 +105,8 @@ impl LockedKeys {
         bucket.lock().take_if(|refusals| refusals.hash == hash);
     }
 
-    /// Notes that a request has found these keys locked. Returns the time since the first of their consecutive
-    /// refusals.
+    /// Notes that a request has found these keys locked. Returns the time since the first of their
+    /// consecutive refusals.
     pub(super) fn refused(&self, keys: &[Key]) -> Duration {
         let ((hash, bucket), now) = (self.bucket(keys), Instant::now());
         let mut bucket = bucket.lock();
@@ -133,11 +136,11 @@ struct HoldTime {
 }
 
 impl HoldTimes {
-    /// Adds a hold time to the moving averages, with the weights that TCP uses for round-trip times (RFC 6298, section
-    /// 2).
+    /// Adds a hold time to the moving averages, with the weights that TCP uses for round-trip times
+    /// (RFC 6298, section 2).
     pub(super) fn add(&self, held: Duration) {
-        // Skip this sample if the mutex is busy. The estimate does not need every sample, and requests should not wait
-        // here.
+        // Skip this sample if the mutex is busy. The estimate does not need every sample, and
+        // requests should not wait here.
         let Some(mut recent) = self.0.try_lock() else { return };
         *recent = Some(match *recent {
             None => HoldTime { mean: held, deviation: held / 2 },

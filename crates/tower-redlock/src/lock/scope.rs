@@ -33,11 +33,11 @@ use crate::work::Work;
 
 /// Acquires locks that are held until the request ends.
 ///
-/// [`RedlockLayer`](crate::RedlockLayer) inserts a scope into the extensions of every request. With axum, a
-/// handler takes it as an argument.
+/// [`RedlockLayer`](crate::RedlockLayer) inserts a scope into the extensions of every request. With
+/// axum, a handler takes it as an argument.
 ///
-/// The layer owns the locks and releases them before it yields the response. A clone of the scope that
-/// outlives the request acquires nothing.
+/// The layer owns the locks and releases them before it yields the response. A clone of the scope
+/// that outlives the request acquires nothing.
 ///
 /// ```
 /// use std::time::Duration;
@@ -77,11 +77,11 @@ struct Shared {
     settings: Arc<Settings>,
     /// The scope of the layer around this one.
     outer: Option<LockScope>,
-    /// Whether the handler's locks are forwarded to `outer`, so that they get the settings of that layer. Set for an
-    /// `IdempotencyLayer` inside another layer.
+    /// Whether the handler's locks are forwarded to `outer`, so that they get the settings of that
+    /// layer. Set for an `IdempotencyLayer` inside another layer.
     locks_outside: bool,
-    /// The number of [`ScopeOwner`]s: one for the layer, and one for each detached handler of an inner layer. The last
-    /// owner releases the locks.
+    /// The number of [`ScopeOwner`]s: one for the layer, and one for each detached handler of an
+    /// inner layer. The last owner releases the locks.
     owners: AtomicUsize,
     /// Builds the response if this request is rejected.
     responder: Responder,
@@ -96,19 +96,19 @@ struct Shared {
 }
 
 impl LockScope {
-    /// Returns the lease of the lock that the layer acquired for this request. If there are several locks, returns the
-    /// lease with the least time left. Returns `None` if the request runs without a lock on the servers, or if it has
-    /// ended.
+    /// Returns the lease of the lock that the layer acquired for this request. If there are several
+    /// locks, returns the lease with the least time left. Returns `None` if the request runs
+    /// without a lock on the servers, or if it has ended.
     ///
-    /// If the key function of this layer returned no key, this method returns the lease of the next lock layer further
-    /// out.
+    /// If the key function of this layer returned no key, this method returns the lease of the next
+    /// lock layer further out.
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         self.leases().into_iter().min_by_key(Lease::remaining)
     }
 
-    /// Returns the leases of all locks that the layer acquired for this request, in the order of its key
-    /// function. Each has a fencing token of its own.
+    /// Returns the leases of all locks that the layer acquired for this request, in the order of
+    /// its key function. Each has a fencing token of its own.
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
         let own = self.shared.held.lock().of_layer();
@@ -119,21 +119,23 @@ impl LockScope {
         }
     }
 
-    /// Returns the [`OnUnavailable`] policy under which this request runs, if a majority of the lock servers was
-    /// unavailable when it began. Returns `None` if all of its locks are on the servers, including the locks of layers
-    /// further out.
+    /// Returns the [`OnUnavailable`] policy under which this request runs, if a majority of the
+    /// lock servers was unavailable when it began. Returns `None` if all of its locks are on the
+    /// servers, including the locks of layers further out.
     #[must_use]
     pub fn fallback(&self) -> Option<OnUnavailable> {
         let own = self.shared.held.lock().fallback();
         own.or_else(|| self.shared.outer.as_ref()?.fallback())
     }
 
-    /// Locks the key until the request ends, with the TTL, wait and renewal of the layer. If this request already holds
-    /// the key through this layer, the existing lease is returned. Returns `None` if the request runs without locks on
-    /// the servers, because of its [fallback](Self::fallback).
+    /// Locks the key until the request ends, with the TTL, wait and renewal of the layer. If this
+    /// request already holds the key through this layer, the existing lease is returned. Returns
+    /// `None` if the request runs without locks on the servers, because of its
+    /// [fallback](Self::fallback).
     ///
-    /// This is an ordinary lock. It does not block requests that [share](crate::guide::keys#sharing-a-key) the key as
-    /// readers, writers or permit holders. To lock the same key as a key function that returns a `String`, pass
+    /// This is an ordinary lock. It does not block requests that
+    /// [share](crate::guide::keys#sharing-a-key) the key as readers, writers or permit holders. To
+    /// lock the same key as a key function that returns a `String`, pass
     /// [`Key::hashed(string)`](Key::hashed).
     ///
     /// # Concurrent parts of one request
@@ -146,23 +148,25 @@ impl LockScope {
     /// # Lock before you work
     ///
     /// If a handler's first call of this method is rejected, an
-    /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) assumes that the handler has done nothing yet. A
-    /// retry then runs the handler again, and **any work before the call is done twice**. So lock everything first,
-    /// with one call. If the handler must work before it locks, call
-    /// [`begin_work`](crate::idempotency::PendingRecord::begin_work) first, or mark the rejection with
-    /// [`Rejection::after_work`].
+    /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) assumes that the handler has done
+    /// nothing yet. A retry then runs the handler again, and **any work before the call is done
+    /// twice**. So lock everything first, with one call. If the handler must work before it locks,
+    /// call [`begin_work`](crate::idempotency::PendingRecord::begin_work) first, or mark the
+    /// rejection with [`Rejection::after_work`].
     ///
-    /// The rejection of any later call is stored as the response, unless the request was interrupted before. The handler may [convert a
-    /// rejection](Rejection#errors-of-the-application) to its own error type.
+    /// The rejection of any later call is stored as the response, unless the request was
+    /// interrupted before. The handler may
+    /// [convert a rejection](Rejection#errors-of-the-application) to its own error type.
     ///
     /// # Several keys
     ///
-    /// Use [`lock_all`](Self::lock_all) for several keys. Two requests that lock keys one after the other in opposite
-    /// orders could deadlock. To prevent that, this method does not wait for a key that sorts before a key that the
-    /// handler already holds. It makes a single attempt.
+    /// Use [`lock_all`](Self::lock_all) for several keys. Two requests that lock keys one after the
+    /// other in opposite orders could deadlock. To prevent that, this method does not wait for a
+    /// key that sorts before a key that the handler already holds. It makes a single attempt.
     ///
-    /// This rule does not cover the keys of the layer's key function. Lock resources of one kind either in the layer or
-    /// in the handler. Otherwise two requests can block each other until their wait is over.
+    /// This rule does not cover the keys of the layer's key function. Lock resources of one kind
+    /// either in the layer or in the handler. Otherwise two requests can block each other until
+    /// their wait is over.
     ///
     /// # Errors
     ///
@@ -182,12 +186,13 @@ impl LockScope {
         Ok(self.lock_all([key]).await?.pop())
     }
 
-    /// Locks all of these keys until the request ends, or none, and returns their leases in the same order.
-    /// There are no leases if the request runs without locks on the servers.
+    /// Locks all of these keys until the request ends, or none, and returns their leases in the
+    /// same order. There are no leases if the request runs without locks on the servers.
     ///
-    /// The keys are locked in the order of their bytes, whatever their order here. Calls that lock the same
-    /// keys therefore wait for each other and can't deadlock. The wait of the layer is the limit for all
-    /// of them together. Keys that this request holds already stay locked, also after an error.
+    /// The keys are locked in the order of their bytes, whatever their order here. Calls that lock
+    /// the same keys therefore wait for each other and can't deadlock. The wait of the layer is the
+    /// limit for all of them together. Keys that this request holds already stay locked, also after
+    /// an error.
     ///
     /// # Errors
     ///
@@ -231,9 +236,10 @@ impl LockScope {
         ttl: Option<Duration>,
         access: Access,
     ) -> Result<Vec<Lease>, Rejection> {
-        // The handler has not begun, so a refused lock normally means that no work was done. But a middleware that has
-        // called `lock` or `lock_all` on this scope may have done work since. Only those calls make `is_first` false;
-        // the locks of the layer and of other arguments do not.
+        // The handler has not begun, so a refused lock normally means that no work was done. But a
+        // middleware that has called `lock` or `lock_all` on this scope may have done work since.
+        // Only those calls make `is_first` false; the locks of the layer and of other arguments do
+        // not.
         let is_first = !self.held().handler_has_called();
         self.work().inspect(|work| work.set_locking(true));
         let locked = self.lock_keys(keys, ttl, Requester::Argument(access)).await;
@@ -241,8 +247,8 @@ impl LockScope {
         locked.map_err(|rejection| self.refuse(rejection, is_first))
     }
 
-    /// Tells the `IdempotencyLayer`, if there is one, that a lock of the handler was refused. Only the refusal of the
-    /// first lock implies that no work was done.
+    /// Tells the `IdempotencyLayer`, if there is one, that a lock of the handler was refused. Only
+    /// the refusal of the first lock implies that no work was done.
     fn refuse(&self, rejection: Rejection, is_first: bool) -> Rejection {
         let Some(work) = self.work() else { return rejection };
         if is_first {
@@ -251,7 +257,8 @@ impl LockScope {
         rejection.reporting_to(work)
     }
 
-    /// Returns the tracker of the handler's work, or `None` if no `IdempotencyLayer` records this request.
+    /// Returns the tracker of the handler's work, or `None` if no `IdempotencyLayer` records this
+    /// request.
     pub(super) fn work(&self) -> Option<&Work> {
         self.shared.responder.work()
     }
@@ -270,7 +277,8 @@ impl LockScope {
             return Box::pin(outer.lock_keys(keys, ttl, by)).await;
         }
         let keys = if by == Requester::Internal { keys } else { self.of_tenant(keys)? };
-        // The layer needs no mutex for its own keys, because it locks them before any handler can use this scope.
+        // The layer needs no mutex for its own keys, because it locks them before any handler can
+        // use this scope.
         let _acquiring = if matches!(by, Requester::Layer | Requester::Internal) {
             None
         } else {
@@ -286,15 +294,16 @@ impl LockScope {
             let rejection = if is_own { Rejection::locked_by_another_layer() } else { rejection };
             self.reject(rejection, &keys)
         })?;
-        // Declared after `locks`, so that an early return unlocks the mutex before it drops those locks.
+        // Declared after `locks`, so that an early return unlocks the mutex before it drops those
+        // locks.
         let mut held = held.lock();
         if held.has_ended() {
             return Err(self.with_responder(Rejection::request_ended()));
         }
         held.add(locks, by);
         if matches!(by, Requester::Layer | Requester::Internal) {
-            // For the layer's own keys, nobody needs the leases or a notification: `ScopeOwner::lost` is called only
-            // afterwards.
+            // For the layer's own keys, nobody needs the leases or a notification:
+            // `ScopeOwner::lost` is called only afterwards.
             return Ok(Vec::new());
         }
         let leases = held.leases(&keys);
@@ -320,16 +329,17 @@ impl LockScope {
         self.leases().iter().find(|lease| lease.key() == key)?.fencing_token()
     }
 
-    /// Delays the release of the layer's locks until the returned sender is dropped, so that a write to the store can
-    /// finish under them. The delay ends `at_most` after the end of the request.
+    /// Delays the release of the layer's locks until the returned sender is dropped, so that a
+    /// write to the store can finish under them. The delay ends `at_most` after the end of the
+    /// request.
     pub(crate) fn keep_until_dropped(&self, at_most: Duration) -> oneshot::Sender<()> {
         let (writes, written) = oneshot::channel();
         self.shared.held.lock().writes.push((written, at_most));
         writes
     }
 
-    /// Lets the response be sent without waiting for the servers to confirm the release of the layer's locks. The
-    /// response still waits for the release of the handler's locks.
+    /// Lets the response be sent without waiting for the servers to confirm the release of the
+    /// layer's locks. The response still waits for the release of the handler's locks.
     pub(crate) fn release_in_background(&self) {
         self.shared.held.lock().releases_in_background = true;
     }
@@ -389,7 +399,8 @@ impl fmt::Debug for LockScope {
     }
 }
 
-/// An owner of the locks of a scope. Dropping the last one ends the scope and releases the locks in the background.
+/// An owner of the locks of a scope. Dropping the last one ends the scope and releases the locks in
+/// the background.
 #[derive(Debug)]
 pub(super) struct ScopeOwner(LockScope);
 
@@ -398,7 +409,8 @@ impl ScopeOwner {
         let outer = parts.extensions.get::<LockScope>().cloned();
         let tenant = match (&settings.tenant, &outer) {
             (Some(tenant), _) => tenant(parts),
-            // Without a `tenant` function of its own, a layer inherits the tenant of the outer layer.
+            // Without a `tenant` function of its own, a layer inherits the tenant of the outer
+            // layer.
             (None, Some(outer)) => outer.shared.tenant.clone(),
             (None, None) => Ok(None),
         };
@@ -434,8 +446,8 @@ impl ScopeOwner {
         self.0.shared.owners.load(Ordering::Acquire) > 1
     }
 
-    /// Returns a new owner for the locks of each outer layer. A detached handler keeps them, so that those locks stay
-    /// held even if the outer layers are dropped.
+    /// Returns a new owner for the locks of each outer layer. A detached handler keeps them, so
+    /// that those locks stay held even if the outer layers are dropped.
     pub(super) fn around(&self) -> Vec<Self> {
         let outer = |scope: &LockScope| scope.shared.outer.clone();
         let around = successors(outer(&self.0), outer);
@@ -450,12 +462,13 @@ impl ScopeOwner {
         let scope = self.scope();
         async move {
             let shared = &scope.shared;
-            // These live outside of the loop, so that each new lock adds one future instead of rebuilding all.
+            // These live outside of the loop, so that each new lock adds one future instead of
+            // rebuilding all.
             let (mut leases, mut losses) = (Vec::<Lease>::new(), FuturesUnordered::new());
             loop {
                 let mut added = pin!(shared.added.notified());
-                // Register for the notification before reading the guards, so that a guard that is added in between is
-                // not missed.
+                // Register for the notification before reading the guards, so that a guard that is
+                // added in between is not missed.
                 added.as_mut().enable();
                 for guard in shared.held.lock().guards().skip(leases.len()) {
                     let lease = guard.lease().clone();
@@ -463,8 +476,8 @@ impl ScopeOwner {
                     losses.push(async move { lease.lost().await });
                 }
                 let any_lost = poll_fn(|cx| {
-                    // Check each lease against the clock at every poll. Right after the process was suspended, a lease
-                    // may have expired although its timer has not fired yet.
+                    // Check each lease against the clock at every poll. Right after the process was
+                    // suspended, a lease may have expired although its timer has not fired yet.
                     let lost = leases.iter().find_map(|lease| match lease.state() {
                         LeaseState::Lost(reason) => Some(reason),
                         _ => None,
@@ -483,8 +496,8 @@ impl ScopeOwner {
         }
     }
 
-    /// Ends the scope at once, unless it has another owner. The future waits until the releases are answered or have
-    /// timed out.
+    /// Ends the scope at once, unless it has another owner. The future waits until the releases are
+    /// answered or have timed out.
     pub(super) fn release(self) -> impl Future<Output = ()> + Send + use<> {
         let is_last = self.0.shared.owners.load(Ordering::Acquire) == 1;
         let guards = if is_last { self.end() } else { Vec::new() };
@@ -524,8 +537,8 @@ impl ScopeOwner {
 impl Drop for ScopeOwner {
     fn drop(&mut self) {
         if self.0.shared.owners.fetch_sub(1, Ordering::AcqRel) == 1 {
-            // Dropping the guards releases the locks in the background. `end` has already unlocked the mutex `held` by
-            // then.
+            // Dropping the guards releases the locks in the background. `end` has already unlocked
+            // the mutex `held` by then.
             drop(self.end());
         }
     }

@@ -13,16 +13,19 @@ use super::handle::handle;
 use super::held::Requester;
 use super::settings::Settings;
 
-/// A service that calls the inner service under a lock. [`RedlockLayer`](crate::RedlockLayer) creates it.
+/// A service that calls the inner service under a lock. [`RedlockLayer`](crate::RedlockLayer)
+/// creates it.
 ///
-/// This service is always ready. It acquires the lock first, and then waits until the inner service is ready. A
-/// concurrency limit inside therefore counts running requests, and not requests that wait for their lock.
+/// This service is always ready. It acquires the lock first, and then waits until the inner service
+/// is ready. A concurrency limit inside therefore counts running requests, and not requests that
+/// wait for their lock.
 ///
-/// If the request loses its lock or its client while it waits for the inner service, the handler does not start. This
-/// works only if both layers are in one `ServiceBuilder`, not in two calls of `route_layer`.
+/// If the request loses its lock or its client while it waits for the inner service, the handler
+/// does not start. This works only if both layers are in one `ServiceBuilder`, not in two calls of
+/// `route_layer`.
 ///
-/// Dropping the future of a request drops the handler and then releases the lock in the background. With
-/// [`Disconnect::Detach`](crate::Disconnect::Detach), a handler that has begun keeps running.
+/// Dropping the future of a request drops the handler and then releases the lock in the background.
+/// With [`Disconnect::Detach`](crate::Disconnect::Detach), a handler that has begun keeps running.
 #[derive(Clone, Debug)]
 pub struct RedlockService<S> {
     inner: S,

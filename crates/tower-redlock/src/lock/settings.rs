@@ -22,42 +22,45 @@ pub enum Hold {
     /// After the handler has returned its response. This is the default.
     #[default]
     Response,
-    /// After the response body was sent, has failed or was dropped. This is for handlers that work while
-    /// they stream. A slow reader prolongs the lock, so set [`max_hold`](crate::RedlockLayer::max_hold).
+    /// After the response body was sent, has failed or was dropped. This is for handlers that work
+    /// while they stream. A slow reader prolongs the lock, so set
+    /// [`max_hold`](crate::RedlockLayer::max_hold).
     ///
-    /// The lock of an upgraded connection is released with the 101 response, because the connection is not a
-    /// body. Acquire a lock for the connection with [`Redlock::lock`](redlock_core::Redlock::lock), and move
-    /// the guard into its task.
+    /// The lock of an upgraded connection is released with the 101 response, because the connection
+    /// is not a body. Acquire a lock for the connection with
+    /// [`Redlock::lock`](redlock_core::Redlock::lock), and move the guard into its task.
     Body,
 }
 
 /// The policy for a handler whose client disconnects.
 ///
-/// The server drops the future of the request when it notices the disconnect. With HTTP/2, hyper notices it
-/// at once. With HTTP/1, hyper does not notice it while a large request body is unread or after the client
-/// has sent its next request. An HTTP/1 client that closes only its sending half counts as disconnected,
-/// unless the server sets `half_close`.
+/// The server drops the future of the request when it notices the disconnect. With HTTP/2, hyper
+/// notices it at once. With HTTP/1, hyper does not notice it while a large request body is unread
+/// or after the client has sent its next request. An HTTP/1 client that closes only its sending
+/// half counts as disconnected, unless the server sets `half_close`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Disconnect {
-    /// The handler is dropped, as it would be without this layer, and then the lock is released. This is the default.
+    /// The handler is dropped, as it would be without this layer, and then the lock is released.
+    /// This is the default.
     ///
     /// The layer logs a warning when it drops the handler of a method such as `POST`, unless you
     /// [choose](crate::RedlockLayer::on_disconnect) this policy explicitly.
     ///
-    /// Work that the handler has started with `spawn_blocking` or `tokio::spawn` continues without the lock, so it can
-    /// overlap with the next request. Use [`Detach`](Self::Detach) for such handlers.
+    /// Work that the handler has started with `spawn_blocking` or `tokio::spawn` continues without
+    /// the lock, so it can overlap with the next request. Use [`Detach`](Self::Detach) for such
+    /// handlers.
     #[default]
     Cancel,
-    /// The handler runs to its end under the lock, in a task of its own. This is for work that must not stop
-    /// halfway, such as a payment. [`Detached`](crate::Detached) waits for such handlers.
+    /// The handler runs to its end under the lock, in a task of its own. This is for work that must
+    /// not stop halfway, such as a payment. [`Detached`](crate::Detached) waits for such handlers.
     ///
-    /// The locks of layers further out are also held until the handler ends. A timeout outside of the layer does not
-    /// stop the handler. [`finish_within`](crate::RedlockLayer::finish_within) sets this policy together with a time
-    /// limit.
+    /// The locks of layers further out are also held until the handler ends. A timeout outside of
+    /// the layer does not stop the handler. [`finish_within`](crate::RedlockLayer::finish_within)
+    /// sets this policy together with a time limit.
     ///
-    /// The handler's task does not inherit tokio task-locals that were set outside of the layer, so `LocalKey::with`
-    /// panics there. Pass such values in the extensions of the request instead.
+    /// The handler's task does not inherit tokio task-locals that were set outside of the layer, so
+    /// `LocalKey::with` panics there. Pass such values in the extensions of the request instead.
     Detach,
 }
 
@@ -65,17 +68,18 @@ pub enum Disconnect {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Lost {
-    /// The handler is dropped, and the response is a 500 of the type `lock-lost`. With [`Hold::Body`], a body
-    /// that is being sent fails. This is the default.
+    /// The handler is dropped, and the response is a 500 of the type `lock-lost`. With
+    /// [`Hold::Body`], a body that is being sent fails. This is the default.
     ///
-    /// A handler that blocks its thread can't be dropped. If it finishes after the loss, the 500 replaces its response.
+    /// A handler that blocks its thread can't be dropped. If it finishes after the loss, the 500
+    /// replaces its response.
     ///
-    /// Work that the handler has started with `spawn_blocking` or `tokio::spawn` continues without the lock. Protect
-    /// its writes with the [fencing token](redlock_core::fencing).
+    /// Work that the handler has started with `spawn_blocking` or `tokio::spawn` continues without
+    /// the lock. Protect its writes with the [fencing token](redlock_core::fencing).
     #[default]
     Abort,
-    /// The handler keeps running, and another handler may run with the same key. This is only for handlers
-    /// that check their lease before each step.
+    /// The handler keeps running, and another handler may run with the same key. This is only for
+    /// handlers that check their lease before each step.
     Continue,
 }
 

@@ -24,8 +24,8 @@ use tokio_util::task::TaskTracker;
 pub(crate) struct Shutdown {
     /// The requests that acquire a lock, and those whose handlers run under one.
     pub(crate) handlers: TaskTracker,
-    /// Set when the last HTTP server has stopped. From then on, only requests that already hold a lock can acquire
-    /// more.
+    /// Set when the last HTTP server has stopped. From then on, only requests that already hold a
+    /// lock can acquire more.
     pub(crate) closing: SetOnce<()>,
     #[cfg(feature = "serve")]
     pub(crate) servers: watch::Sender<Servers>,

@@ -43,8 +43,8 @@ impl State {
 pub(crate) struct Registry {
     pub(crate) shutdown: Shutdown,
     pub(super) process_locks: ProcessLocks,
-    /// Registries are looked up by the memory address of the `Redlock`'s configuration. This clone keeps that address
-    /// from being reused.
+    /// Registries are looked up by the memory address of the `Redlock`'s configuration. This clone
+    /// keeps that address from being reused.
     _redlock: Redlock,
 }
 

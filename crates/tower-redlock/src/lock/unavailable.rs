@@ -1,33 +1,35 @@
-//! The choice between a 503 and a request without a lock, while no majority of the lock servers votes.
+//! The choice between a 503 and a request without a lock, while no majority of the lock servers
+//! votes.
 
 use http::{HeaderName, HeaderValue};
 use redlock_core::{LockError, ServerAnswer};
 
 /// The policy for requests while a majority of the lock servers is unavailable.
 ///
-/// By default, such a request gets a 503. For some work, such as refreshing a cache, running twice is better than not
-/// running at all. The other two policies let these requests run. The handler can read the policy from
-/// [`LockScope::fallback`](crate::LockScope::fallback), and the response has it in the header
-/// [`Lock-Fallback`](Self::HEADER).
+/// By default, such a request gets a 503. For some work, such as refreshing a cache, running twice
+/// is better than not running at all. The other two policies let these requests run. The handler
+/// can read the policy from [`LockScope::fallback`](crate::LockScope::fallback), and the response
+/// has it in the header [`Lock-Fallback`](Self::HEADER).
 ///
-/// A server is unavailable while it is down, in quarantine or out of memory, or if its address or password is wrong. A
-/// key that a majority reports as locked never counts as unavailable.
+/// A server is unavailable while it is down, in quarantine or out of memory, or if its address or
+/// password is wrong. A key that a majority reports as locked never counts as unavailable.
 ///
 /// # When the policy applies
 ///
-/// The policy applies to the first lock of a request, if the layer or a [`Locked`](crate::Locked) argument takes that
-/// lock. The result then holds for all further locks of the request. The policy does not apply in these cases:
+/// The policy applies to the first lock of a request, if the layer or a [`Locked`](crate::Locked)
+/// argument takes that lock. The result then holds for all further locks of the request. The policy
+/// does not apply in these cases:
 ///
 /// - The handler has begun under a lock. It is stopped when it loses that lock, and
 ///   [`LockScope::lock`](crate::LockScope::lock) returns a rejection for a further lock.
-/// - There are several groups of servers, and the request has several keys or shares a key. It gets a 503, because some
-///   of the groups may still grant locks.
+/// - There are several groups of servers, and the request has several keys or shares a key. It gets
+///   a 503, because some of the groups may still grant locks.
 /// - Keys are moving to other groups ([`previous`](redlock_core::ConfigBuilder::previous)).
 ///
 /// # Risks
 ///
-/// With `RunUnlocked` and `ThisProcessOnly`, two handlers can run with the same key at the same time. Choose them only
-/// for work that may safely be done twice, and never for payments.
+/// With `RunUnlocked` and `ThisProcessOnly`, two handlers can run with the same key at the same
+/// time. Choose them only for work that may safely be done twice, and never for payments.
 ///
 /// | | `RunUnlocked` | `ThisProcessOnly` |
 /// |---|---|---|
@@ -44,12 +46,14 @@ pub enum OnUnavailable {
     Refuse,
     /// The handler runs without a lock.
     RunUnlocked,
-    /// The handler runs under a lock within this process. Each instance counts permits and readers itself.
+    /// The handler runs under a lock within this process. Each instance counts permits and readers
+    /// itself.
     ThisProcessOnly,
 }
 
 impl OnUnavailable {
-    /// The response header of a request without a lock on the servers. Its value is `unlocked` or `process`.
+    /// The response header of a request without a lock on the servers. Its value is `unlocked` or
+    /// `process`.
     pub const HEADER: HeaderName = HeaderName::from_static("lock-fallback");
 
     const fn name(self) -> &'static str {
@@ -84,8 +88,8 @@ impl OnUnavailable {
     }
 }
 
-/// Returns whether fewer than a majority of the servers voted. `is_unavailable` alone does not prove that: it is also
-/// true for a split vote, where another request may hold the key.
+/// Returns whether fewer than a majority of the servers voted. `is_unavailable` alone does not
+/// prove that: it is also true for a split vote, where another request may hold the key.
 pub(super) fn has_no_majority(error: &LockError) -> bool {
     let is_vote = |answer: &ServerAnswer| {
         matches!(answer, ServerAnswer::Granted | ServerAnswer::Held { .. } | ServerAnswer::NotHeld)

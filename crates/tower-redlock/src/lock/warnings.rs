@@ -12,7 +12,8 @@ use super::settings::Disconnect;
 use super::slow_holder::MIN_SLOW_HOLDER_AGE;
 use super::timer::sleep;
 
-/// A handler that has begun. Dropping this value before its [end](Self::end) logs that the handler was stopped.
+/// A handler that has begun. Dropping this value before its [end](Self::end) logs that the handler
+/// was stopped.
 pub(super) struct Running<'r> {
     owner: &'r ScopeOwner,
     method: &'r Method,
@@ -31,8 +32,8 @@ impl<'r> Running<'r> {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        // Do not warn after a panic or a lost lock, which are logged elsewhere. If the owner is shared, the handler is
-        // detached and is still running.
+        // Do not warn after a panic or a lost lock, which are logged elsewhere. If the owner is
+        // shared, the handler is detached and is still running.
         if self.has_ended || thread::panicking() || self.owner.is_shared() {
             return;
         }
@@ -66,7 +67,8 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Warns when the request has held its locks for an unusually long time, and again whenever that time has doubled.
+/// Warns when the request has held its locks for an unusually long time, and again whenever that
+/// time has doubled.
 pub(super) async fn watch_hold(scope: LockScope) -> Infallible {
     let mut pause = MIN_SLOW_HOLDER_AGE;
     loop {

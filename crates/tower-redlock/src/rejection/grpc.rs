@@ -14,7 +14,8 @@ const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
 
 const NOT_IN_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');
 
-/// Builds a response of headers only, with the content type of the request. Its HTTP status is always 200.
+/// Builds a response of headers only, with the content type of the request. Its HTTP status is
+/// always 200.
 pub(super) fn response(rejection: &Rejection, content_type: &HeaderValue) -> Response<String> {
     let mut response = Response::new(String::new());
     let headers = response.headers_mut();
@@ -30,8 +31,8 @@ pub(super) fn response(rejection: &Rejection, content_type: &HeaderValue) -> Res
     response
 }
 
-/// Returns the value of `grpc-retry-pushback-ms`. It is -1 if part of the work may be done, which tells gRPC clients
-/// not to retry.
+/// Returns the value of `grpc-retry-pushback-ms`. It is -1 if part of the work may be done, which
+/// tells gRPC clients not to retry.
 fn pushback(rejection: &Rejection) -> Option<i32> {
     if !rejection.nothing_done {
         return Some(-1);
@@ -56,8 +57,9 @@ enum Code {
     Unauthenticated = 16,
 }
 
-/// Returns the code by the rules of the [gRPC documentation]: after `UNAVAILABLE`, a client may retry the
-/// call. After `ABORTED` it repeats the operation that the call belongs to, because part of it may be done.
+/// Returns the code by the rules of the [gRPC documentation]: after `UNAVAILABLE`, a client may
+/// retry the call. After `ABORTED` it repeats the operation that the call belongs to, because part
+/// of it may be done.
 ///
 /// [gRPC documentation]: https://grpc.io/docs/guides/status-codes/
 fn code(rejection: &Rejection) -> Code {

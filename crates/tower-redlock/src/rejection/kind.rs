@@ -2,116 +2,131 @@
 
 /// The reason why a layer responds instead of the handler.
 ///
-/// The text of each variant begins with the name of its [problem type](crate::layer#problem-types), and its status.
+/// The text of each variant begins with the name of its [problem type](crate::layer#problem-types),
+/// and its status.
 ///
 /// The layer inserts the kind into the extensions of the response, including a response from
-/// [`on_rejection`](crate::RedlockLayer::on_rejection). Middleware outside of the layer can read it, for example to
-/// count rejections by route. Stored responses have no kind.
+/// [`on_rejection`](crate::RedlockLayer::on_rejection). Middleware outside of the layer can read
+/// it, for example to count rejections by route. Stored responses have no kind.
 ///
-/// A kind on a response does not prove that no work was done, because a handler may pass on the response of another
-/// service in the same process.
+/// A kind on a response does not prove that no work was done, because a handler may pass on the
+/// response of another service in the same process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RejectionKind {
-    /// `locked` (423). Another request or process holds the lock. The request was not handled, so the client can safely
-    /// send it again. The body has two durations:
+    /// `locked` (423). Another request or process holds the lock. The request was not handled, so
+    /// the client can safely send it again. The body has two durations:
     ///
-    /// - `retry_after_ms` estimates when the lock will be free, based on how long recent requests held their locks. The
-    ///   header `Retry-After` is the same duration in seconds, rounded up. [`RetryAfter`](crate::layer::RetryAfter) selects
-    ///   another calculation.
+    /// - `retry_after_ms` estimates when the lock will be free, based on how long recent requests
+    ///   held their locks. The header `Retry-After` is the same duration in seconds, rounded up.
+    ///   [`RetryAfter`](crate::layer::RetryAfter) selects another calculation.
     /// - `lease_remaining_ms` is the time until the lock expires, unless its holder renews it.
     ///
-    /// Both are missing if the time is unknown. This happens if another program has stored a value without an expiry under
-    /// the key.
+    /// Both are missing if the time is unknown. This happens if another program has stored a value
+    /// without an expiry under the key.
     Locked,
     /// `too-many-requests` (429). All permits of the key are in use.
-    /// [`RedlockLayer::permits`](crate::RedlockLayer::permits) or [`Permits`](crate::extract::Permits) sets their number.
-    /// The request was not handled. The body has the same two durations as for [`Locked`](Self::Locked). They refer to the
-    /// permit that will be free first.
+    /// [`RedlockLayer::permits`](crate::RedlockLayer::permits) or
+    /// [`Permits`](crate::extract::Permits) sets their number. The request was not handled. The
+    /// body has the same two durations as for [`Locked`](Self::Locked). They refer to the permit
+    /// that will be free first.
     TooManyRequests,
-    /// `lock-unavailable` (503). A lock needs the votes of a majority of the lock servers, and too few servers voted.
-    /// Servers may be down, out of memory, or configured for another service. `redlock doctor` finds the cause. The request
-    /// was not handled. For work that may safely be done twice, [`OnUnavailable`](crate::layer::OnUnavailable) lets
-    /// requests run during such an outage.
+    /// `lock-unavailable` (503). A lock needs the votes of a majority of the lock servers, and too
+    /// few servers voted. Servers may be down, out of memory, or configured for another service.
+    /// `redlock doctor` finds the cause. The request was not handled. For work that may safely be
+    /// done twice, [`OnUnavailable`](crate::layer::OnUnavailable) lets requests run during such an
+    /// outage.
     Unavailable,
     /// `lock-quarantined` (503). The lock servers may have lost data, so they are in
-    /// [quarantine](redlock_core::guide::default_mode) and grant no locks. The request was not handled.
+    /// [quarantine](redlock_core::guide::default_mode) and grant no locks. The request was not
+    /// handled.
     ///
-    /// This applies to new servers, and after events such as a restart, a flush or a failover of a majority. The quarantine
-    /// ends by itself, and `Retry-After` is the remaining time.
+    /// This applies to new servers, and after events such as a restart, a flush or a failover of a
+    /// majority. The quarantine ends by itself, and `Retry-After` is the remaining time.
     Quarantined,
-    /// `lock-key-occupied` (500). Another program keeps data of another type, such as a list, under the key on the lock
-    /// servers. The request was not handled, and a retry fails in the same way. Other keys are not affected.
+    /// `lock-key-occupied` (500). Another program keeps data of another type, such as a list, under
+    /// the key on the lock servers. The request was not handled, and a retry fails in the same way.
+    /// Other keys are not affected.
     ///
-    /// To fix this, remove the data, or set a [`key_prefix`](redlock_core::ConfigBuilder::key_prefix) that no other program
-    /// uses.
+    /// To fix this, remove the data, or set a
+    /// [`key_prefix`](redlock_core::ConfigBuilder::key_prefix) that no other program uses.
     Occupied,
-    /// `closing` (503 or 500). This instance of the service is shutting down. With the status 503, the request was not
-    /// handled, and another instance can handle its retry. With the status 500, the runtime ended while the handler was
-    /// running, so part of the work may be done.
+    /// `closing` (503 or 500). This instance of the service is shutting down. With the status 503,
+    /// the request was not handled, and another instance can handle its retry. With the status 500,
+    /// the runtime ended while the handler was running, so part of the work may be done.
     Closing,
-    /// `lock-lost` (500 or 503). The handler was stopped because its lock was lost, or because it reached the time limit of
-    /// [`finish_within`](crate::RedlockLayer::finish_within) or [`max_hold`](crate::RedlockLayer::max_hold). Part of the
-    /// work may be done. The status is therefore 500 and not 503, because some proxies repeat a POST after a 503. If the
-    /// request has an `Idempotency-Key`, the client should send it again with the same key.
+    /// `lock-lost` (500 or 503). The handler was stopped because its lock was lost, or because it
+    /// reached the time limit of [`finish_within`](crate::RedlockLayer::finish_within) or
+    /// [`max_hold`](crate::RedlockLayer::max_hold). Part of the work may be done. The status is
+    /// therefore 500 and not 503, because some proxies repeat a POST after a 503. If the request
+    /// has an `Idempotency-Key`, the client should send it again with the same key.
     ///
     /// If the lock was lost before the handler began, nothing was done, and the status is 503.
     Lost,
-    /// `bad-lock-key` (400, or the status of the key function). The layer can't derive a key from the request, for example
-    /// because a header is missing. A request also gets this error if it needs more than
-    /// [`max_keys`](crate::RedlockLayer::max_keys) keys, 1,000 by default.
+    /// `bad-lock-key` (400, or the status of the key function). The layer can't derive a key from
+    /// the request, for example because a header is missing. A request also gets this error if it
+    /// needs more than [`max_keys`](crate::RedlockLayer::max_keys) keys, 1,000 by default.
     BadKey,
-    /// `missing-lock-layer` (500). A handler takes [`Locked`](crate::Locked) or [`LockScope`](crate::LockScope), but its
-    /// router has no [`RedlockLayer`](crate::RedlockLayer). In axum, a layer covers only the routes that were added before
-    /// it.
+    /// `missing-lock-layer` (500). A handler takes [`Locked`](crate::Locked) or
+    /// [`LockScope`](crate::LockScope), but its router has no
+    /// [`RedlockLayer`](crate::RedlockLayer). In axum, a layer covers only the routes that were
+    /// added before it.
     MissingLayer,
     /// `lock-misconfigured` (500). The service has one of these mistakes:
     ///
-    /// - A resource sets a [`ttl`](crate::LockResource::ttl) that the configuration of the `Redlock` does not allow. The
-    ///   TTL of a layer can't cause this error, because it is checked when the layer is built.
+    /// - A resource sets a [`ttl`](crate::LockResource::ttl) that the configuration of the
+    ///   `Redlock` does not allow. The TTL of a layer can't cause this error, because it is checked
+    ///   when the layer is built.
     /// - Two layers lock the same key for one request.
-    /// - One request locks a key in two ways, such as with [`Read`](crate::extract::Read) and then with
-    ///   [`Write`](crate::extract::Write). A client can cause this by sending the same id for two arguments of a handler.
-    ///   [`Locked`](crate::Locked) describes how to allow that.
+    /// - One request locks a key in two ways, such as with [`Read`](crate::extract::Read) and then
+    ///   with [`Write`](crate::extract::Write). A client can cause this by sending the same id for
+    ///   two arguments of a handler. [`Locked`](crate::Locked) describes how to allow that.
     Misconfigured,
-    /// `stale-token` (412). The sender's lock has passed to another holder, which has already used a larger fencing token
-    /// for this resource. The request was not handled. The sender must acquire the lock again.
+    /// `stale-token` (412). The sender's lock has passed to another holder, which has already used
+    /// a larger fencing token for this resource. The request was not handled. The sender must
+    /// acquire the lock again.
     StaleToken,
-    /// `bad-fencing-token` (428 or 400). The header `Fencing-Token` is missing (428) or invalid (400). The sender
-    /// must hold a lock, and send the fencing token of that lock in this header.
+    /// `bad-fencing-token` (428 or 400). The header `Fencing-Token` is missing (428) or invalid
+    /// (400). The sender must hold a lock, and send the fencing token of that lock in this header.
     BadToken,
-    /// `fences-unavailable` (503). The store of fencing tokens is unavailable, so the token can't be checked. The request
-    /// was not handled.
+    /// `fences-unavailable` (503). The store of fencing tokens is unavailable, so the token can't
+    /// be checked. The request was not handled.
     FencesUnavailable,
-    /// `bad-idempotency-key` (400). The request must have an `Idempotency-Key` of 1 to 255 visible ASCII characters. If the
-    /// service expects the key in another place, the `detail` names that place.
+    /// `bad-idempotency-key` (400). The request must have an `Idempotency-Key` of 1 to 255 visible
+    /// ASCII characters. If the service expects the key in another place, the `detail` names that
+    /// place.
     BadIdempotencyKey,
-    /// `idempotency-key-reused` (422). An earlier request had the same key, but another query or body. This request was not
-    /// handled. A retry must have the same query and body as the first attempt. Use a new key only for a new operation,
-    /// because a retry with a new key does the work a second time.
+    /// `idempotency-key-reused` (422). An earlier request had the same key, but another query or
+    /// body. This request was not handled. A retry must have the same query and body as the first
+    /// attempt. Use a new key only for a new operation, because a retry with a new key does the
+    /// work a second time.
     KeyReused,
-    /// `bad-body` (413, 408 or 400). The request body is too large (413), took too long (408), or ended with an
-    /// error (400). The request was not handled.
+    /// `bad-body` (413, 408 or 400). The request body is too large (413), took too long (408), or
+    /// ended with an error (400). The request was not handled.
     BadBody,
-    /// `records-unavailable` (503). The store of responses is unavailable or [overloaded](crate::guide::overload), so the
-    /// layer can't look up whether the request was handled before. This attempt was not handled.
+    /// `records-unavailable` (503). The store of responses is unavailable or
+    /// [overloaded](crate::guide::overload), so the layer can't look up whether the request was
+    /// handled before. This attempt was not handled.
     RecordsUnavailable,
-    /// `response-not-stored` (410). The request was handled before, but its response can't be replayed: the body was too
-    /// large, was too slow, or ended with an error. The `detail` has the status of the original response.
+    /// `response-not-stored` (410). The request was handled before, but its response can't be
+    /// replayed: the body was too large, was too slow, or ended with an error. The `detail` has the
+    /// status of the original response.
     ResponseNotStored,
-    /// `outcome-unknown` (409). An earlier attempt of the request was interrupted, for example because its process ended.
-    /// Part of the work may be done, so the request was not handled again. A person or a recovery task has to find out the
-    /// outcome. The member `record_id` names the record for them, unless it may be that of another caller. See [interrupted
-    /// requests](crate::guide::interrupted_requests).
+    /// `outcome-unknown` (409). An earlier attempt of the request was interrupted, for example
+    /// because its process ended. Part of the work may be done, so the request was not handled
+    /// again. A person or a recovery task has to find out the outcome. The member `record_id` names
+    /// the record for them, unless it may be that of another caller. See
+    /// [interrupted requests](crate::guide::interrupted_requests).
     OutcomeUnknown,
-    /// `other-credentials` (422). An earlier request had the same key, but other credentials, such as other cookies or
-    /// another token. The layer can't tell whether this request is a retry or comes from another user. It therefore neither
-    /// handles the request nor replays the response.
+    /// `other-credentials` (422). An earlier request had the same key, but other credentials, such
+    /// as other cookies or another token. The layer can't tell whether this request is a retry or
+    /// comes from another user. It therefore neither handles the request nor replays the response.
     ///
-    /// Send a retry with the original credentials, or look up the outcome of the first attempt. For a new operation, use a
-    /// random UUID as the key. A service avoids this error by returning the user from
-    /// [`IdempotencyLayer::caller`](crate::idempotency::IdempotencyLayer::caller). A running service adds that call
-    /// together with [`previously_without_caller`](crate::idempotency::IdempotencyLayer::previously_without_caller).
+    /// Send a retry with the original credentials, or look up the outcome of the first attempt. For
+    /// a new operation, use a random UUID as the key. A service avoids this error by returning the
+    /// user from [`IdempotencyLayer::caller`](crate::idempotency::IdempotencyLayer::caller). A
+    /// running service adds that call together with
+    /// [`previously_without_caller`](crate::idempotency::IdempotencyLayer::previously_without_caller).
     OtherCredentials,
 }
 
@@ -173,8 +188,8 @@ impl RejectionKind {
         }
     }
 
-    /// Returns whether this kind means that the lock servers or a store are unavailable, which affects other requests
-    /// too.
+    /// Returns whether this kind means that the lock servers or a store are unavailable, which
+    /// affects other requests too.
     pub(crate) const fn is_outage(self) -> bool {
         use RejectionKind::{FencesUnavailable, Quarantined, RecordsUnavailable, Unavailable};
         matches!(self, Unavailable | Quarantined | FencesUnavailable | RecordsUnavailable)

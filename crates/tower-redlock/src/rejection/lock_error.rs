@@ -6,12 +6,14 @@ use redlock_core::{ErrorKind, LockError};
 use super::reasons::DEFAULT_RETRY_AFTER;
 use super::{Rejection, RejectionKind};
 
-/// For handlers that lock with a `Redlock` directly instead of through the layer. The client gets [the default
-/// response](Rejection::to_response), because the `on_rejection` of a layer does not apply.
+/// For handlers that lock with a `Redlock` directly instead of through the layer. The client gets
+/// [the default response](Rejection::to_response), because the `on_rejection` of a layer does not
+/// apply.
 ///
-/// If the lock was not acquired, an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) assumes that the handler
-/// has done no work yet, and lets a retry run the handler again. If the handler has already done work, call
-/// [`Rejection::after_work`]. The call is not needed for the errors of a lock that [was held](LockError::was_held).
+/// If the lock was not acquired, an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer)
+/// assumes that the handler has done no work yet, and lets a retry run the handler again. If the
+/// handler has already done work, call [`Rejection::after_work`]. The call is not needed for the
+/// errors of a lock that [was held](LockError::was_held).
 impl From<LockError> for Rejection {
     fn from(error: LockError) -> Self {
         let (unavailable, misconfigured) =
@@ -21,7 +23,8 @@ impl From<LockError> for Rejection {
             ErrorKind::Contended => {
                 let detail = match after {
                     Some(_) => "another request holds the lock; try again later",
-                    // The key has no known expiry. Another program may have stored a permanent value under it.
+                    // The key has no known expiry. Another program may have stored a permanent
+                    // value under it.
                     None => "the resource is locked for an unknown time",
                 };
                 let rejection = Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail);
@@ -64,8 +67,8 @@ impl From<LockError> for Rejection {
     }
 }
 
-/// Returns whether the key's holder uses this library. That is so if the error has the holder's label, or if the lock
-/// was refused within this process, without asking a server.
+/// Returns whether the key's holder uses this library. That is so if the error has the holder's
+/// label, or if the lock was refused within this process, without asking a server.
 pub(crate) fn is_ours(error: &LockError) -> bool {
     error.holder().is_some() || error.servers().is_empty()
 }
@@ -155,7 +158,8 @@ mod tests {
         cluster.server(1).pause();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(redlock.try_lock("k").await.unwrap_err().is_quarantined());
-        // After a timeout and a failed connection, the client fails commands for this server at once.
+        // After a timeout and a failed connection, the client fails commands for this server at
+        // once.
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.server(2).delay(Duration::from_millis(20));
         let error = redlock.try_lock("k").await.unwrap_err();

@@ -1,4 +1,5 @@
-//! Logs rejected requests. An outage is one event when it begins and one when it ends, not one event per request.
+//! Logs rejected requests. An outage is one event when it begins and one when it ends, not one
+//! event per request.
 
 use std::error::Error;
 use std::fmt;
@@ -50,7 +51,8 @@ impl Rejection {
             false => is_outage && outage.affects(self.kind(), about.name),
         };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
-        // Match on the field, because the method `status()` also returns 500 for a lost lock, which is only a warning.
+        // Match on the field, because the method `status()` also returns 500 for a lost lock, which
+        // is only a warning.
         match self.status {
             StatusCode::INTERNAL_SERVER_ERROR => log!(error, self, about, "{self}"),
             _ if begins && is_overload => {
@@ -77,7 +79,8 @@ impl Rejection {
         self
     }
 
-    /// Logs a request that runs although it has no lock. `effect` says what the outage means for requests.
+    /// Logs a request that runs although it has no lock. `effect` says what the outage means for
+    /// requests.
     pub(crate) fn replaced(self, effect: &str, about: About<'_>, outage: &Outage) {
         if outage.affects(self.kind(), about.name) {
             log!(warn, self, about, "an outage begins; {effect} until it ends");

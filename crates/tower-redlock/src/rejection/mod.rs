@@ -1,4 +1,5 @@
-//! The responses to rejected requests: a problem (RFC 9457), a gRPC status, or a response of the application.
+//! The responses to rejected requests: a problem (RFC 9457), a gRPC status, or a response of the
+//! application.
 
 mod body;
 mod grpc;
@@ -29,11 +30,11 @@ pub use self::responder::RejectionResponse;
 pub(crate) use self::responder::Responder;
 use crate::work::{Mark, OwnLockAskedAt, Work};
 
-/// The reason why a layer rejects a request, and the response for it. For example, the lock was not acquired or was
-/// lost.
+/// The reason why a layer rejects a request, and the response for it. For example, the lock was not
+/// acquired or was lost.
 ///
-/// The default response is a problem details object (RFC 9457, section 3). It never contains the key, a token
-/// or the address of a server.
+/// The default response is a problem details object (RFC 9457, section 3). It never contains the
+/// key, a token or the address of a server.
 ///
 /// ```json
 /// {
@@ -51,12 +52,15 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// # Errors of the application
 ///
 /// The rules of this section are for a handler that has not called
-/// [`begin_work`](crate::idempotency::PendingRecord::begin_work). After that call, each error leaves the request unfinished.
+/// [`begin_work`](crate::idempotency::PendingRecord::begin_work). After that call, each error
+/// leaves the request unfinished.
 ///
-/// A handler may use `?` to convert the rejection from its [`LockScope`](crate::LockScope) to your own error type. This
-/// is safe under an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer). The scope remembers that the request's
-/// first lock was refused, so the layer does not store the error, and a retry runs the handler again. Your type builds
-/// the response, so it should send [`retry_after`](Self::retry_after) as the header `Retry-After`.
+/// A handler may use `?` to convert the rejection from its [`LockScope`](crate::LockScope) to your
+/// own error type. This is safe under an
+/// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer). The scope remembers that the
+/// request's first lock was refused, so the layer does not store the error, and a retry runs the
+/// handler again. Your type builds the response, so it should send
+/// [`retry_after`](Self::retry_after) as the header `Retry-After`.
 ///
 /// ```
 /// use axum::response::{IntoResponse, Response};
@@ -102,23 +106,26 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// # Ok(()) }
 /// ```
 ///
-/// A handler could also ignore the rejection and do its work anyway, and a retry must not repeat that work. The
-/// `IdempotencyLayer` therefore stores the response in these cases:
+/// A handler could also ignore the rejection and do its work anyway, and a retry must not repeat
+/// that work. The `IdempotencyLayer` therefore stores the response in these cases:
 ///
 /// - The response is not an error.
-/// - The handler has called [`after_work`](Self::after_work), or has asked the scope for another lock.
-/// - After the rejection, the handler has waited for something, such as a database, and the status is not 423.
-///   Middleware between the handler and the nearest layer of this crate counts as part of the handler.
+/// - The handler has called [`after_work`](Self::after_work), or has asked the scope for another
+///   lock.
+/// - After the rejection, the handler has waited for something, such as a database, and the status
+///   is not 423. Middleware between the handler and the nearest layer of this crate counts as part
+///   of the handler.
 ///
 /// The scope can't detect three things:
 ///
-/// - Work before the first lock. Most handlers only read there, so the error is not stored, and **a retry does that work
-///   again**. Such a handler must call `after_work` on the rejection. If a handler has waited for anything before its
-///   lock, the layer logs one warning for its route.
-/// - Work that involves no waiting, such as a blocking call or a spawned task. If a handler does such work without its
-///   lock, it must call `after_work` on the rejection.
-/// - Locks that the handler takes directly from a [`Redlock`](redlock_core::Redlock). For these locks, keep the
-///   `Rejection` in your error type, and return its response. Each of them counts as a first lock.
+/// - Work before the first lock. Most handlers only read there, so the error is not stored, and **a
+///   retry does that work again**. Such a handler must call `after_work` on the rejection. If a
+///   handler has waited for anything before its lock, the layer logs one warning for its route.
+/// - Work that involves no waiting, such as a blocking call or a spawned task. If a handler does
+///   such work without its lock, it must call `after_work` on the rejection.
+/// - Locks that the handler takes directly from a [`Redlock`](redlock_core::Redlock). For these
+///   locks, keep the `Rejection` in your error type, and return its response. Each of them counts
+///   as a first lock.
 #[derive(Clone)]
 pub struct Rejection {
     kind: RejectionKind,
@@ -126,8 +133,8 @@ pub struct Rejection {
     detail: Box<str>,
     retry_after: Option<Duration>,
     lease_remaining: Option<Duration>,
-    /// `Arc<String>` is half the size of `Arc<str>`. That keeps `Rejection` below 128 bytes, where Clippy's
-    /// `result_large_err` would warn in users' handlers.
+    /// `Arc<String>` is half the size of `Arc<str>`. That keeps `Rejection` below 128 bytes, where
+    /// Clippy's `result_large_err` would warn in users' handlers.
     record_id: Option<Arc<String>>,
     source: Option<Arc<dyn Error + Send + Sync>>,
     responder: Responder,
@@ -141,24 +148,26 @@ impl Rejection {
         self.kind
     }
 
-    /// Returns the reason as a stable string for clients, such as `locked` or `lock-lost`. It is the last part of the
-    /// `type` in the [table](crate::layer#problem-types).
+    /// Returns the reason as a stable string for clients, such as `locked` or `lock-lost`. It is
+    /// the last part of the `type` in the [table](crate::layer#problem-types).
     #[must_use]
     pub fn code(&self) -> &'static str {
         self.kind.fragment()
     }
 
-    /// Converts a copy of the rejection to an error of the application. Pass this function to `on_rejection` of any layer:
-    /// `.on_rejection(Rejection::convert::<ApiError>)`. [`Rejection`](Self#errors-of-the-application) has an example.
+    /// Converts a copy of the rejection to an error of the application. Pass this function to
+    /// `on_rejection` of any layer: `.on_rejection(Rejection::convert::<ApiError>)`.
+    /// [`Rejection`](Self#errors-of-the-application) has an example.
     ///
-    /// `on_rejection` passes the rejection by reference, so it does not accept `ApiError::from` directly.
+    /// `on_rejection` passes the rejection by reference, so it does not accept `ApiError::from`
+    /// directly.
     #[must_use]
     pub fn convert<E: From<Self>>(&self) -> E {
         E::from(self.clone())
     }
 
-    /// Returns the HTTP status of the response. It is 500 instead of 503 if part of the work may be done, because some
-    /// proxies repeat a POST after a 503.
+    /// Returns the HTTP status of the response. It is 500 instead of 503 if part of the work may be
+    /// done, because some proxies repeat a POST after a 503.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         match self.status {
@@ -175,23 +184,24 @@ impl Rejection {
         &self.detail
     }
 
-    /// Returns the time after which a retry may succeed. Returns `None` if a retry does not help or the time is
-    /// unknown. Also returns `None` if part of the work may be done, because a client that obeys `Retry-After` would
-    /// repeat that work.
+    /// Returns the time after which a retry may succeed. Returns `None` if a retry does not help or
+    /// the time is unknown. Also returns `None` if part of the work may be done, because a client
+    /// that obeys `Retry-After` would repeat that work.
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         self.retry_after.filter(|_| self.nothing_done)
     }
 
-    /// Returns the time until the other request's lock expires, unless its holder renews it. Returns `None` if the time
-    /// is unknown, or if the rejection has another reason.
+    /// Returns the time until the other request's lock expires, unless its holder renews it.
+    /// Returns `None` if the time is unknown, or if the rejection has another reason.
     #[must_use]
     pub fn lease_remaining(&self) -> Option<Duration> {
         self.lease_remaining
     }
 
-    /// Returns the id of the interrupted request's record, with which an operator can settle it. Returns `None` for any
-    /// other rejection than [`RejectionKind::OutcomeUnknown`], and if the record may belong to another caller.
+    /// Returns the id of the interrupted request's record, with which an operator can settle it.
+    /// Returns `None` for any other rejection than [`RejectionKind::OutcomeUnknown`], and if the
+    /// record may belong to another caller.
     #[must_use]
     pub fn record_id(&self) -> Option<&str> {
         self.record_id.as_deref().map(String::as_str)
@@ -203,8 +213,8 @@ impl Rejection {
         self.source.as_ref()?.downcast_ref()
     }
 
-    /// Returns the `type` of the problem, a stable URI (RFC 9457, section 3.1.1). It begins with the
-    /// [`problems`](crate::RedlockLayer::problems) of the layer.
+    /// Returns the `type` of the problem, a stable URI (RFC 9457, section 3.1.1). It begins with
+    /// the [`problems`](crate::RedlockLayer::problems) of the layer.
     #[must_use]
     pub fn problem_type(&self) -> String {
         [self.responder.problems(), self.kind.fragment()].concat()
@@ -216,8 +226,9 @@ impl Rejection {
         self.responder.is_grpc()
     }
 
-    /// Builds the default response: problem details, or a gRPC status for a gRPC request. A function for
-    /// [`on_rejection`](crate::RedlockLayer::on_rejection) can call this method and change the result.
+    /// Builds the default response: problem details, or a gRPC status for a gRPC request. A
+    /// function for [`on_rejection`](crate::RedlockLayer::on_rejection) can call this method and
+    /// change the result.
     #[must_use]
     pub fn to_response(&self) -> Response<String> {
         let response = match self.responder.grpc() {
@@ -227,7 +238,8 @@ impl Rejection {
         self.marked(response)
     }
 
-    /// Builds the response with the layer's `on_rejection` function, or the default response if there is none.
+    /// Builds the response with the layer's `on_rejection` function, or the default response if
+    /// there is none.
     pub(crate) fn respond(mut self) -> Response<RejectionBody> {
         match self.responder.take_render() {
             Some(render) => {
@@ -243,7 +255,8 @@ impl Rejection {
         if !self.is_grpc()
             && let Some(millis) = self.retry_after_ms()
         {
-            // In whole seconds (RFC 9110, section 10.2.3). Rounded up, because an earlier retry would fail.
+            // In whole seconds (RFC 9110, section 10.2.3). Rounded up, because an earlier retry
+            // would fail.
             response.headers_mut().entry(RETRY_AFTER).or_insert(millis.div_ceil(1000).into());
         }
         if self.responder.is_unrecorded() {
@@ -251,8 +264,9 @@ impl Rejection {
         }
         if self.nothing_done {
             Mark::NothingDone.set(&mut response);
-            // Without a `Work`, the handler has made this rejection itself from a `LockError`. Pass the time of the
-            // lock request on, so that `Work::watch` can tell whether the handler awaited anything before it.
+            // Without a `Work`, the handler has made this rejection itself from a `LockError`. Pass
+            // the time of the lock request on, so that `Work::watch` can tell whether the handler
+            // awaited anything before it.
             if self.responder.work().is_none()
                 && let Some(asked_at) = self.lock_error().and_then(LockError::asked_at)
             {
@@ -268,7 +282,8 @@ impl Rejection {
         Self { retry_after: Some(after), ..self }
     }
 
-    /// Applies a layer's settings for error responses to this rejection, which may change its status.
+    /// Applies a layer's settings for error responses to this rejection, which may change its
+    /// status.
     pub(crate) fn with_responder(mut self, responder: &Responder) -> Self {
         if responder.refuses_with_503() && self.is_temporary_4xx() {
             self.status = StatusCode::SERVICE_UNAVAILABLE;
@@ -290,8 +305,8 @@ impl Rejection {
         self.nothing_done
     }
 
-    /// Attaches the request's [`Work`], so that `after_work` reaches the `IdempotencyLayer`. A rejection lacks it if it
-    /// comes from a lock layer outside of the `IdempotencyLayer`.
+    /// Attaches the request's [`Work`], so that `after_work` reaches the `IdempotencyLayer`. A
+    /// rejection lacks it if it comes from a lock layer outside of the `IdempotencyLayer`.
     pub(crate) fn reporting_to(mut self, work: &Work) -> Self {
         self.responder.set_work(work.clone());
         let responder = self.responder.clone();
@@ -305,7 +320,8 @@ impl Rejection {
             || (self.kind == BadBody && !matches!(self.status.as_u16(), 400 | 413))
     }
 
-    /// Returns `retry_after` in milliseconds. At least 1, so that neither the body nor the header is ever 0.
+    /// Returns `retry_after` in milliseconds. At least 1, so that neither the body nor the header
+    /// is ever 0.
     fn retry_after_ms(&self) -> Option<u64> {
         self.retry_after().map(whole_ms)
     }

@@ -1,4 +1,5 @@
-//! Tracks outages of the lock service and of stores, and the overload of stores, as seen by the requests of one layer.
+//! Tracks outages of the lock service and of stores, and the overload of stores, as seen by the
+//! requests of one layer.
 
 use std::error::Error;
 use std::fmt;
@@ -11,12 +12,12 @@ use tokio::time::Instant;
 
 use super::kind::RejectionKind;
 
-/// An outage ends with the first success after this time without a refused request. Shorter gaps do not end
-/// it, because a server may flap, or only one of several groups may be down.
+/// An outage ends with the first success after this time without a refused request. Shorter gaps do
+/// not end it, because a server may flap, or only one of several groups may be down.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
-/// The error for a request that timed out in the store's admission queue, or found that queue full. The store is busy,
-/// and not down.
+/// The error for a request that timed out in the store's admission queue, or found that queue full.
+/// The store is busy, and not down.
 #[derive(Debug)]
 pub(crate) struct Overloaded;
 
@@ -28,12 +29,13 @@ impl fmt::Display for Overloaded {
 
 impl Error for Overloaded {}
 
-/// Tracks whether the lock service or the store of a layer is available, by the outcome of its requests.
-/// Clones share the state.
+/// Tracks whether the lock service or the store of a layer is available, by the outcome of its
+/// requests. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct Outage(Arc<Periods>);
 
-/// Outage and overload are tracked separately, because one often follows the other, and each needs its own warning.
+/// Outage and overload are tracked separately, because one often follows the other, and each needs
+/// its own warning.
 #[derive(Default)]
 struct Periods {
     outage: Period,
@@ -67,13 +69,14 @@ impl Outage {
         self.0.outage.affects(kind, name)
     }
 
-    /// Counts a request that is refused because of overload. Returns whether the overload begins with it.
+    /// Counts a request that is refused because of overload. Returns whether the overload begins
+    /// with it.
     pub(crate) fn overload_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         self.0.overload.affects(kind, name)
     }
 
-    /// Reports a success, which may end an outage or overload. The end is one event in the log, with the number of
-    /// affected requests.
+    /// Reports a success, which may end an outage or overload. The end is one event in the log,
+    /// with the number of affected requests.
     pub(crate) fn succeeded(&self) {
         for (period, what) in [(&self.0.outage, "outage"), (&self.0.overload, "overload")] {
             if let Some(ended) = period.end_if_quiet() {
@@ -110,7 +113,8 @@ impl Period {
 impl Affected {
     fn log(&self, what: &str) {
         let name = Some(self.name).filter(|name| !name.is_empty());
-        // The duration is the time from the first affected request to the last, so it is unknown if there was only one.
+        // The duration is the time from the first affected request to the last, so it is unknown if
+        // there was only one.
         let lasted = (self.requests > 1).then(|| tracing::field::debug(self.last - self.first));
         tracing::info!(name, kind = ?self.kind, requests = self.requests, lasted, "the {what} is over");
     }

@@ -25,7 +25,8 @@ impl Rejection {
             record_id: None,
             source: None,
             responder: Responder::default(),
-            // These three kinds mean that a handler has run, now or in a previous attempt, so work may be done.
+            // These three kinds mean that a handler has run, now or in a previous attempt, so work
+            // may be done.
             nothing_done: !matches!(
                 kind,
                 RejectionKind::Lost
@@ -40,7 +41,8 @@ impl Rejection {
         self
     }
 
-    /// The rejection for a key whose in-process lock another request holds, under `OnUnavailable::ThisProcessOnly`.
+    /// The rejection for a key whose in-process lock another request holds, under
+    /// `OnUnavailable::ThisProcessOnly`.
     pub(crate) fn locked_in_process() -> Self {
         let detail = "another request holds the lock; try again later";
         Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail).retriable(None)
@@ -82,7 +84,8 @@ impl Rejection {
         Self::new(RejectionKind::Lost, StatusCode::SERVICE_UNAVAILABLE, detail).retriable(None)
     }
 
-    /// The rejection of a request whose handler could not be stopped, because it blocked its thread.
+    /// The rejection of a request whose handler could not be stopped, because it blocked its
+    /// thread.
     pub(crate) fn finished_after_loss(reason: LostReason) -> Self {
         let detail = format!(
             "the request finished after its lock was lost, so another request may have run at the same time: {}",
@@ -97,11 +100,13 @@ impl Rejection {
     }
 
     /// Marks a rejection that a handler returns after it has already done some work. An
-    /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) then stores the response, so that a retry does not
-    /// repeat the work. A 503 becomes a 500, because some proxies repeat a POST after a 503.
+    /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) then stores the response, so that
+    /// a retry does not repeat the work. A 503 becomes a 500, because some proxies repeat a POST
+    /// after a 503.
     ///
-    /// If a retry should finish the request instead, use [`begin_work`](crate::idempotency::PendingRecord::begin_work).
-    /// The rejection for a lost lock is never stored, and leaves the request unfinished.
+    /// If a retry should finish the request instead, use
+    /// [`begin_work`](crate::idempotency::PendingRecord::begin_work). The rejection for a lost lock
+    /// is never stored, and leaves the request unfinished.
     ///
     /// ```
     /// use tower_redlock::{LockScope, Rejection};
@@ -152,11 +157,11 @@ impl Rejection {
         rejection.retriable(None).after_work()
     }
 
-    /// Returns the rejection for a stale fencing token, with status 412. Use it in a handler that checks the token
-    /// itself and finds a larger token in its database.
+    /// Returns the rejection for a stale fencing token, with status 412. Use it in a handler that
+    /// checks the token itself and finds a larger token in its database.
     ///
-    /// An [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) stores this response, because the handler may have
-    /// done some work before the check. If the handler has done no work,
+    /// An [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) stores this response, because
+    /// the handler may have done some work before the check. If the handler has done no work,
     /// [discard](crate::idempotency::PendingRecord::discard) the response.
     #[must_use]
     pub fn stale_token() -> Self {
@@ -179,11 +184,11 @@ impl Rejection {
         Self::new(RejectionKind::BadIdempotencyKey, why.status(), why.detail())
     }
 
-    /// The rejection for an idempotency key that was used for a different request. `stored` is the status of that
-    /// request's response, if it has one.
+    /// The rejection for an idempotency key that was used for a different request. `stored` is the
+    /// status of that request's response, if it has one.
     pub(crate) fn key_reused(stored: Option<StatusCode>) -> Self {
-        // Advise a new key only after 400, 415 or 422, which axum's extractors return before the handler runs. After
-        // any other status, work may be done.
+        // Advise a new key only after 400, 415 or 422, which axum's extractors return before the
+        // handler runs. After any other status, work may be done.
         if let Some(refused) = stored.filter(|status| matches!(status.as_u16(), 400 | 415 | 422)) {
             let detail = format!(
                 "this idempotency key belongs to a different request, which was rejected with status {}; send the \
@@ -243,14 +248,15 @@ impl Rejection {
     }
 
     pub(crate) fn outcome_unknown() -> Self {
-        // Does not suggest a retry, because only the operator or the recovery of the service can change this.
+        // Does not suggest a retry, because only the operator or the recovery of the service can
+        // change this.
         let detail = "an earlier attempt of this request was interrupted and may have done the work, so the request was \
                       not handled again. Look up the outcome before you send it with another idempotency key";
         Self::new(RejectionKind::OutcomeUnknown, StatusCode::CONFLICT, detail)
     }
 
-    /// Like `outcome_unknown`, and tells the client the id of the interrupted record. Use it only if that record
-    /// belongs to this caller.
+    /// Like `outcome_unknown`, and tells the client the id of the interrupted record. Use it only
+    /// if that record belongs to this caller.
     pub(crate) fn outcome_unknown_of(id: impl fmt::Display) -> Self {
         let rejection = Self::outcome_unknown();
         // The id is also in the message, because a gRPC client gets no field `record_id`.
@@ -263,7 +269,8 @@ impl Rejection {
     }
 }
 
-/// Describes why a lock was lost. For `MaxHold`, it names both methods of the layer that can set that limit.
+/// Describes why a lock was lost. For `MaxHold`, it names both methods of the layer that can set
+/// that limit.
 pub(crate) fn why_lost(reason: LostReason) -> String {
     match reason {
         LostReason::MaxHold => "the time limit of `finish_within` or `max_hold` was reached".into(),

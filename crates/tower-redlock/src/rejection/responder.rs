@@ -12,7 +12,8 @@ use crate::BoxError;
 use crate::grpc;
 use crate::work::Work;
 
-/// The default base URI of the `type` in problem details. Clients match on it, so it must not change.
+/// The default base URI of the `type` in problem details. Clients match on it, so it must not
+/// change.
 const DOCUMENTED: &str = "https://docs.rs/tower-redlock/#";
 
 /// Characters that would end a URI in a `Link` header (RFC 8288, section 3).
@@ -20,16 +21,17 @@ const NOT_IN_URI: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>');
 
 type Render = Arc<dyn Fn(&Rejection) -> Response<RejectionBody> + Send + Sync>;
 
-/// The settings that turn a rejection into a response. Each layer has a `Responder`, and gives each of its rejections a
-/// clone.
+/// The settings that turn a rejection into a response. Each layer has a `Responder`, and gives each
+/// of its rejections a clone.
 #[derive(Clone, Default)]
 pub(crate) struct Responder {
     settings: Arc<Settings>,
     /// The content type of a gRPC request.
     grpc: Option<Arc<HeaderValue>>,
     work: Option<Work>,
-    /// Set if it is certain that no `IdempotencyLayer` records the request. `work` being `None` does not prove that,
-    /// because it is also `None` in a rejection that a handler has created itself.
+    /// Set if it is certain that no `IdempotencyLayer` records the request. `work` being `None`
+    /// does not prove that, because it is also `None` in a rejection that a handler has created
+    /// itself.
     is_unrecorded: bool,
 }
 
@@ -70,8 +72,8 @@ impl Responder {
         self.settings.refuses_with_503 || self.work.as_ref().is_some_and(|work| work.needs_503)
     }
 
-    /// Returns a copy for one request, which knows whether that request uses gRPC and whether an `IdempotencyLayer`
-    /// records it.
+    /// Returns a copy for one request, which knows whether that request uses gRPC and whether an
+    /// `IdempotencyLayer` records it.
     pub(crate) fn to(&self, request: &Parts) -> Self {
         let work = request.extensions.get::<Work>().cloned();
         Self {
@@ -115,18 +117,20 @@ impl Responder {
         self.settings.locked_status
     }
 
-    /// Takes the application's `on_rejection` function out. That function may itself turn the rejection into a
-    /// response, which would otherwise recurse forever.
+    /// Takes the application's `on_rejection` function out. That function may itself turn the
+    /// rejection into a response, which would otherwise recurse forever.
     pub(super) fn take_render(&mut self) -> Option<Render> {
         self.settings.render.as_ref()?;
         Arc::make_mut(&mut self.settings).render.take()
     }
 }
 
-/// The types that the function passed to [`on_rejection`](crate::RedlockLayer::on_rejection) may return.
+/// The types that the function passed to [`on_rejection`](crate::RedlockLayer::on_rejection) may
+/// return.
 ///
-/// With the feature `axum`, these are all types that implement `IntoResponse`. Without it, the type is a
-/// [`http::Response`] with a body that implements `http_body::Body<Data = Bytes>`, such as a `String`.
+/// With the feature `axum`, these are all types that implement `IntoResponse`. Without it, the type
+/// is a [`http::Response`] with a body that implements `http_body::Body<Data = Bytes>`, such as a
+/// `String`.
 #[diagnostic::on_unimplemented(
     message = "the function passed to `on_rejection` can't return `{Self}`",
     label = "not a response",

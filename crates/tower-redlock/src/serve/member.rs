@@ -1,4 +1,5 @@
-//! One of the servers that share a `Redlock`, such as an API port and a metrics port. The last server closes the `Redlock`.
+//! One of the servers that share a `Redlock`, such as an API port and a metrics port. The last
+//! server closes the `Redlock`.
 
 use std::future::pending;
 use std::mem::replace;
@@ -10,7 +11,8 @@ use tokio::time::sleep;
 
 use crate::lock::{Registry, Shutdown};
 
-/// How long a stopping HTTP server allows for the other servers of the process to get the same stop signal.
+/// How long a stopping HTTP server allows for the other servers of the process to get the same stop
+/// signal.
 const SIGNAL_SPREAD: Duration = Duration::from_secs(5);
 
 /// Registers one HTTP server among those that share a `Redlock`, until it is dropped.
@@ -43,9 +45,9 @@ impl Member {
         self.enter(Phase::Finishing);
     }
 
-    /// Waits for the other servers that are stopping, and then until no handler of any layer holds a lock. The second
-    /// wait is limited if another server keeps serving. Returns `true` if no server keeps serving, so that the
-    /// `Redlock` may be closed.
+    /// Waits for the other servers that are stopping, and then until no handler of any layer holds
+    /// a lock. The second wait is limited if another server keeps serving. Returns `true` if no
+    /// server keeps serving, so that the `Redlock` may be closed.
     pub(super) async fn wait_for_others(&mut self) -> bool {
         self.enter(Phase::Waiting);
         let Shutdown { handlers, closing, servers, .. } = &self.registry.shutdown;
@@ -56,8 +58,8 @@ impl Member {
             let _new_or_set = closing.set(());
         }
         handlers.close();
-        // If another server keeps serving, new handlers keep starting and `handlers.wait()` may never end. So give up
-        // after `SIGNAL_SPREAD`, unless all servers are stopping.
+        // If another server keeps serving, new handlers keep starting and `handlers.wait()` may
+        // never end. So give up after `SIGNAL_SPREAD`, unless all servers are stopping.
         let others_go_on = async {
             sleep(SIGNAL_SPREAD).await;
             if self.all_stop() {
@@ -91,8 +93,8 @@ impl Member {
             count(&mut servers.running, |phase| phase != Phase::Ended);
             count(&mut servers.serving, |phase| phase == Phase::Serving);
             count(&mut servers.finishing, |phase| phase == Phase::Finishing);
-            // Refuse new scheduled jobs once all servers are stopping. The shutdown could stop such a job halfway, and
-            // no other instance would repeat it.
+            // Refuse new scheduled jobs once all servers are stopping. The shutdown could stop such
+            // a job halfway, and no other instance would repeat it.
             self.redlock.refuse_jobs(servers.running > 0 && servers.serving == 0);
         });
     }

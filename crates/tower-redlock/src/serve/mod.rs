@@ -32,8 +32,8 @@ const SEND_WAIT: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for the lock servers to confirm the releases.
 const RELEASE_WAIT: Duration = Duration::from_secs(5);
 
-/// Serves an axum application until the process gets SIGTERM or ctrl-c, finishes the running requests, and closes the
-/// [`Redlock`].
+/// Serves an axum application until the process gets SIGTERM or ctrl-c, finishes the running
+/// requests, and closes the [`Redlock`].
 ///
 /// ```no_run
 /// use axum::{Router, routing::post};
@@ -51,46 +51,52 @@ const RELEASE_WAIT: Duration = Duration::from_secs(5);
 /// # Ok(()) }
 /// ```
 ///
-/// Pass a clone of the [`Redlock`] that the layers use, because `serve` closes only that `Redlock`. `app` is a router, or
-/// anything else that [`axum::serve`](fn@axum::serve) takes. For another server, such as tonic's, use [`stop_signal`].
+/// Pass a clone of the [`Redlock`] that the layers use, because `serve` closes only that `Redlock`.
+/// `app` is a router, or anything else that [`axum::serve`](fn@axum::serve) takes. For another
+/// server, such as tonic's, use [`stop_signal`].
 ///
 /// # Shutdown
 ///
-/// A process that simply exits stops its handlers halfway, and leaves their keys locked until they expire. `serve`
-/// shuts down in this order instead:
+/// A process that simply exits stops its handlers halfway, and leaves their keys locked until they
+/// expire. `serve` shuts down in this order instead:
 ///
-/// 1. New connections are refused, and idle connections are closed. A request that is still waiting for a lock gets a
-///    503 at once, so that its client can retry with another instance. Once all servers of the [`Redlock`] are stopping,
-///    [scheduled jobs](redlock_core::guide::scheduled_jobs) that have no lock yet are left to other instances too.
-/// 2. Running handlers finish under their locks. This includes [detached](crate::Disconnect::Detach) handlers, and the
-///    locked handlers of all other layers of the [`Redlock`], whichever server runs them. It also includes responses
-///    that stream under [`Hold::Body`](crate::Hold::Body), unless the client reads nothing for 5 seconds.
-/// 3. A request that the client is still sending must be complete within [5 seconds](Serve::max_request_wait). One
-///    second later, its handler gets an error from the body. A response that is still being sent without a lock then
-///    has one more second.
-/// 4. Leaders are told to stop, and running jobs finish, because no other instance would repeat them.
-///    [`Redlock::finish_jobs`] waits for the work that holds a lock with `min_hold` at this moment, and then
-///    once more for such work that has begun meanwhile.
-/// 5. [`Redlock::shutdown`] tells other background work that its locks are lost. If that work may still be running, its
-///    keys are not released, and a warning counts these keys.
+/// 1. New connections are refused, and idle connections are closed. A request that is still waiting
+///    for a lock gets a 503 at once, so that its client can retry with another instance. Once all
+///    servers of the [`Redlock`] are stopping,
+///    [scheduled jobs](redlock_core::guide::scheduled_jobs) that have no lock yet are left to other
+///    instances too.
+/// 2. Running handlers finish under their locks. This includes
+///    [detached](crate::Disconnect::Detach) handlers, and the locked handlers of all other layers
+///    of the [`Redlock`], whichever server runs them. It also includes responses that stream under
+///    [`Hold::Body`](crate::Hold::Body), unless the client reads nothing for 5 seconds.
+/// 3. A request that the client is still sending must be complete within
+///    [5 seconds](Serve::max_request_wait). One second later, its handler gets an error from the
+///    body. A response that is still being sent without a lock then has one more second.
+/// 4. Leaders are told to stop, and running jobs finish, because no other instance would repeat
+///    them. [`Redlock::finish_jobs`] waits for the work that holds a lock with `min_hold` at this
+///    moment, and then once more for such work that has begun meanwhile.
+/// 5. [`Redlock::shutdown`] tells other background work that its locks are lost. If that work may
+///    still be running, its keys are not released, and a warning counts these keys.
 ///
-/// In step 2, `serve` waits for the detached handlers of the whole process, whichever `Redlock` they use. It can't see the
-/// layers in `app`, and each layer that was created from a pool uses a `Redlock` of its own. So a detached handler of another
-/// server in the process delays this shutdown too.
+/// In step 2, `serve` waits for the detached handlers of the whole process, whichever `Redlock`
+/// they use. It can't see the layers in `app`, and each layer that was created from a pool uses a
+/// `Redlock` of its own. So a detached handler of another server in the process delays this
+/// shutdown too.
 ///
-/// A second signal or the end of the [`grace`](Serve::grace) period stops the remaining handlers and jobs, and leaves their
-/// keys to expire. Otherwise `serve` waits until the system kills the process: by default Docker does so after 10 seconds,
-/// Kubernetes after 30, and systemd after 90.
+/// A second signal or the end of the [`grace`](Serve::grace) period stops the remaining handlers
+/// and jobs, and leaves their keys to expire. Otherwise `serve` waits until the system kills the
+/// process: by default Docker does so after 10 seconds, Kubernetes after 30, and systemd after 90.
 ///
-/// To stop on your own signal, use [`with_graceful_shutdown`](Serve::with_graceful_shutdown). Several servers may share
-/// a [`Redlock`], such as an API port and a metrics port. The `Redlock` stays open until all of them have stopped.
+/// To stop on your own signal, use [`with_graceful_shutdown`](Serve::with_graceful_shutdown).
+/// Several servers may share a [`Redlock`], such as an API port and a metrics port. The `Redlock`
+/// stays open until all of them have stopped.
 ///
 /// # In production
 ///
-/// - Kubernetes still sends new connections for a moment after the signal, so give the container a `preStop` sleep of 5
-///   seconds.
-/// - `axum::serve`, which this function uses, has no timeout for slow headers and idle connections. Put a proxy in
-///   front, or serve with `hyper-util` and set its timeouts.
+/// - Kubernetes still sends new connections for a moment after the signal, so give the container a
+///   `preStop` sleep of 5 seconds.
+/// - `axum::serve`, which this function uses, has no timeout for slow headers and idle connections.
+///   Put a proxy in front, or serve with `hyper-util` and set its timeouts.
 pub fn serve<L, M, S>(listener: L, app: M, redlock: impl Into<Redlock>) -> Serve<L, M, S>
 where
     L: Listener,
@@ -115,15 +121,16 @@ pub struct Serve<L, M, S> {
     redlock: Redlock,
     max_request_wait: Duration,
     grace: Duration,
-    /// The application's own shutdown signal, if it has set one. The mutex only makes `Serve` `Sync`.
+    /// The application's own shutdown signal, if it has set one. The mutex only makes `Serve`
+    /// `Sync`.
     signal: Mutex<Option<BoxFuture<()>>>,
     service: PhantomData<fn() -> S>,
 }
 
 impl<L, M, S> Serve<L, M, S> {
-    /// Stops the server when the future `signal` completes, like the method of `axum::serve` with the same name. The
-    /// server then does not listen for SIGTERM and ctrl-c, so no second signal can end the wait for handlers. Set a
-    /// [`grace`](Self::grace) period to limit that wait.
+    /// Stops the server when the future `signal` completes, like the method of `axum::serve` with
+    /// the same name. The server then does not listen for SIGTERM and ctrl-c, so no second signal
+    /// can end the wait for handlers. Set a [`grace`](Self::grace) period to limit that wait.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -143,16 +150,17 @@ impl<L, M, S> Serve<L, M, S> {
         Self { signal: Mutex::new(Some(Box::pin(signal))), ..self }
     }
 
-    /// Sets how long clients have to finish sending their requests after the process was asked to stop. The same limit
-    /// applies to responses that are sent without a lock, so raise it if you serve long downloads. Default: 5 seconds,
-    /// so that the shutdown ends before Docker kills the process.
+    /// Sets how long clients have to finish sending their requests after the process was asked to
+    /// stop. The same limit applies to responses that are sent without a lock, so raise it if you
+    /// serve long downloads. Default: 5 seconds, so that the shutdown ends before Docker kills the
+    /// process.
     pub fn max_request_wait(self, wait: Duration) -> Self {
         Self { max_request_wait: wait, ..self }
     }
 
-    /// Sets the grace period: how long the server waits for handlers and jobs after it was asked to stop. Those that are
-    /// still running then lose their locks, and their keys are left to expire. Closing the [`Redlock`] takes up to 5
-    /// more seconds. Default: unlimited.
+    /// Sets the grace period: how long the server waits for handlers and jobs after it was asked to
+    /// stop. Those that are still running then lose their locks, and their keys are left to expire.
+    /// Closing the [`Redlock`] takes up to 5 more seconds. Default: unlimited.
     pub fn grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
     }
@@ -178,7 +186,8 @@ impl<L: fmt::Debug, M, S> fmt::Debug for Serve<L, M, S> {
 ///
 /// # Cancel safety
 ///
-/// Dropping the future closes the listener. Running requests continue, and the [`Redlock`] stays open.
+/// Dropping the future closes the listener. Running requests continue, and the [`Redlock`] stays
+/// open.
 impl<L, M, S> IntoFuture for Serve<L, M, S>
 where
     L: Listener,

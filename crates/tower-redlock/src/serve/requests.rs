@@ -19,22 +19,23 @@ use tower_service::Service;
 use crate::lock::ServerStops;
 use crate::read_body::ServiceStops;
 
-/// The extra time to read a request body after the shutdown's deadline for uploads. The client may have sent the whole
-/// body while the handler was still waiting for its lock.
+/// The extra time to read a request body after the shutdown's deadline for uploads. The client may
+/// have sent the whole body while the handler was still waiting for its lock.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
 /// The requests of all connections.
 #[derive(Clone, Default)]
 pub(super) struct Requests {
     handlers: TaskTracker,
-    /// Cancelled when the shutdown's deadline for uploads has passed. Incomplete request bodies then fail.
+    /// Cancelled when the shutdown's deadline for uploads has passed. Incomplete request bodies
+    /// then fail.
     late: CancellationToken,
     stops: ServerStops,
 }
 
 impl Requests {
-    /// Signals the shutdown to the lock layers, which from now on refuse requests instead of letting them wait for
-    /// their first lock.
+    /// Signals the shutdown to the lock layers, which from now on refuse requests instead of
+    /// letting them wait for their first lock.
     pub(super) fn end_waits(&self) {
         let _new_or_set = self.stops.0.set(());
     }
@@ -96,7 +97,8 @@ impl<S, F: Future<Output = Result<S, Infallible>>> Future for Connecting<F> {
     }
 }
 
-/// Counts running handlers, and limits the time of their request bodies after the server has stopped.
+/// Counts running handlers, and limits the time of their request bodies after the server has
+/// stopped.
 #[derive(Clone)]
 pub(super) struct TrackRequests<S> {
     inner: S,
@@ -126,13 +128,15 @@ impl<S: Service<Request>> Service<Request> for TrackRequests<S> {
 }
 
 pin_project! {
-    /// A request body that fails if it is still incomplete after the shutdown's deadline for uploads.
+    /// A request body that fails if it is still incomplete after the shutdown's deadline for
+    /// uploads.
     struct Arriving {
         #[pin]
         body: Body,
         #[pin]
         late: WaitForCancellationFutureOwned,
-        // The timer for `READ_WAIT`. It starts when the body is first pending after `late` was cancelled.
+        // The timer for `READ_WAIT`. It starts when the body is first pending after `late` was
+        // cancelled.
         end: Option<Pin<Box<Sleep>>>,
     }
 }

@@ -12,11 +12,12 @@ use tokio::signal::windows::{ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown};
 
 use crate::BoxFuture;
 
-/// Returns a future that completes when the process is asked to stop: by SIGTERM, which containers and systemd send, or
-/// by ctrl-c. On Windows, the signals are ctrl-c, ctrl-break, a closed console and a shutdown.
+/// Returns a future that completes when the process is asked to stop: by SIGTERM, which containers
+/// and systemd send, or by ctrl-c. On Windows, the signals are ctrl-c, ctrl-break, a closed console
+/// and a shutdown.
 ///
-/// After this call, these signals no longer end the process. [`serve`](crate::serve()) listens for them itself, so you
-/// need this function only for other servers:
+/// After this call, these signals no longer end the process. [`serve`](crate::serve()) listens for
+/// them itself, so you need this function only for other servers:
 ///
 /// ```no_run
 /// # async fn run(health: tonic_health::pb::health_server::HealthServer<impl tonic_health::pb::health_server::Health>)
@@ -38,7 +39,8 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
     Ok(async move { signals.next().await })
 }
 
-/// The source of a server's stop signals: the application's future, or else the signals of the operating system.
+/// The source of a server's stop signals: the application's future, or else the signals of the
+/// operating system.
 pub(super) struct Stop {
     /// The application's shutdown future. `None` if there is none, or if it has completed.
     own: Option<BoxFuture<()>>,

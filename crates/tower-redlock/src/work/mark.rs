@@ -1,7 +1,8 @@
 //! Marks, by which a response tells the `IdempotencyLayer` not to store it.
 //!
-//! A mark is an extension of the response. A tonic handler returns a `Status`, which keeps headers but drops
-//! extensions. So a gRPC response also carries its mark in a header, which the layer removes.
+//! A mark is an extension of the response. A tonic handler returns a `Status`, which keeps headers
+//! but drops extensions. So a gRPC response also carries its mark in a header, which the layer
+//! removes.
 
 use std::sync::LazyLock;
 
@@ -11,32 +12,38 @@ use crate::grpc;
 
 const HEADER: HeaderName = HeaderName::from_static("redlock-mark");
 
-/// The number that encodes the first [`Mark`] in the header. It is random for each process, so that a mark is ignored
-/// if a handler forwards it with the response of another service.
+/// The number that encodes the first [`Mark`] in the header. It is random for each process, so that
+/// a mark is ignored if a handler forwards it with the response of another service.
 static FIRST: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..u64::MAX - 1));
 
-/// Tells the `IdempotencyLayer` why it should not store a response. The mark is on the response and not on the request,
-/// so it no longer applies if a middleware replaces the response, as after a failed commit.
+/// Tells the `IdempotencyLayer` why it should not store a response. The mark is on the response and
+/// not on the request, so it no longer applies if a middleware replaces the response, as after a
+/// failed commit.
 ///
-/// Layers mark only the responses to requests that are being recorded. Otherwise a handler could forward a marked
-/// response of another service in this process, and its own work would count as not done.
+/// Layers mark only the responses to requests that are being recorded. Otherwise a handler could
+/// forward a marked response of another service in this process, and its own work would count as
+/// not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// The request was rejected, as for a refused lock, so the handler presumably did no work and a retry may run. This
-    /// is only an inference, so any other mark wins over it.
+    /// The request was rejected, as for a refused lock, so the handler presumably did no work and a
+    /// retry may run. This is only an inference, so any other mark wins over it.
     NothingDone,
-    /// An inner `IdempotencyLayer` has kept the request's attempt, and has not stored this response.
+    /// An inner `IdempotencyLayer` has kept the request's attempt, and has not stored this
+    /// response.
     KeptBelow,
-    /// The handler has called `discard`: it did no work. This wins over `NothingDone` and `KeptBelow`.
+    /// The handler has called `discard`: it did no work. This wins over `NothingDone` and
+    /// `KeptBelow`.
     Discarded,
-    /// The work may or may not be done: the handler has called `leave_unfinished`, or has lost a lock.
+    /// The work may or may not be done: the handler has called `leave_unfinished`, or has lost a
+    /// lock.
     Unfinished,
     /// The handler has saved the response in its own transaction, with `save_in`.
     #[cfg(feature = "sql")]
     Saved { expires_at: u64 },
 }
 
-/// The marks that a gRPC response can carry in its header. The header's value is [`FIRST`] plus the offset given here.
+/// The marks that a gRPC response can carry in its header. The header's value is [`FIRST`] plus the
+/// offset given here.
 const IN_HEADER: [(u64, Mark); 3] =
     [(0, Mark::NothingDone), (1, Mark::Unfinished), (2, Mark::Discarded)];
 

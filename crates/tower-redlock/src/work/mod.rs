@@ -1,10 +1,10 @@
-//! Tracks whether a handler may have done work, such as a charge. [`verdict`] then decides whether its response is
-//! stored.
+//! Tracks whether a handler may have done work, such as a charge. [`verdict`] then decides whether
+//! its response is stored.
 //!
-//! If the 423 for a handler's refused lock were stored, each retry would get that 423. So a handler whose *first* lock
-//! is refused is assumed to have done no work. Its error response gets [`Mark::NothingDone`], even if the application
-//! has built it from its own error type. The assumption ends when the handler calls `begin_work` or
-//! `Rejection::after_work`.
+//! If the 423 for a handler's refused lock were stored, each retry would get that 423. So a handler
+//! whose *first* lock is refused is assumed to have done no work. Its error response gets
+//! [`Mark::NothingDone`], even if the application has built it from its own error type. The
+//! assumption ends when the handler calls `begin_work` or `Rejection::after_work`.
 //!
 //! The facts are the fields of [`Known`], each of which names who sets it.
 
@@ -23,30 +23,35 @@ use parking_lot::Mutex;
 pub(crate) use self::mark::Mark;
 use crate::grpc;
 
-/// Tracks whether the handler of one request may have done work. The `IdempotencyLayer` puts it into the request's
-/// extensions, and `PendingRecord`, `LockScope` and `Rejection` update it through their clones.
+/// Tracks whether the handler of one request may have done work. The `IdempotencyLayer` puts it
+/// into the request's extensions, and `PendingRecord`, `LockScope` and `Rejection` update it
+/// through their clones.
 #[derive(Clone)]
 pub(crate) struct Work {
     known: Arc<Mutex<Known>>,
-    /// Whether inner layers must send temporary rejections as 503. Set for webhooks, whose senders may not retry after
-    /// a 4xx.
+    /// Whether inner layers must send temporary rejections as 503. Set for webhooks, whose senders
+    /// may not retry after a 4xx.
     pub(crate) needs_503: bool,
 }
 
-/// The time at which a handler asked a `Redlock` directly for a lock that it did not get. If the handler turns that
-/// error into a `Rejection` that lets a retry run again, the response carries this extension.
+/// The time at which a handler asked a `Redlock` directly for a lock that it did not get. If the
+/// handler turns that error into a `Rejection` that lets a retry run again, the response carries
+/// this extension.
 ///
-/// Anything that the handler awaited before this time may have been work, which the retry would repeat. No `LockScope`
-/// saw the lock request, so [`Work::watch`] needs the time to decide whether the layer should warn.
+/// Anything that the handler awaited before this time may have been work, which the retry would
+/// repeat. No `LockScope` saw the lock request, so [`Work::watch`] needs the time to decide whether
+/// the layer should warn.
 #[derive(Clone, Copy)]
 pub(crate) struct OwnLockAskedAt(pub(crate) Instant);
 
 /// What the handler has told the layer about its work, through `PendingRecord`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// The handler has called neither `unfinished_since` nor `begin_work`. It may not have run at all.
+    /// The handler has called neither `unfinished_since` nor `begin_work`. It may not have run at
+    /// all.
     Unaware,
-    /// The handler has called `unfinished_since`, so its response takes an interrupted attempt into account.
+    /// The handler has called `unfinished_since`, so its response takes an interrupted attempt into
+    /// account.
     Aware,
     /// The handler has called `begin_work`, but not yet `finish`.
     Begun,
@@ -61,32 +66,33 @@ impl Progress {
 
 #[derive(Default)]
 struct Known {
-    /// The state of the next outer `IdempotencyLayer`, if layers are nested. The handler's calls reach only the
-    /// innermost layer.
+    /// The state of the next outer `IdempotencyLayer`, if layers are nested. The handler's calls
+    /// reach only the innermost layer.
     outer: Option<Arc<Mutex<Self>>>,
-    /// Set by `PendingRecord::unfinished_since`: the handler has checked for an interrupted attempt. Also set if an
-    /// inner `IdempotencyLayer` has stored the response.
+    /// Set by `PendingRecord::unfinished_since`: the handler has checked for an interrupted
+    /// attempt. Also set if an inner `IdempotencyLayer` has stored the response.
     is_aware: bool,
-    /// An inner `IdempotencyLayer` records this request too. That layer sets the flag, and clears it if it removes its
-    /// attempt.
+    /// An inner `IdempotencyLayer` records this request too. That layer sets the flag, and clears
+    /// it if it removes its attempt.
     is_recorded_below: bool,
-    /// Set by `PendingRecord::begin_work`. From then on, a refused lock no longer implies that the handler did no work.
+    /// Set by `PendingRecord::begin_work`. From then on, a refused lock no longer implies that the
+    /// handler did no work.
     has_begun: bool,
     /// The number of calls of `begin_work` that still lack their `WorkGuard::finish`.
     unfinished: usize,
-    /// Set by `LockScope` if the handler's first lock is refused. Cleared when the handler requests another lock, and
-    /// when `watch` reads the flag.
+    /// Set by `LockScope` if the handler's first lock is refused. Cleared when the handler requests
+    /// another lock, and when `watch` reads the flag.
     is_refused: bool,
     /// Set by `Rejection::after_work`: the handler had done work before it was rejected.
     is_done: bool,
-    /// Set by `LockScope` while a `Locked` argument waits for its lock, so that `watch` does not take that wait for
-    /// work.
+    /// Set by `LockScope` while a `Locked` argument waits for its lock, so that `watch` does not
+    /// take that wait for work.
     is_locking: bool,
-    /// Set when the handler calls `LockScope::lock` or `lock_all`. A `Locked` argument does not set it, because it is
-    /// locked before the handler begins.
+    /// Set when the handler calls `LockScope::lock` or `lock_all`. A `Locked` argument does not set
+    /// it, because it is locked before the handler begins.
     has_asked: bool,
-    /// Set by `watch` if a retry may run, although the handler had awaited something before its lock was refused. That
-    /// may have been work, so the layer logs a warning.
+    /// Set by `watch` if a retry may run, although the handler had awaited something before its
+    /// lock was refused. That may have been work, so the layer logs a warning.
     has_waited_before: bool,
 }
 
@@ -97,7 +103,8 @@ impl Work {
         Self { known: Arc::new(Mutex::new(Known { outer, ..Known::default() })), needs_503 }
     }
 
-    /// Tells the outer `IdempotencyLayer`, if there is one, that this layer has removed the request's attempt.
+    /// Tells the outer `IdempotencyLayer`, if there is one, that this layer has removed the
+    /// request's attempt.
     pub(crate) fn set_removed(&self) {
         let outer = self.known.lock().outer.take();
         outer.iter().for_each(|outer| outer.lock().is_recorded_below = false);
@@ -132,27 +139,28 @@ impl Work {
         }
     }
 
-    /// Notes that the handler requests a lock. If a previous lock was refused, the handler has continued and may have
-    /// done work, so that refusal is forgotten.
+    /// Notes that the handler requests a lock. If a previous lock was refused, the handler has
+    /// continued and may have done work, so that refusal is forgotten.
     pub(crate) fn goes_on(&self) {
         let mut known = self.known.lock();
         (known.is_refused, known.has_asked) = (false, true);
     }
 
-    /// Notes whether a `Locked` argument is waiting for its lock. That wait does not count as work of the handler.
+    /// Notes whether a `Locked` argument is waiting for its lock. That wait does not count as work
+    /// of the handler.
     #[cfg(feature = "axum")]
     pub(crate) fn set_locking(&self, is_locking: bool) {
         self.known.lock().is_locking = is_locking;
     }
 
-    /// Returns whether the handler awaited something before its first lock was refused. If that was work, the retry
-    /// will repeat it.
+    /// Returns whether the handler awaited something before its first lock was refused. If that was
+    /// work, the retry will repeat it.
     pub(crate) fn has_waited_before_its_lock(&self) -> bool {
         self.known.lock().has_waited_before
     }
 
-    /// Notes that the handler's first lock was refused. `is_before_work` is `false` if the rejection says that work may
-    /// be done.
+    /// Notes that the handler's first lock was refused. `is_before_work` is `false` if the
+    /// rejection says that work may be done.
     pub(crate) fn refused(&self, is_before_work: bool) {
         self.known.lock().is_refused = is_before_work;
     }
@@ -166,24 +174,26 @@ impl Work {
             || (self.needs_503 && status == StatusCode::SERVICE_UNAVAILABLE)
     }
 
-    /// Runs the handler. If its first lock is refused and it returns an error for that, marks the response with
-    /// [`Mark::NothingDone`], so that a retry runs again. A `Pending` from the handler counts as a sign of work.
+    /// Runs the handler. If its first lock is refused and it returns an error for that, marks the
+    /// response with [`Mark::NothingDone`], so that a retry runs again. A `Pending` from the
+    /// handler counts as a sign of work.
     ///
-    /// Nested layers all call this, and the innermost one decides. Outer layers also see a `Pending` while inner locks
-    /// are released, and would take that for work.
+    /// Nested layers all call this, and the innermost one decides. Outer layers also see a
+    /// `Pending` while inner locks are released, and would take that for work.
     pub(crate) async fn watch<B, E>(
         &self,
         handler: impl Future<Output = Result<Response<B>, E>>,
         is_rejection: fn(&Response<B>) -> bool,
     ) -> Result<Response<B>, E> {
         let mut handler = pin!(handler);
-        // Whether the handler awaited something before it requested its first lock, and after that lock was refused.
-        // Either wait may have been work, such as a call to another service.
+        // Whether the handler awaited something before it requested its first lock, and after that
+        // lock was refused. Either wait may have been work, such as a call to another service.
         let (mut waited_before, mut waited_after) = (false, false);
         let mut first_wait = None;
         let handled = poll_fn(|cx| {
-            // If the lock is already refused when a poll begins, the handler has waited since the refusal. Check here
-            // and not after the poll, because a task that the handler has spawned can be refused between two polls.
+            // If the lock is already refused when a poll begins, the handler has waited since the
+            // refusal. Check here and not after the poll, because a task that the handler has
+            // spawned can be refused between two polls.
             waited_after |= self.known.lock().is_refused;
             let polled = handler.as_mut().poll(cx);
             let known = self.known.lock();

@@ -1,8 +1,9 @@
-//! Decides after the handler whether to store the response, keep the attempt, or remove the attempt.
+//! Decides after the handler whether to store the response, keep the attempt, or remove the
+//! attempt.
 //!
-//! **Once work may have been done, only a response of the handler itself finishes the request.** An error of an
-//! extractor or a middleware leaves the attempt in place. Storing that error would replay it instead of a receipt, and
-//! removing the attempt would erase the only trace of a charge.
+//! **Once work may have been done, only a response of the handler itself finishes the request.** An
+//! error of an extractor or a middleware leaves the attempt in place. Storing that error would
+//! replay it instead of a receipt, and removing the attempt would erase the only trace of a charge.
 
 use http::{HeaderMap, StatusCode};
 
@@ -27,7 +28,8 @@ pub(crate) enum Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Success,
-    /// A 3xx or a 4xx: a decision of the handler, such as a declined card, or a check that has failed before the handler.
+    /// A 3xx or a 4xx: a decision of the handler, such as a declined card, or a check that has
+    /// failed before the handler.
     Refusal,
     /// A 5xx or a timeout, which says nothing about the work.
     Failure,
@@ -47,7 +49,8 @@ impl Answer {
         let code = headers.get(grpc::STATUS).or_else(|| trailers?.get(grpc::STATUS));
         match code.map(|code| code.as_bytes()) {
             None | Some(b"0") if status.is_success() => Self::Success,
-            // CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS
+            // CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and
+            // DATA_LOSS
             Some(b"1" | b"2" | b"4" | b"12" | b"13" | b"14" | b"15") => Self::Failure,
             _ => Self::Refusal,
         }
@@ -58,19 +61,21 @@ impl Answer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Excluded {
     ByRecordIf,
-    /// The router has no such route (404), or the user has to sign in first (401, only without `caller`). A retry may
-    /// succeed.
+    /// The router has no such route (404), or the user has to sign in first (401, only without
+    /// `caller`). A retry may succeed.
     ByDefault,
 }
 
-/// Why a response was not stored although the handler probably meant it to be final. It selects the text of a warning.
+/// Why a response was not stored although the handler probably meant it to be final. It selects the
+/// text of a warning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Mistake {
     /// The handler returned a success after `begin_work`, without calling `finish`.
     NotFinished,
     /// The handler called `finish`, but the response is a 5xx or a timeout.
     Failure,
-    /// The handler called `finish`, but `record_if` or a default of the layer excludes the response.
+    /// The handler called `finish`, but `record_if` or a default of the layer excludes the
+    /// response.
     Excluded,
     /// The handler called `finish`, but the response is the rejection for a refused lock.
     RefusedLock,
@@ -92,8 +97,8 @@ pub(crate) struct Facts {
 }
 
 impl Facts {
-    /// Decides whether the response is stored, the attempt is kept, or the attempt is removed. The first matching case
-    /// applies.
+    /// Decides whether the response is stored, the attempt is kept, or the attempt is removed. The
+    /// first matching case applies.
     pub(crate) fn verdict(&self) -> Verdict {
         use Answer::{Failure, Refusal, Success};
         use Verdict::{Keep, Remove, Store};
@@ -104,8 +109,8 @@ impl Facts {
             _ if self.did_nothing() => return if self.is_retry { Keep } else { Remove },
             _ if self.progress == Progress::Begun => return Keep,
             None => {}
-            // An inner `IdempotencyLayer` has kept its own attempt, and decides about retries. This layer excludes the
-            // response, so it may remove its attempt to let retries through.
+            // An inner `IdempotencyLayer` has kept its own attempt, and decides about retries. This
+            // layer excludes the response, so it may remove its attempt to let retries through.
             Some(Mark::KeptBelow) if self.excluded.is_some() => {}
             Some(_) => return Keep,
         }
@@ -114,19 +119,23 @@ impl Facts {
         match (self.answer, self.excluded) {
             (_, None) if !may_have_worked => Store,
             (_, Some(_)) if !may_have_worked => Remove,
-            // The handler finished with a 4xx that `record_if` excludes, such as a declined card. The client may then
-            // try another card under the same key. Existing applications rely on this case and the next.
+            // The handler finished with a 4xx that `record_if` excludes, such as a declined card.
+            // The client may then try another card under the same key. Existing applications rely
+            // on this case and the next.
             (Refusal, Some(Excluded::ByRecordIf)) if has_finished_at_once => Remove,
-            // A 5xx after `finish` is stored under `Refuse`. Keeping the attempt would only give each retry a 409.
+            // A 5xx after `finish` is stored under `Refuse`. Keeping the attempt would only give
+            // each retry a 409.
             (Failure, None) if has_finished_at_once && self.refuses_retries => Store,
             (Success, None) => Store,
             (Refusal, None) if self.progress != Progress::Unaware => Store,
-            // The outcome is unknown. Even after `finish`, an error may come from a middleware whose commit has failed.
+            // The outcome is unknown. Even after `finish`, an error may come from a middleware
+            // whose commit has failed.
             _ => Keep,
         }
     }
 
-    /// Returns the mark that tells an outer `IdempotencyLayer` why this layer has not stored the response.
+    /// Returns the mark that tells an outer `IdempotencyLayer` why this layer has not stored the
+    /// response.
     pub(crate) fn mark_for_outer_layer(&self) -> Option<Mark> {
         if self.did_nothing() {
             return Some(Mark::NothingDone);
@@ -149,15 +158,16 @@ impl Facts {
         }
     }
 
-    /// Returns whether the response is a 5xx or a timeout although the handler has finished its work. Once it is
-    /// stored, retries see a failure for work that may be done.
+    /// Returns whether the response is a 5xx or a timeout although the handler has finished its
+    /// work. Once it is stored, retries see a failure for work that may be done.
     pub(crate) fn may_hide_work(&self) -> bool {
         self.stores_attempts
             && self.progress == Progress::Finished
             && self.answer == Answer::Failure
     }
 
-    /// Returns whether this run of the handler did no work. An interrupted attempt before it may still have done some.
+    /// Returns whether this run of the handler did no work. An interrupted attempt before it may
+    /// still have done some.
     fn did_nothing(&self) -> bool {
         self.mark == Some(Mark::Discarded)
             || (self.mark == Some(Mark::NothingDone) && !self.progress.has_begun())

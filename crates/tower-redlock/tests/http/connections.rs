@@ -1,5 +1,5 @@
-//! Connections that are half-closed, pipelined, reset, upgraded or shut down while a request runs. The locks
-//! are on real Redis servers.
+//! Connections that are half-closed, pipelined, reset, upgraded or shut down while a request runs.
+//! The locks are on real Redis servers.
 
 use std::net::SocketAddr;
 use std::time::Duration;

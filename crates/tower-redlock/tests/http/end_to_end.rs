@@ -59,7 +59,8 @@ async fn finish(response: Response<Incoming>) -> StatusCode {
 async fn sequential_requests_of_a_client_never_meet_their_own_lock() {
     let fleet = Fleet::start(3).await;
     for policy in [Disconnect::Cancel, Disconnect::Detach] {
-        // Two instances of the service alternate, so that each must find the lock released by the other.
+        // Two instances of the service alternate, so that each must find the lock released by the
+        // other.
         let mut clients = Vec::new();
         for _ in 0..2 {
             let layer = locking(redlock_on(&fleet)).on_disconnect(policy);
@@ -237,7 +238,8 @@ async fn a_request_to_another_instance_is_423_with_retry_after() {
     assert_eq!(finish(response).await, StatusCode::OK);
 }
 
-/// New servers are in quarantine, because they can't be distinguished from servers that lost their data.
+/// New servers are in quarantine, because they can't be distinguished from servers that lost their
+/// data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     let fleet = Fleet::start(3).await;

@@ -131,7 +131,8 @@ async fn an_unread_response_body_holds_its_lock_until_max_hold() {
     assert!(began.elapsed() >= max_hold, "{:?}", began.elapsed());
     next.release().await;
 
-    // The connection is aborted, so that the client does not mistake the partial body for a complete one.
+    // The connection is aborted, so that the client does not mistake the partial body for a
+    // complete one.
     let rest = tokio::time::timeout(HANG, stalled.read_to_end(&mut Vec::new())).await.unwrap();
     assert!(rest.is_err() || rest.is_ok_and(|length| length > 0));
 }

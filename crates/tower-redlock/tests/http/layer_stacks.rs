@@ -64,7 +64,8 @@ async fn a_timeout_below_the_layer_releases_the_lock_before_its_response() {
     assert!(is_free(&redlock).await, "the lock is released before the response");
 }
 
-/// A handler that keeps running after its client has left, with the key `inner` below a layer that locks `k`.
+/// A handler that keeps running after its client has left, with the key `inner` below a layer that
+/// locks `k`.
 async fn detached_below(outer: RedlockLayer, redlock: &Redlock, gate: &Gate) {
     let inner = RedlockLayer::new(redlock.clone(), |_: &http::request::Parts| "inner");
     let inner = inner.on_disconnect(Disconnect::Detach);
@@ -243,7 +244,8 @@ async fn grpc_status(address: std::net::SocketAddr) -> i32 {
     response.headers()["grpc-status"].to_str().unwrap().parse().unwrap()
 }
 
-/// A database with one balance, and a middleware that commits the write of each handler after it has returned.
+/// A database with one balance, and a middleware that commits the write of each handler after it
+/// has returned.
 #[derive(Clone, Default)]
 struct Database {
     balance: Arc<AtomicU64>,

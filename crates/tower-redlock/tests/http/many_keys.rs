@@ -97,7 +97,8 @@ async fn the_cost_of_a_request_is_linear_in_its_keys() {
         assert_eq!(order(&app, "together", count).await.status(), StatusCode::OK);
         cpu_time() - began
     };
-    // The same number of keys in all, so that both measurements are equally long if the cost is linear.
+    // The same number of keys in all, so that both measurements are equally long if the cost is
+    // linear.
     let mut small = Duration::ZERO;
     for _ in 0..20 {
         small += cost(500).await;

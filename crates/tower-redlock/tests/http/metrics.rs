@@ -64,8 +64,8 @@ async fn unlocked(redlock: Redlock) {
     layer.layer(handler).oneshot(Request::new(())).await.unwrap();
 }
 
-/// Causes every event that is counted. The recorder belongs to the current thread, so the runtime must have
-/// only one.
+/// Causes every event that is counted. The recorder belongs to the current thread, so the runtime
+/// must have only one.
 async fn cause_all_events() -> (Metrics, Vec<String>) {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();

@@ -1,4 +1,5 @@
-//! At most as many requests run as their key has permits, in two instances of a service with real Redis servers.
+//! At most as many requests run as their key has permits, in two instances of a service with real
+//! Redis servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ fn provider(parts: &Parts) -> String {
     format!("provider:{}", parts.uri.path().rsplit('/').next().unwrap_or_default())
 }
 
-/// An application with two routes for the same permits: one locks by its layer, the other by an argument.
+/// An application with two routes for the same permits: one locks by its layer, the other by an
+/// argument.
 fn charges<H, F>(redlock: &Redlock, wait: Duration, handler: H) -> Router
 where
     H: Fn() -> F + Clone + Send + Sync + 'static,

@@ -1,5 +1,5 @@
-//! Requests that read a resource share it, and one that writes excludes all others, in two instances of a service
-//! with real Redis servers.
+//! Requests that read a resource share it, and one that writes excludes all others, in two
+//! instances of a service with real Redis servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
-//! Every released path of both libraries still compiles. The test is this file: it fails when it is built.
+//! Every released path of both libraries still compiles. The test is this file: it fails when it is
+//! built.
 //!
-//! The listings in `public-api.txt` lack the paths that rustdoc hides. Add to these lists, and never remove a name.
+//! The listings in `public-api.txt` lack the paths that rustdoc hides. Add to these lists, and
+//! never remove a name.
 #![allow(unused_imports, deprecated)]
 
 const _: () = {

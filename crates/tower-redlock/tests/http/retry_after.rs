@@ -33,8 +33,8 @@ async fn client(layer: RedlockLayer) -> Client {
     Client::connect(serve(Router::new().route("/{id}", post(work)).layer(layer)).await).await
 }
 
-/// Sends a request for a locked key. Returns the header in seconds, and the body in milliseconds: when to try
-/// again, and when the lease ends.
+/// Sends a request for a locked key. Returns the header in seconds, and the body in milliseconds:
+/// when to try again, and when the lease ends.
 async fn refused(client: &mut Client) -> (u64, u64, u64) {
     let response = client.send(Request::post("/locked"), "").await;
     assert_eq!(response.status(), StatusCode::LOCKED);

@@ -43,8 +43,8 @@ struct Server {
 }
 
 impl Server {
-    /// Serves `/work`, which waits at the gate, `/upload`, which reads its body, and responses that are streamed. All of
-    /// them do so under a lock.
+    /// Serves `/work`, which waits at the gate, `/upload`, which reads its body, and responses that
+    /// are streamed. All of them do so under a lock.
     async fn start(on_disconnect: Disconnect) -> Self {
         let (redlock, gate) = (Redlock::in_memory(), Gate::default());
         let gate_of_late = gate.clone();

@@ -28,7 +28,8 @@ impl LockResource for AccountId {
     }
 }
 
-/// The deadline of a server is long, because a busy machine must not look like a server that is stopped.
+/// The deadline of a server is long, because a busy machine must not look like a server that is
+/// stopped.
 fn redlock(fleet: &Fleet, ttl: Duration) -> Redlock {
     let config = Config::servers(fleet.urls())
         .safety(Safety::Plain)

@@ -62,7 +62,8 @@ fn waiting(policy: Unfinished) -> IdempotencyLayer<Store> {
 /// The stages that run side by side, in both orders.
 const NEIGHBORS: [(usize, usize); 5] = [(0, 1), (1, 0), (1, 1), (1, 2), (2, 1)];
 
-/// Instances without `caller` still run. No request is handled twice, within the limits of a layer without `caller`.
+/// Instances without `caller` still run. No request is handled twice, within the limits of a layer
+/// without `caller`.
 #[tokio::test]
 async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
     for (credentials, policy) in

@@ -177,7 +177,8 @@ async fn a_fingerprinted_header_is_the_same_in_latin_1_and_utf_8() {
     }
 }
 
-/// The id and the fingerprint that version 0.2.0 gives to `POST /` with the key `k` and `Authorization: bearer t`.
+/// The id and the fingerprint that version 0.2.0 gives to `POST /` with the key `k` and
+/// `Authorization: bearer t`.
 fn released() -> (RecordId, Fingerprint) {
     let id = "df139302d0d2d814674f54e6fa7ae860752ac5b3faa9523444930fecd419d9a3";
     let halves = [0xe677f5380f04c4f29784a8bd6e672b16_u128, 0x805221a2fceaf230405cc2ff6de3abb0];

@@ -1,7 +1,7 @@
 //! Processes that are killed at every step of a request.
 //!
-//! A test starts its own binary again as the process to kill. That process handles requests until each of
-//! them has reached the step in its key.
+//! A test starts its own binary again as the process to kill. That process handles requests until
+//! each of them has reached the step in its key.
 
 use std::error::Error;
 use std::future::pending;
@@ -32,8 +32,8 @@ use crate::send;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// The steps at which a process is killed. The store needs no step of its own between the begin and the charge,
-/// because it has the same content as before the charge.
+/// The steps at which a process is killed. The store needs no step of its own between the begin and
+/// the charge, because it has the same content as before the charge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     BeforeCharge,
@@ -46,8 +46,8 @@ const STEPS: [Step; 4] = [Step::BeforeCharge, Step::AfterCharge, Step::BeforeSav
 
 const KEYS_PER_STEP: usize = 25;
 
-/// The number of requests that are sent together. More could wait longer for the one connection to SQLite than the
-/// layer does.
+/// The number of requests that are sent together. More could wait longer for the one connection to
+/// SQLite than the layer does.
 const TOGETHER: usize = 10;
 
 /// The variables of a process to kill: the lock server, the database, and the keys of its requests.
@@ -86,7 +86,8 @@ const ALL_STOPPED: &str = "all requests have reached their step";
 #[derive(Clone, Default)]
 struct Stop {
     at: Option<Step>,
-    /// A flag and not a count, because the layer repeats a save that hangs, which then reaches the step again.
+    /// A flag and not a count, because the layer repeats a save that hangs, which then reaches the
+    /// step again.
     reached: watch::Sender<bool>,
 }
 
@@ -226,7 +227,8 @@ impl<T: RecordStore> RecordStore for StoppingStore<T> {
     }
 }
 
-/// A key has the path of its request, the number of the step at which the process is killed, and a number.
+/// A key has the path of its request, the number of the step at which the process is killed, and a
+/// number.
 fn key(path: &str, step: usize, number: usize) -> String {
     format!("{path}/{step}/{number}")
 }
@@ -252,7 +254,8 @@ async fn pay_all(app: &Router, keys: &[String]) -> Vec<u16> {
     stream::iter(keys).map(|key| pay(app, key)).buffered(TOGETHER).collect().await
 }
 
-/// Handles requests until the process is killed. Returns at once if this is not the process to kill.
+/// Handles requests until the process is killed. Returns at once if this is not the process to
+/// kill.
 async fn handle_until_killed<T: Records>() {
     let [Ok(locks), Ok(database), Ok(keys)] = VARIABLES.map(std::env::var) else { return };
     let service = Service::<T>::connect(&locks, &database).await;
@@ -287,7 +290,8 @@ impl Drop for Process {
     }
 }
 
-/// Starts the test with this name as a new process, and kills it when all requests have reached their step.
+/// Starts the test with this name as a new process, and kills it when all requests have reached
+/// their step.
 fn run_and_kill(test: &str, locks: &str, database: &str, keys: &[String]) {
     let mut command = clean_command(std::env::current_exe().unwrap());
     command.args([test, "--exact", "--nocapture"]).stdout(Stdio::piped());
@@ -315,7 +319,8 @@ async fn is_charged_exactly_once<T: Records>(test: &'static str, database: Strin
     }
     let mut runs = vec![keys];
     if T::IS_IN_DATABASE {
-        // These hold no transaction at their step. Each of the others does, and SQLite allows only one.
+        // These hold no transaction at their step. Each of the others does, and SQLite allows only
+        // one.
         runs[0].extend([0, 3].map(|step| key("transaction", step, 0)));
         runs.extend([1, 2].map(|step| vec![key("transaction", step, 0)]));
     }

@@ -100,7 +100,8 @@ async fn the_recovery_reports_damaged_records_in_redis_and_goes_on() {
 async fn assert_overdue(store: impl RecordStore) {
     let log = Log::listen(tracing::Level::WARN);
     for requests in 1..=2 {
-        // Real time, because the clock of the runtime jumps. A jump may end a count that is still running.
+        // Real time, because the clock of the runtime jumps. A jump may end a count that is still
+        // running.
         let started = Instant::now();
         while log.lines(&format!("requests={requests}")).is_empty() {
             assert!(started.elapsed() < HANG, "no warning about {requests} requests");

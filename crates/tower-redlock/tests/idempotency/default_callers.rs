@@ -83,7 +83,8 @@ async fn a_response_is_replayed_only_to_its_cookies_or_other_credentials() {
     }
 }
 
-/// A key in Base64 is not random, because two users may both send the Base64 of a hash of their body.
+/// A key in Base64 is not random, because two users may both send the Base64 of a hash of their
+/// body.
 #[tokio::test]
 async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
     let random = [
@@ -188,7 +189,8 @@ async fn the_response_of_a_guest_is_not_replayed_to_a_user() {
     assert_refused(send(&app, bob("order-1"), "").await, "a guest").await;
     let again = send(&app, keyed("order-1"), "").await;
     assert!(is_replayed(&again) && !again.headers().contains_key("redlock-record"));
-    // Version 0.2.1 has stored the responses of users in this way, and all versions replay this fingerprint.
+    // Version 0.2.1 has stored the responses of users in this way, and all versions replay this
+    // fingerprint.
     let Some(Entry::Finished(mut record)) = store.find(&released_id(&[])).await.unwrap() else {
         panic!("none")
     };
@@ -245,7 +247,8 @@ async fn an_interrupted_request_is_continued_and_recovered_only_for_its_cookies(
     assert_eq!(work.times(), 1);
 }
 
-/// The token is a JWT with a user claim such as `sub`. With a `caller`, the retry would get the response.
+/// The token is a JWT with a user claim such as `sub`. With a `caller`, the retry would get the
+/// response.
 #[tokio::test]
 async fn a_retry_with_a_refreshed_token_is_not_handled_and_another_user_is() {
     type Token = fn(&str, u32) -> String;
@@ -389,7 +392,8 @@ async fn instances_with_one_database_refuse_other_credentials_and_store_none() {
     }
 }
 
-/// The id that the released versions give to `POST /` with the key `order-1` and this `Authorization`.
+/// The id that the released versions give to `POST /` with the key `order-1` and this
+/// `Authorization`.
 fn released_id(authorization: &[&str]) -> RecordId {
     released_id_of("order-1", authorization)
 }
@@ -411,7 +415,8 @@ fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
 async fn a_released_instance_finds_the_lock_and_the_record_of_a_request_with_a_jwt_or_cookies() {
     let token = format!("Bearer {}", jwt(r#"{"sub":"ann"}"#));
     let released = Fingerprint::from_bytes(hash([&b"request"[..], b"POST", b"/", b"", b""]));
-    // With another fingerprint, that instance answers 422, and does not replay the response to other cookies.
+    // With another fingerprint, that instance answers 422, and does not replay the response to
+    // other cookies.
     for (header, id, is_replayed_there) in [
         (("authorization", &*token), released_id(&[&token]), true),
         (("cookie", "s=ann"), released_id(&[]), false),

@@ -631,7 +631,8 @@ async fn interrupt(work: &Work, app: &Router) {
     work.gate.dropped().await;
 }
 
-/// A layer that drops the handler when the client disconnects. A retry waits until the lock is released.
+/// A layer that drops the handler when the client disconnects. A retry waits until the lock is
+/// released.
 fn interruptible<T: RecordStore>(layer: IdempotencyLayer<T>) -> IdempotencyLayer<T> {
     layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).wait(HANG))).unwrap()
 }

@@ -1,4 +1,5 @@
-//! The short path of a new request: it begins without a second lookup, and does not wait for the release of its key.
+//! The short path of a new request: it begins without a second lookup, and does not wait for the
+//! release of its key.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ const TRIP: Duration = Duration::from_millis(20);
 #[derive(Default)]
 struct Distant {
     records: MemoryRecords,
-    /// The next lookup finds nothing, as one before a duplicate has begun. All later calls fail, except removals.
+    /// The next lookup finds nothing, as one before a duplicate has begun. All later calls fail,
+    /// except removals.
     misses_then_fails: AtomicBool,
     fails: AtomicBool,
 }

@@ -18,15 +18,16 @@ use crate::{Work, keyed, send};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns a layer whose requests run in the task of the test, so that the test decides when other tasks run.
+/// Returns a layer whose requests run in the task of the test, so that the test decides when other
+/// tasks run.
 fn inline<T: RecordStore>(safety: Safety, store: T) -> IdempotencyLayer<T> {
     let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
     let layer = IdempotencyLayer::new(redlock, store);
     layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap()
 }
 
-/// With `Safety::Plain`, nothing yields between the answer of the store and the end of the request. So the task that has
-/// stored the attempt still exists then, as it may on a busy runtime.
+/// With `Safety::Plain`, nothing yields between the answer of the store and the end of the request.
+/// So the task that has stored the attempt still exists then, as it may on a busy runtime.
 #[tokio::test(start_paused = true)]
 async fn a_retry_right_after_a_discarded_response_does_not_meet_the_lock_of_its_first_attempt() {
     for safety in [Safety::Guarded, Safety::Plain] {

@@ -1,5 +1,5 @@
-//! The statements with which released guides have operators settle a request by hand. Runbooks have copied them, so they must
-//! keep working as they are written here.
+//! The statements with which released guides have operators settle a request by hand. Runbooks have
+//! copied them, so they must keep working as they are written here.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ redis-cli -u "$URL" EVAL "if redis.call('HGET', KEYS[1], 'state') ~= 'attempt' t
   return 1" 2 "{redlock}:records:$ID" '{redlock}:records:unfinished' "$ID"
 "#;
 
-/// Follows the steps for two interrupted requests. `run` gets a command and an id, and returns the output.
+/// Follows the steps for two interrupted requests. `run` gets a command and an id, and returns the
+/// output.
 async fn follow_the_runbook(
     store: impl RecordStore,
     block: &str,

@@ -30,7 +30,8 @@ async fn assert_counted<T: RecordStore>(stores: [T; 2]) {
         }
     };
     let a_minute_later = async |requests: f64, warnings| {
-        // Real time, because the clock of the runtime jumps. A jump may end a count that is still running.
+        // Real time, because the clock of the runtime jumps. A jump may end a count that is still
+        // running.
         let started = Instant::now();
         loop {
             assert!(started.elapsed() < HANG, "the gauge never has {requests}");

@@ -1,4 +1,5 @@
-//! More requests than the store or the handlers can take. Times are virtual, except with real stores.
+//! More requests than the store or the handlers can take. Times are virtual, except with real
+//! stores.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The time for which a call occupies the database. A payment has three calls, so it can make 10 a second.
+/// The time for which a call occupies the database. A payment has three calls, so it can make 10 a
+/// second.
 const CALL: Duration = Duration::from_micros(33_333);
 
 /// A database that runs one call at a time.
@@ -367,8 +369,8 @@ async fn real_stores_begin_requests_before_they_have_looked_up_a_whole_burst() {
     assert!(calls_before_the_first_handler(redis).await < BURST);
 }
 
-/// Sends 100 requests whose clients leave after a second, and whose handlers take ten. Returns the most handlers that
-/// have run at once. Each request succeeds when it is repeated.
+/// Sends 100 requests whose clients leave after a second, and whose handlers take ten. Returns the
+/// most handlers that have run at once. Each request succeeds when it is repeated.
 async fn most_handlers_under(layers: impl FnOnce(Router) -> Router) -> usize {
     let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let seen = Arc::clone(&most);

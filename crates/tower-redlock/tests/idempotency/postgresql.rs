@@ -158,7 +158,8 @@ async fn requests_are_handled_and_replayed_with_serializable_as_the_default() {
     }
 }
 
-/// PostgreSQL scans a small table as a whole. Two deletions then disturb each other, and one gets the code 40001.
+/// PostgreSQL scans a small table as a whole. Two deletions then disturb each other, and one gets
+/// the code 40001.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_did_nothing_are_handled_again_with_serializable_as_the_default() {
     let server = Postgres::start();

@@ -32,7 +32,8 @@ mod program {
         std::env::var(super::ADDRESS).unwrap()
     }
 
-    /// A provider that has forgotten all idempotency keys, so each call charges. It logs its calls in files.
+    /// A provider that has forgotten all idempotency keys, so each call charges. It logs its calls
+    /// in files.
     mod provider {
         use std::fs::{File, exists, read_to_string};
         use std::future::pending;
@@ -49,7 +50,8 @@ mod program {
             file.write_all(format!("{reference}\n").as_bytes()).unwrap();
         }
 
-        /// While the file `hangs` exists, it never answers, and the calls for 501 cents do not arrive.
+        /// While the file `hangs` exists, it never answers, and the calls for 501 cents do not
+        /// arrive.
         pub(super) async fn charge(reference: &str, cents: u64) -> Result<Decision, StatusCode> {
             let (hangs, is_paid) = (exists("hangs").unwrap(), cents < 1000);
             if !hangs || cents != 501 {

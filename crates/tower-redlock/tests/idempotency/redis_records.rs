@@ -278,7 +278,8 @@ async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
 async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
     let server = RedisServer::start().await;
     let records = records(&server);
-    // More than one page of each kind. The expired ones are the oldest, and must not hide the others.
+    // More than one page of each kind. The expired ones are the oldest, and must not hide the
+    // others.
     for number in 0..600 {
         let expires_at = if number < 300 { 2 } else { now() + 3600 };
         begin(&records, number, attempt(number, expires_at)).await;
@@ -380,7 +381,8 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
     assert!(!stats.contains("evicted_keys:0"), "{stats}");
 }
 
-/// The duplicate is not handled in the default mode, nor with `REDLOCK_CHECKS_EVICTION=warn` under `Unfinished::Refuse`.
+/// The duplicate is not handled in the default mode, nor with `REDLOCK_CHECKS_EVICTION=warn` under
+/// `Unfinished::Refuse`.
 #[tokio::test]
 async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_the_lock() {
     for (safety, check, duplicate) in [

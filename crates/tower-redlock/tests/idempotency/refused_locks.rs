@@ -1,4 +1,5 @@
-//! Handlers that turn the rejection of a lock into an error of their own, or go on without the lock.
+//! Handlers that turn the rejection of a lock into an error of their own, or go on without the
+//! lock.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// The handler below each stack of layers, with the lock service. Its servers need some time, as real ones do.
+/// The handler below each stack of layers, with the lock service. Its servers need some time, as
+/// real ones do.
 fn stacks<H: Handler<T, ()>, T: 'static>(handler: H) -> (Redlock, Vec<Router>) {
     let cluster = Cluster::new(3);
     cluster.servers().for_each(|server| server.delay(Duration::from_millis(2)));

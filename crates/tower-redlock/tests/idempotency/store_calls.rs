@@ -1,5 +1,5 @@
-//! The order of the calls to the store, for each kind of caller. A crash may come between any two of them, and instances of
-//! released versions read what it leaves behind.
+//! The order of the calls to the store, for each kind of caller. A crash may come between any two
+//! of them, and instances of released versions read what it leaves behind.
 
 use std::error::Error;
 use std::sync::Arc;

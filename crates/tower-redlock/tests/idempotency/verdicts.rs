@@ -400,7 +400,8 @@ async fn each_failure_that_is_stored_after_finish_is_logged_with_its_id() {
     assert_eq!(log.text().lines().count(), 2, "{}", log.text());
 }
 
-/// Charges once, and loses the answer of the provider. The metadata `fails` stands for an argument that fails.
+/// Charges once, and loses the answer of the provider. The metadata `fails` stands for an argument
+/// that fails.
 #[derive(Debug)]
 struct Payments;
 

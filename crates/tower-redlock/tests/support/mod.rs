@@ -20,8 +20,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt;
 
-/// A long deadline for servers, because a busy machine must not look like a server that is down. It has to be less
-/// than half of the default TTL.
+/// A long deadline for servers, because a busy machine must not look like a server that is down. It
+/// has to be less than half of the default TTL.
 pub const SERVER_DEADLINE: Duration = Duration::from_millis(4_500);
 
 /// Plain locks on these servers.

@@ -1,4 +1,5 @@
-//! `real_sql` runs the crash test on the example's SQL, and `crashes` on a fake database, which is faster.
+//! `real_sql` runs the crash test on the example's SQL, and `crashes` on a fake database, which is
+//! faster.
 
 mod crashes;
 mod guide;

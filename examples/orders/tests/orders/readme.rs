@@ -1,4 +1,5 @@
-//! The handler from the README of `tower-redlock` under the crash test. Only its provider is replaced.
+//! The handler from the README of `tower-redlock` under the crash test. Only its provider is
+//! replaced.
 
 #![allow(dead_code, reason = "the README's `main` needs Redis, so it is not called")]
 

@@ -38,7 +38,8 @@ mod long_runs {
         crash_test::second_clicks(|| shop.reset());
     }
 
-    /// This also runs the job's SQL. `abandoned_payments` takes ten times as many runs, so it is in `crashes.rs`.
+    /// This also runs the job's SQL. `abandoned_payments` takes ten times as many runs, so it is in
+    /// `crashes.rs`.
     #[test]
     fn the_sql_waits_for_a_pending_charge() {
         let shop = Shop::create();

@@ -17,8 +17,8 @@ use tower::ServiceExt;
 use tower_redlock::idempotency::{RecordStore, SqlRecords};
 use tracing::Level;
 
-/// Remembers each key, and its search shows nothing. A card `…bad` is declined, the first answer for `slow…` is lost, and
-/// `pending` is never decided.
+/// Remembers each key, and its search shows nothing. A card `…bad` is declined, the first answer
+/// for `slow…` is lost, and `pending` is never decided.
 #[derive(Clone, Default)]
 struct Bank(Arc<Mutex<Vec<(Payment, i64)>>>);
 

@@ -1,7 +1,7 @@
 //! `POST /demo/accounts/{id}/withdrawals`: the simplest use of the library, one lock per account.
 //!
-//! The lock rejects a second withdrawal while the first one runs. It does not recognize a request that
-//! is repeated later, so the real route in `accounts.rs` also requires an idempotency key.
+//! The lock rejects a second withdrawal while the first one runs. It does not recognize a request
+//! that is repeated later, so the real route in `accounts.rs` also requires an idempotency key.
 
 use std::time::Duration;
 

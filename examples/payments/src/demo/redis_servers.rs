@@ -14,8 +14,8 @@ use tokio::time::sleep;
 
 const MAX_START_TIME: Duration = Duration::from_secs(30);
 
-/// A shell script that runs a server, and kills the server when the script's standard input is closed.
-/// The input is also closed if this process is killed, so no server is left behind.
+/// A shell script that runs a server, and kills the server when the script's standard input is
+/// closed. The input is also closed if this process is killed, so no server is left behind.
 const SUPERVISOR: &str = r#"
 trap : HUP INT TERM PIPE
 redis-server "$@" </dev/null >/dev/null 2>&1 &
@@ -44,8 +44,8 @@ pub(crate) async fn start(count: usize) -> Result<Vec<RedisServer>, Box<dyn Erro
         server.start().await?;
         servers.push(server);
     }
-    // Provisioning skips the quarantine, which is safe because these servers have never granted a lock. It
-    // fails until all of them accept connections.
+    // Provisioning skips the quarantine, which is safe because these servers have never granted a
+    // lock. It fails until all of them accept connections.
     let (redlock, give_up) = (connect(&servers)?, Instant::now() + MAX_START_TIME);
     while let Err(error) = redlock.provision().await {
         if Instant::now() >= give_up {
@@ -96,8 +96,8 @@ impl RedisServer {
     }
 }
 
-/// Returns a free port below the range that the kernel assigns to clients. A client that connects to a stopped
-/// server could otherwise be assigned the port of that server.
+/// Returns a free port below the range that the kernel assigns to clients. A client that connects
+/// to a stopped server could otherwise be assigned the port of that server.
 fn free_port() -> io::Result<u16> {
     let free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
     let mut ports = std::iter::repeat_with(|| fastrand::u16(10_000..32_000)).take(1000);

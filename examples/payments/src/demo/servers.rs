@@ -1,10 +1,11 @@
-//! The routes under `/demo/servers`: the state of each lock server, the reason why payments fail, and
-//! the buttons that stop and start a server.
+//! The routes under `/demo/servers`: the state of each lock server, the reason why payments fail,
+//! and the buttons that stop and start a server.
 //!
 //! A server that restarts without its data is in quarantine, and does not vote. It votes again when
 //! two conditions hold. The locks that it may have forgotten must have expired. And it must get a
-//! safe value for its fencing counters: either from a majority that kept its data, or from the clock
-//! if a majority lost its data. Until one of these majorities exists, it waits for other servers.
+//! safe value for its fencing counters: either from a majority that kept its data, or from the
+//! clock if a majority lost its data. Until one of these majorities exists, it waits for other
+//! servers.
 
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ struct Server {
     #[serde(skip)]
     index: usize,
     state: &'static str,
-    /// The time until the locks have expired that a server in quarantine may have forgotten. It votes
-    /// then, unless `waits_for` names other servers.
+    /// The time until the locks have expired that a server in quarantine may have forgotten. It
+    /// votes then, unless `waits_for` names other servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     votes_in_ms: Option<u128>,
     /// The indexes of the servers that keep this server in quarantine.
@@ -60,8 +61,9 @@ struct Group<'a> {
     health: &'a GroupHealth,
     /// The index of its first server in the list of all servers.
     first: usize,
-    /// Whether each server in quarantine is known to have lost its data. A server that kept its data,
-    /// as in a snapshot, may vote again without the other servers, and `health` does not tell.
+    /// Whether each server in quarantine is known to have lost its data. A server that kept its
+    /// data, as in a snapshot, may vote again without the other servers, and `health` does not
+    /// tell.
     restarts_empty: bool,
 }
 
@@ -91,8 +93,8 @@ impl Group<'_> {
         quarantined
     }
 
-    /// Returns the servers for which a server in quarantine waits, and the time until it votes. There is
-    /// no such time if it waits for servers that are down.
+    /// Returns the servers for which a server in quarantine waits, and the time until it votes.
+    /// There is no such time if it waits for servers that are down.
     fn outlook(&self, ready_in: Duration) -> (Vec<usize>, Option<Duration>) {
         if self.health.has_majority() || !(self.restarts_empty || ready_in.is_zero()) {
             return (Vec::new(), Some(ready_in));

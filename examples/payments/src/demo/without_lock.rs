@@ -1,8 +1,8 @@
 //! `POST /demo/payments-without-lock`: the bug that the lock prevents. Do not copy this file.
 //!
-//! The handler checks whether a request was paid before, and charges the account if it was not. That
-//! works for requests that arrive one after the other. Requests that arrive together all pass the
-//! check, and each of them charges the account.
+//! The handler checks whether a request was paid before, and charges the account if it was not.
+//! That works for requests that arrive one after the other. Requests that arrive together all pass
+//! the check, and each of them charges the account.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -65,8 +65,8 @@ fn replay(payment: Payment) -> Response {
     (StatusCode::CREATED, [(REPLAYED, "true")], Json(payment)).into_response()
 }
 
-/// The column `record` is unique, which would prevent a second booking. These payments therefore fill
-/// it with this prefix and their own id. No record of `POST /payments` begins like that.
+/// The column `record` is unique, which would prevent a second booking. These payments therefore
+/// fill it with this prefix and their own id. No record of `POST /payments` begins like that.
 fn prefix(IdempotencyKey { tenant, key }: &IdempotencyKey) -> String {
     format!("without-lock:{tenant}:{key:?}:")
 }

@@ -19,7 +19,8 @@ fn payment() -> Value {
     json!({ "account": "alice", "amount_cents": 1 })
 }
 
-/// Sends a new payment five times at once, and returns the number of different payments in the responses.
+/// Sends a new payment five times at once, and returns the number of different payments in the
+/// responses.
 async fn burst(service: &Service, without_lock: bool) -> i64 {
     let burst = json!({
         "times": 5, "payment": payment(), "without_lock": without_lock, "with_bodies": true

@@ -21,7 +21,8 @@ impl Events {
         Self { response, unparsed: String::new() }
     }
 
-    /// Waits for an event of this name that fulfills the condition. Returns `None` if the stream ends.
+    /// Waits for an event of this name that fulfills the condition. Returns `None` if the stream
+    /// ends.
     async fn find(&mut self, name: &str, condition: impl Fn(&Value) -> bool) -> Option<Value> {
         loop {
             while let Some((event, rest)) = self.unparsed.split_once("\n\n") {

@@ -1,4 +1,5 @@
-//! The page in a real browser. With `UPDATE_SCREENSHOT=1`, the test also draws the picture of the README.
+//! The page in a real browser. With `UPDATE_SCREENSHOT=1`, the test also draws the picture of the
+//! README.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
@@ -16,8 +17,8 @@ use tokio::time::timeout;
 
 use crate::support::{Database, Service, command};
 
-/// A shell that starts chromedriver on a free port and kills it when standard input ends, also after a panic. Chromium
-/// ends with chromedriver, because a pipe connects them.
+/// A shell that starts chromedriver on a free port and kills it when standard input ends, also
+/// after a panic. Chromium ends with chromedriver, because a pipe connects them.
 const SUPERVISOR: &str = r#"
 trap : HUP INT TERM PIPE
 chromedriver --port=0 </dev/null &
@@ -38,8 +39,9 @@ const ARGUMENTS: [&str; 9] = [
     "--remote-debugging-pipe",
 ];
 
-/// Returns the words of code that stand on two lines or outside of their box, and a note if the page is wider than the
-/// screen. A line of Rust may wrap between two names, and a command only at a space.
+/// Returns the words of code that stand on two lines or outside of their box, and a note if the
+/// page is wider than the screen. A line of Rust may wrap between two names, and a command only at
+/// a space.
 const UNREADABLE_CODE: &str = r#"
 const faults = document.documentElement.scrollWidth > screen.width ? ["the page is too wide"] : [];
 for (const code of document.querySelectorAll("pre, code")) {

@@ -9,7 +9,8 @@ use sqlx::{query, query_scalar};
 
 use crate::support::{Database, Provider, Service, answer, command};
 
-/// Returns the command of a service that charges through this provider, and recovers payments only when it starts.
+/// Returns the command of a service that charges through this provider, and recovers payments only
+/// when it starts.
 fn with_provider(database: &Database, provider: &Provider) -> Command {
     let mut command = command(database);
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_RECOVERY", "1h");

@@ -16,7 +16,8 @@ use crate::Options;
 use crate::injector::Scene;
 use crate::report::Tally;
 
-/// The time limit for a lock to be released after its request. Without a release it would last longer.
+/// The time limit for a lock to be released after its request. Without a release it would last
+/// longer.
 const GONE: Duration = Duration::from_secs(1);
 
 /// The time limit for a charge, including all repetitions.
@@ -92,7 +93,8 @@ impl Callers {
         self.calling.checks_locks.store(false, Ordering::Relaxed);
     }
 
-    /// Starts the services again, kills one of them under load, and waits until all charges are made.
+    /// Starts the services again, kills one of them under load, and waits until all charges are
+    /// made.
     pub(crate) async fn settle(self, folder: &Path) -> Charges {
         let load = &self.calling.scene.load;
         load.start_again().await;
@@ -165,8 +167,8 @@ impl Calling {
         self.seen.lock().1.push(what);
     }
 
-    /// Checks that the lock of an account is released soon after its last handler. Repeats the check while
-    /// a server has a fault, or the service does not answer.
+    /// Checks that the lock of an account is released soon after its last handler. Repeats the
+    /// check while a server has a fault, or the service does not answer.
     async fn check_released(&self, service: usize, charge: &Charge, behavior: Behavior) {
         let key = format!("account:{}", charge.account);
         let mut since = Instant::now();

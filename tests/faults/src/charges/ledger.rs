@@ -1,5 +1,5 @@
-//! The charges, in SQLite. The ledger itself does not prevent duplicate charges: the lock and its token
-//! have to, and the run counts the duplicates.
+//! The charges, in SQLite. The ledger itself does not prevent duplicate charges: the lock and its
+//! token have to, and the run counts the duplicates.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,8 +22,8 @@ impl Ledger {
         open_file(&folder.join("ledger.db"), &TABLES).await.map(Self)
     }
 
-    /// Locks out earlier holders of the lock on the account, before anything is read under it. Returns
-    /// `false` if a later holder was here.
+    /// Locks out earlier holders of the lock on the account, before anything is read under it.
+    /// Returns `false` if a later holder was here.
     pub(crate) async fn lock_out_earlier(&self, account: &str, fence: i64) -> sqlx::Result<bool> {
         let updated = query(
             "INSERT INTO fences (account, fence) VALUES (?1, ?2) ON CONFLICT (account)

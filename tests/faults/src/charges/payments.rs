@@ -1,6 +1,7 @@
 //! Payments through an idempotency layer, at a provider that loses calls and answers.
 //!
-//! No card may be charged twice, and the answer to a payment has to say whether its card was charged.
+//! No card may be charged twice, and the answer to a payment has to say whether its card was
+//! charged.
 
 mod payers;
 mod provider;
@@ -17,7 +18,8 @@ pub(super) use self::service::Shop;
 /// The time after which the provider's search finds a charge.
 const LAG: Duration = Duration::from_secs(2);
 
-/// The `min_age` of the recovery. It has a margin above the lag, because records store whole seconds.
+/// The `min_age` of the recovery. It has a margin above the lag, because records store whole
+/// seconds.
 const MIN_AGE: Duration = Duration::from_secs(5);
 
 /// The body of a request, which is the same in all attempts.
@@ -30,14 +32,16 @@ const TRY: &str = "x-try";
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Try {
     mishap: Option<Mishap>,
-    /// Milliseconds since 1970. The lag counts from here, so that a slow machine can't stretch it beyond [`MIN_AGE`].
+    /// Milliseconds since 1970. The lag counts from here, so that a slow machine can't stretch it
+    /// beyond [`MIN_AGE`].
     sent_at: i64,
 }
 
 /// What goes wrong in one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Mishap {
-    /// An argument of the handler fails with this status, as one that needs a busy pool or a session.
+    /// An argument of the handler fails with this status, as one that needs a busy pool or a
+    /// session.
     ArgumentFails(u16),
     /// The call does not reach the provider.
     CallLost,

@@ -35,7 +35,8 @@ struct App {
     ttl: Duration,
 }
 
-/// Serves requests until `stop` is set, and ends the running ones. Returns what the recovery of payments has done.
+/// Serves requests until `stop` is set, and ends the running ones. Returns what the recovery of
+/// payments has done.
 pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receiver<bool>) -> Tally {
     // Handlers panic on purpose.
     std::panic::set_hook(Box::new(|_| ()));

@@ -1,6 +1,7 @@
 //! A cache that shares a server with the locks, and fills it until the server evicts them.
 //!
-//! The cache has a database of its own. A server evicts from all databases, and the checks see only that of the locks.
+//! The cache has a database of its own. A server evicts from all databases, and the checks see only
+//! that of the locks.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ const BATCH: u64 = 32;
 /// The pause between two batches after the server has begun to evict locks.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A record without a held lock has at most this many bytes. The sweep hurries only while it finds many ended entries.
+/// A record without a held lock has at most this many bytes. The sweep hurries only while it finds
+/// many ended entries.
 pub(crate) const SMALL_RECORD: usize = 512 << 10;
 
 /// The time limit for a record to become small. The sweep takes 64 steps, at least one in a second.
@@ -41,7 +43,8 @@ pub(crate) fn evicting(server: ServerOptions, policy: Option<&str>) -> ServerOpt
 }
 
 impl Scene {
-    /// Keeps all servers full for a time. Returns the number of evicted keys that were not of the cache.
+    /// Keeps all servers full for a time. Returns the number of evicted keys that were not of the
+    /// cache.
     pub(crate) async fn keep_full(&self, lasts: Duration) -> u64 {
         let end = Instant::now() + lasts;
         let fill = async |server| {
@@ -53,7 +56,8 @@ impl Scene {
         evicted.into_iter().map(|evicted| evicted.expect("the cache can be written")).sum()
     }
 
-    /// Keeps an `idle` process connected until all records are small. Returns the bytes of the largest one.
+    /// Keeps an `idle` process connected until all records are small. Returns the bytes of the
+    /// largest one.
     pub(crate) async fn record_afterwards(&self, idle: Redlock) -> usize {
         let deadline = Instant::now() + SWEEP;
         loop {
@@ -107,7 +111,8 @@ impl Scene {
         set(&format!("maxmemory-policy {POLICY}")).await
     }
 
-    /// Deletes the cache that a server may have copied from another one. Otherwise the server would stay full.
+    /// Deletes the cache that a server may have copied from another one. Otherwise the server would
+    /// stay full.
     pub(super) async fn delete_copied_cache(&self, server: &RedisServer) -> RedisResult<()> {
         if self.may_evict { Cache::on(server).await?.empty().await } else { Ok(()) }
     }

@@ -59,8 +59,8 @@ impl Scene {
         }
     }
 
-    /// The server copies the data of the next one, and becomes independent again even if the copy was not
-    /// complete in time.
+    /// The server copies the data of the next one, and becomes independent again even if the copy
+    /// was not complete in time.
     async fn promote(&self, server: usize) -> RedisResult<()> {
         let next = (server + 1) % self.fleet.len();
         let (server, primary) = (&self.fleet[server], &self.fleet[next]);
@@ -70,8 +70,8 @@ impl Scene {
         followed
     }
 
-    /// The replica of the server is promoted. Later the server copies its data and becomes the primary
-    /// again.
+    /// The replica of the server is promoted. Later the server copies its data and becomes the
+    /// primary again.
     async fn fail_back(&self, fault: &Fault) -> RedisResult<()> {
         let (server, spare) = (&self.fleet[fault.server], &self.spares[fault.server]);
         self.attach(spare, fault.server, server, SYNC).await?;
@@ -87,8 +87,8 @@ impl Scene {
         self.losing(fault.server, take_over).await
     }
 
-    /// Makes a server the replica of another one. The first replica since the start of a server changes its
-    /// replication id, which counts as a loss.
+    /// Makes a server the replica of another one. The first replica since the start of a server
+    /// changes its replication id, which counts as a loss.
     async fn attach(
         &self,
         replica: &RedisServer,
@@ -112,8 +112,8 @@ impl Scene {
         }
     }
 
-    /// A replica attaches for a moment, or a program copies the data, as backups do. Some servers then forget their
-    /// backlog, which changes the replication id once more.
+    /// A replica attaches for a moment, or a program copies the data, as backups do. Some servers
+    /// then forget their backlog, which changes the replication id once more.
     pub(crate) async fn back_up(&self, fault: &Fault) -> RedisResult<()> {
         let (server, spare) = (&self.fleet[fault.server], &self.spares[fault.server]);
         if fault.to_server {
@@ -128,7 +128,8 @@ impl Scene {
         self.losing(fault.server, forget_backlog(server)).await
     }
 
-    /// Deletes the locks of a server while they are held, and again after some of them were renewed.
+    /// Deletes the locks of a server while they are held, and again after some of them were
+    /// renewed.
     async fn flush_under_work(&self, fault: &Fault) -> RedisResult<()> {
         let server = &self.fleet[fault.server];
         let is_locked = || async { server.try_keys().await.is_ok_and(|keys| !keys.is_empty()) };
@@ -147,7 +148,8 @@ impl Scene {
         Ok(())
     }
 
-    /// The name of a server leads to another one, and back. Each of them starts after the other one has stopped.
+    /// The name of a server leads to another one, and back. Each of them starts after the other one
+    /// has stopped.
     async fn move_name(&self, fault: &Fault) -> RedisResult<()> {
         self.losing(fault.server, self.move_away(fault)).await;
         self.losing(fault.server, self.move_back(fault)).await;
@@ -161,7 +163,8 @@ impl Scene {
         self.network.lead_all_to(fault, spare).await;
         if let Some(quarantine) = self.quarantine {
             let votes = || async { counter_losses::votes(spare).await.unwrap_or(false) };
-            // It needs the counters of a majority for that. Otherwise the name moves back all the same.
+            // It needs the counters of a majority for that. Otherwise the name moves back all the
+            // same.
             let _too_late = until(quarantine, votes, "the other server did not vote").await;
         }
         sleep(fault.lasts).await;

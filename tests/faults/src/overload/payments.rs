@@ -1,6 +1,7 @@
 //! The services of one case, and clients that pay there.
 //!
-//! Clients call the routers directly, because the thousands of waiting requests would need as many sockets.
+//! Clients call the routers directly, because the thousands of waiting requests would need as many
+//! sockets.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ const CHARGING: Duration = Duration::from_millis(20);
 /// The number of times that the handler has run for each payment.
 type Runs = Arc<Mutex<HashMap<RecordId, usize>>>;
 
-/// A payment whose client has got a final response or has given up. Times are seconds since the start of the load.
+/// A payment whose client has got a final response or has given up. Times are seconds since the
+/// start of the load.
 pub(super) struct Payment {
     pub(super) arrived: u64,
     pub(super) ended: u64,
@@ -64,8 +66,9 @@ impl Services {
         Self { instances, runs, _store: store }
     }
 
-    /// Sends payments until all have ended that arrived before the second `until`. Later ones keep up the load that
-    /// their retries meet. `share` gives the load of each second, as a share of the capacity.
+    /// Sends payments until all have ended that arrived before the second `until`. Later ones keep
+    /// up the load that their retries meet. `share` gives the load of each second, as a share of
+    /// the capacity.
     pub(super) async fn load(&self, share: impl Fn(u64) -> f64, until: u64) -> Vec<Payment> {
         self.send(share, |second, oldest| second >= until && oldest >= until).await
     }

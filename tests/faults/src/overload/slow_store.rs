@@ -1,6 +1,7 @@
 //! A real database that runs a fixed number of statements a second, for all its clients together.
 //!
-//! Statements wait instead of using the processor, so the capacity does not depend on the speed of the machine.
+//! Statements wait instead of using the processor, so the capacity does not depend on the speed of
+//! the machine.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ const STATEMENT: Duration = Duration::from_millis(50);
 /// The payments a second. Each has a lookup, an attempt and a response.
 pub(super) const CAPACITY: f64 = 1.0 / (3.0 * STATEMENT.as_secs_f64());
 
-/// The bytes that a client of PostgreSQL sends once for each statement: the start of the message `Execute`.
+/// The bytes that a client of PostgreSQL sends once for each statement: the start of the message
+/// `Execute`.
 const EXECUTE: &[u8] = b"E\0\0\0\x09\0";
 
 /// The same for Redis, where each operation is a script.
@@ -114,12 +116,14 @@ impl SlowStore {
     }
 }
 
-/// Runs one statement at a time, in the order of their arrival. It has the time at which the last one ends.
+/// Runs one statement at a time, in the order of their arrival. It has the time at which the last
+/// one ends.
 #[derive(Clone)]
 struct Worker(Arc<Mutex<Instant>>);
 
 impl Worker {
-    /// Returns the time at which one more statement ends. The real work between two statements costs no capacity.
+    /// Returns the time at which one more statement ends. The real work between two statements
+    /// costs no capacity.
     fn finishes_next(&self) -> Instant {
         let mut last = self.0.lock();
         *last = (*last + STATEMENT).max(Instant::now() + STATEMENT / 2);

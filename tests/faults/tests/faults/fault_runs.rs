@@ -7,11 +7,12 @@ use redlock_faults::{Kind, Options, Report, Switch, run};
 use redlock_tests::{History, check};
 use tokio::sync::Semaphore;
 
-/// Each run has a fleet of servers and eight clients, which is enough for a machine with two processors.
+/// Each run has a fleet of servers and eight clients, which is enough for a machine with two
+/// processors.
 static RUNS: Semaphore = Semaphore::const_new(2);
 
-/// Repeats a run until `is_enough`, each time with longer deadlines and another seed. A busy machine may answer too
-/// late, and clients with the same seed make the same choices.
+/// Repeats a run until `is_enough`, each time with longer deadlines and another seed. A busy
+/// machine may answer too late, and clients with the same seed make the same choices.
 async fn run_until(
     mut options: Options,
     mut is_enough: impl FnMut(&Report) -> bool,
@@ -54,7 +55,8 @@ async fn run_for_a_few_seconds(options: Options) -> Report {
     report
 }
 
-/// Runs with plain Redlock until two clients hold a key. How long that takes depends on the machine.
+/// Runs with plain Redlock until two clients hold a key. How long that takes depends on the
+/// machine.
 async fn plain_locks_overlap(options: Options) -> Report {
     let options = Options { guard: Switch::Off, ..options };
     let report = run_until(options, |report| !report.exclusion.overlaps.is_empty()).await;
@@ -93,7 +95,8 @@ async fn plain_locks_overlap_when_servers_lose_their_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_checker_detects_permits_readers_and_leaders_that_are_released_too_early() {
-    // With many keys and short holds, few tasks wait for an exclusive lock, and most of them share one soon.
+    // With many keys and short holds, few tasks wait for an exclusive lock, and most of them share
+    // one soon.
     let hold = Some(Duration::from_millis(100));
     let only = vec![Kind::Cut];
     let options = Options { early_release: true, only, keys: 40, hold, ..Options::new() };
@@ -202,7 +205,8 @@ async fn renewed_leases_on_one_server_survive_losses_of_its_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewed_leases_under_contention_survive_rolling_restarts() {
-    // An answer may take up to a quarter of this time on a busy machine, and a renewal needs several.
+    // An answer may take up to a quarter of this time on a busy machine, and a renewal needs
+    // several.
     let (ttl, hold) = (Duration::from_secs(10), Duration::from_secs(24));
     let options = Options { only: vec![Kind::Rolling], ttl, hold: Some(hold), ..Options::new() };
     let options = Options { seconds: 9, every: Duration::from_millis(250), ..options };

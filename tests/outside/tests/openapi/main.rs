@@ -1,4 +1,5 @@
-//! The OpenAPI recipes of the guide, with the real crates. The guide sends its readers to the two modules.
+//! The OpenAPI recipes of the guide, with the real crates. The guide sends its readers to the two
+//! modules.
 
 mod with_aide;
 mod with_utoipa;

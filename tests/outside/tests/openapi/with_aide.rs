@@ -8,11 +8,13 @@
 //!
 //! `lock_errors` adds the 423 and the 503 that the lock layer sends to a route.
 //!
-//! aide also requires each argument of a handler to describe itself, and `Locked<R>` does not implement aide's trait for
-//! that. aide's `UseApi` closes the gap: the alias `ApiLocked<R>` locks like `Locked<R>`, and appears in the document as
-//! `R`. A route that is locked only by the layer's key function needs no alias.
+//! aide also requires each argument of a handler to describe itself, and `Locked<R>` does not
+//! implement aide's trait for that. aide's `UseApi` closes the gap: the alias `ApiLocked<R>` locks
+//! like `Locked<R>`, and appears in the document as `R`. A route that is locked only by the layer's
+//! key function needs no alias.
 //!
-//! Give the path's struct named fields, as `Account` has. aide takes the names of the parameters from these fields.
+//! Give the path's struct named fields, as `Account` has. aide takes the names of the parameters
+//! from these fields.
 
 use aide::axum::{ApiRouter, routing::post_with};
 use aide::transform::{TransformOperation, TransformResponse};

@@ -5,8 +5,8 @@
 //! cargo add serde --features derive
 //! ```
 //!
-//! `Locked<…>` works as a handler's argument without a wrapper. `LockErrors` describes the 423 and the 503 that the lock
-//! layer sends, and `params(Account)` documents the locked parameter.
+//! `Locked<…>` works as a handler's argument without a wrapper. `LockErrors` describes the 423 and
+//! the 503 that the lock layer sends, and `params(Account)` documents the locked parameter.
 
 use axum::{Router, extract::Path, routing::post};
 use redlock_core::{Key, Redlock};

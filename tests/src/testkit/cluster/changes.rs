@@ -18,8 +18,8 @@ impl RedisCluster {
         self[node].kill();
     }
 
-    /// Restarts a node without its keys, and kills it first if it still runs. The node remembers its role and its
-    /// slots. As a primary, it accepts no write for two seconds.
+    /// Restarts a node without its keys, and kills it first if it still runs. The node remembers
+    /// its role and its slots. As a primary, it accepts no write for two seconds.
     pub async fn restart(&self, node: usize) {
         self[node].kill();
         // A replica keeps the copy that it has received.
@@ -27,25 +27,27 @@ impl RedisCluster {
         self[node].restart().await;
     }
 
-    /// Restarts a node at another IP address, as a pod does. The other nodes learn that address, while the line of the
-    /// node about itself keeps the first one. It needs relays, and no TLS.
+    /// Restarts a node at another IP address, as a pod does. The other nodes learn that address,
+    /// while the line of the node about itself keeps the first one. It needs relays, and no TLS.
     pub async fn restart_at_new_address(&self, node: usize) {
         self.kill(node);
         self.network().move_node(node).await;
         self.restart(node).await;
     }
 
-    /// Changes the time after which a silent node counts as failed, on all running nodes until their next start.
+    /// Changes the time after which a silent node counts as failed, on all running nodes until
+    /// their next start.
     pub async fn set_node_timeout(&self, timeout: Duration) {
         for node in self.running() {
             self[node].config_set("cluster-node-timeout", &timeout.as_millis().to_string()).await;
         }
     }
 
-    /// Promotes a replica with `CLUSTER FAILOVER`, which loses no data, and waits until it is a primary.
+    /// Promotes a replica with `CLUSTER FAILOVER`, which loses no data, and waits until it is a
+    /// primary.
     ///
-    /// A node takes part in one election within four node timeouts, so a third failover in one shard needs a short
-    /// node timeout.
+    /// A node takes part in one election within four node timeouts, so a third failover in one
+    /// shard needs a short node timeout.
     pub async fn fail_over(&self, replica: usize) {
         let (deadline, mut next_attempt) = (Instant::now() + HANG, Instant::now());
         let mut answer = Ok(());
@@ -59,12 +61,14 @@ impl RedisCluster {
         }
     }
 
-    /// Promotes a replica at once with `CLUSTER FAILOVER TAKEOVER`, which asks neither its primary nor other nodes.
+    /// Promotes a replica at once with `CLUSTER FAILOVER TAKEOVER`, which asks neither its primary
+    /// nor other nodes.
     pub async fn take_over(&self, replica: usize) {
         self.run(replica, &["FAILOVER", "TAKEOVER"]).await;
     }
 
-    /// Gives the slot of a key to another primary without its keys, as an operator does after the owner has died.
+    /// Gives the slot of a key to another primary without its keys, as an operator does after the
+    /// owner has died.
     pub async fn reassign(&self, key: &str, target: usize) {
         self.announce_owner(&self.slot(key).await.to_string(), target).await;
         self.run(target, &["BUMPEPOCH"]).await;

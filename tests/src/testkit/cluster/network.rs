@@ -1,7 +1,8 @@
 //! Relays on the ports that the nodes announce, which can hold the traffic between some nodes back.
 //!
-//! Each node opens its connections from a loopback address of its own. So a relay knows both ends of a connection.
-//! It passes those of the cluster bus on from the IP address of the caller, which is how the other nodes learn that address.
+//! Each node opens its connections from a loopback address of its own. So a relay knows both ends
+//! of a connection. It passes those of the cluster bus on from the IP address of the caller, which
+//! is how the other nodes learn that address.
 
 use std::collections::HashMap;
 use std::io;

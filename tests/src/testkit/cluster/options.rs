@@ -57,8 +57,8 @@ impl ClusterOptions {
         self
     }
 
-    /// Sets the time after which a silent node counts as failed. The default is a minute, so that a busy machine
-    /// causes no failover. See also [`RedisCluster::set_node_timeout`].
+    /// Sets the time after which a silent node counts as failed. The default is a minute, so that a
+    /// busy machine causes no failover. See also [`RedisCluster::set_node_timeout`].
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
         self.node_timeout = timeout;
         self
@@ -84,7 +84,8 @@ impl ClusterOptions {
     }
 
     /// Lets the nodes announce the ports of relays, which [`RedisCluster::partition`] and
-    /// [`RedisCluster::hold_replication`] need. The relays are tasks, so the test must not block its runtime.
+    /// [`RedisCluster::hold_replication`] need. The relays are tasks, so the test must not block
+    /// its runtime.
     pub fn relays(mut self) -> Self {
         self.relays = true;
         self
@@ -96,7 +97,8 @@ impl ClusterOptions {
         self
     }
 
-    /// Changes the options of all nodes: `.server(|server| server.maxmemory(1 << 24, "volatile-lru"))`.
+    /// Changes the options of all nodes:
+    /// `.server(|server| server.maxmemory(1 << 24, "volatile-lru"))`.
     pub fn server(mut self, change: impl FnOnce(ServerOptions) -> ServerOptions) -> Self {
         self.server = change(self.server);
         self

@@ -11,7 +11,8 @@ use crate::{HANG, eventually};
 /// The pause between two looks at all nodes.
 const INTERVAL: Duration = Duration::from_millis(25);
 
-/// The time for which [`RedisCluster::settle`] lets the nodes disagree before it makes them exchange their views.
+/// The time for which [`RedisCluster::settle`] lets the nodes disagree before it makes them
+/// exchange their views.
 const GOSSIP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One line of `CLUSTER NODES`.
@@ -53,8 +54,9 @@ impl RedisCluster {
         self.ask(node, &["KEYSLOT", key]).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The node that owns the slot of a key. If the running nodes disagree, the highest config epoch decides, as it
-    /// will in the cluster. A killed node is the owner until another node has replaced it.
+    /// The node that owns the slot of a key. If the running nodes disagree, the highest config
+    /// epoch decides, as it will in the cluster. A killed node is the owner until another node has
+    /// replaced it.
     pub async fn owner(&self, key: &str) -> usize {
         let slot = self.slot(key).await;
         let mut claims = self.entries().await;
@@ -79,7 +81,8 @@ impl RedisCluster {
         self.own_entry(node).await.is_some_and(|entry| !entry.is_replica)
     }
 
-    /// Waits until a running node takes itself for a replica of this node, and returns the first such node.
+    /// Waits until a running node takes itself for a replica of this node, and returns the first
+    /// such node.
     pub async fn replica_of(&self, primary: usize) -> usize {
         eventually(HANG, "a replica", async || {
             for node in self.running() {
@@ -92,8 +95,9 @@ impl RedisCluster {
         .await
     }
 
-    /// Waits until all running nodes agree on roles and slots and accept commands, none takes another for failed, and
-    /// each replica of a running primary has its data. This can't happen during a partition.
+    /// Waits until all running nodes agree on roles and slots and accept commands, none takes
+    /// another for failed, and each replica of a running primary has its data. This can't happen
+    /// during a partition.
     ///
     /// A primary that has come back keeps the flag `fail` for twice the node timeout.
     pub async fn settle(&self) {
@@ -108,7 +112,8 @@ impl RedisCluster {
                 Err(problem) if Instant::now() < next_gossip => problem,
                 Err(problem) => {
                     self.gossip().await;
-                    // The handshakes of this round count as a disagreement, and need time on a busy machine.
+                    // The handshakes of this round count as a disagreement, and need time on a busy
+                    // machine.
                     next_gossip = Instant::now() + 5 * GOSSIP_INTERVAL;
                     problem
                 }
@@ -118,8 +123,8 @@ impl RedisCluster {
         }
     }
 
-    /// Makes each pair of running nodes exchange their roles and slots now. By itself, a node pings only one other
-    /// node per second.
+    /// Makes each pair of running nodes exchange their roles and slots now. By itself, a node pings
+    /// only one other node per second.
     pub(super) async fn gossip(&self) {
         for node in self.running() {
             for other in self.running().filter(|other| *other < node) {

@@ -44,7 +44,8 @@ pub(super) fn words(request: Value) -> io::Result<Vec<String>> {
     words.into_iter().map(word).collect()
 }
 
-/// Writes a reply. [`Reply::Run`] without a real server and replies without an answer write nothing.
+/// Writes a reply. [`Reply::Run`] without a real server and replies without an answer write
+/// nothing.
 pub(super) fn write_reply(reply: &Reply, out: &mut Vec<u8>) {
     match reply {
         Reply::Ok => out.extend(b"+OK\r\n"),

@@ -8,7 +8,8 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-/// The most chunks in flight in one direction. A full queue blocks the sender, like a full TCP window.
+/// The most chunks in flight in one direction. A full queue blocks the sender, like a full TCP
+/// window.
 const QUEUE: usize = 1024;
 
 /// The present treatment of the traffic.
@@ -18,8 +19,8 @@ pub(super) struct Flow {
     pub(super) replies: Treatment,
     pub(super) request_delay: Duration,
     pub(super) reply_delay: Duration,
-    /// Whether closing the connection of the client closes the one to the server and drops the bytes in
-    /// flight.
+    /// Whether closing the connection of the client closes the one to the server and drops the
+    /// bytes in flight.
     pub(super) severs: bool,
 }
 
@@ -48,8 +49,8 @@ struct Broken;
 
 /// Forwards both directions until both have ended.
 ///
-/// One direction may end long before the other: the server still receives held requests of a client that
-/// has disconnected.
+/// One direction may end long before the other: the server still receives held requests of a client
+/// that has disconnected.
 pub(super) async fn run(
     number: u64,
     client: TcpStream,
@@ -99,8 +100,8 @@ struct Direction<'a> {
     lost: &'a AtomicUsize,
 }
 
-/// Bytes in flight, which count as waiting until they are delivered or dropped. An empty chunk is the end of
-/// the stream, which must not overtake earlier chunks.
+/// Bytes in flight, which count as waiting until they are delivered or dropped. An empty chunk is
+/// the end of the stream, which must not overtake earlier chunks.
 struct Chunk<'a> {
     due: Instant,
     bytes: Vec<u8>,
@@ -208,8 +209,8 @@ struct Gate {
 }
 
 impl Gate {
-    /// Waits while the connection is held, and returns whether its bytes pass or are dropped. Bytes are
-    /// dropped if the proxy itself is gone, because its connections are being closed.
+    /// Waits while the connection is held, and returns whether its bytes pass or are dropped. Bytes
+    /// are dropped if the proxy itself is gone, because its connections are being closed.
     async fn opens(&mut self) -> Treatment {
         let (number, treatment) = (self.number, self.treatment);
         let opened = self.flow.wait_for(|flow| match treatment(flow) {

@@ -25,8 +25,8 @@ impl RedisServer {
         connect(&self.options, &self.address).await.expect("the server accepts the harness")
     }
 
-    /// The names of all keys in database 0, sorted. Expired keys and the bookkeeping of the guarded mode
-    /// are left out.
+    /// The names of all keys in database 0, sorted. Expired keys and the bookkeeping of the guarded
+    /// mode are left out.
     pub async fn keys(&self) -> Vec<String> {
         self.try_keys().await.unwrap_or_else(|error| panic!("KEYS: {error}"))
     }
@@ -67,7 +67,8 @@ impl RedisServer {
         self.ask::<redis::Value>(cmd(command[0]).arg(&command[1..])).await;
     }
 
-    /// Makes the server a replica of the one on this port of 127.0.0.1, and waits until it has its data.
+    /// Makes the server a replica of the one on this port of 127.0.0.1, and waits until it has its
+    /// data.
     pub async fn follow(&self, port: u16) {
         self.run(&["REPLICAOF", "127.0.0.1", &port.to_string()]).await;
         eventually(HANG, "the replica to follow", async || {
@@ -87,8 +88,8 @@ impl RedisServer {
         self.ask::<i64>(cmd("DEL").arg(key)).await;
     }
 
-    /// The calls of each command, by its lower-case name, with subcommands as `config|get`. Commands that
-    /// scripts run are counted too.
+    /// The calls of each command, by its lower-case name, with subcommands as `config|get`.
+    /// Commands that scripts run are counted too.
     pub async fn command_stats(&self) -> BTreeMap<String, u64> {
         self.try_command_stats().await.unwrap_or_else(|error| panic!("INFO: {error}"))
     }
@@ -104,8 +105,8 @@ impl RedisServer {
             .collect())
     }
 
-    /// The number of reads from connections. A single read may receive many commands. This call adds one
-    /// read.
+    /// The number of reads from connections. A single read may receive many commands. This call
+    /// adds one read.
     pub async fn reads_processed(&self) -> u64 {
         let info: String = self.ask(cmd("INFO").arg("stats")).await;
         let field = info.lines().find_map(|line| line.strip_prefix("total_reads_processed:"));
@@ -129,7 +130,8 @@ impl RedisServer {
         self.ask::<()>(cmd("CONFIG").arg("SET").arg(name).arg(value)).await;
     }
 
-    /// Makes the server evict every key that has a time to live. It keeps its memory limit and its policy.
+    /// Makes the server evict every key that has a time to live. It keeps its memory limit and its
+    /// policy.
     pub async fn evict_all(&self) {
         let before: BTreeMap<String, String> =
             self.ask(cmd("CONFIG").arg("GET").arg("maxmemory*")).await;
@@ -187,7 +189,8 @@ impl RedisServer {
         let kept = self.state.lock().admin.clone();
         if let Some(Admin(mut connection)) = kept {
             match command.query_async(&mut connection).await {
-                // The connection has ended: the test ran CLIENT KILL, or continues in another runtime.
+                // The connection has ended: the test ran CLIENT KILL, or continues in another
+                // runtime.
                 Err(error) if error.is_io_error() && !error.is_timeout() => {}
                 answer => return answer,
             }
@@ -225,7 +228,8 @@ pub(super) async fn has_loaded(admin: &mut MultiplexedConnection) -> RedisResult
     cmd("DBSIZE").exec_async(admin).await
 }
 
-/// The process id of the server behind a connection, because another server may have taken the port.
+/// The process id of the server behind a connection, because another server may have taken the
+/// port.
 pub(super) async fn process_id(connection: &mut MultiplexedConnection) -> RedisResult<u32> {
     let info: String = cmd("INFO").arg("server").query_async(connection).await?;
     let field = info.lines().find_map(|line| line.strip_prefix("process_id:"));

@@ -1,7 +1,8 @@
-//! A separate wall clock for a server. A preloaded library adds the number in a file to the system time.
+//! A separate wall clock for a server. A preloaded library adds the number in a file to the system
+//! time.
 //!
-//! Only the wall clock changes. The library uses system calls and allocates nothing, because the allocator
-//! of the server reads the clock itself.
+//! Only the wall clock changes. The library uses system calls and allocates nothing, because the
+//! allocator of the server reads the clock itself.
 
 use std::fs;
 use std::io;

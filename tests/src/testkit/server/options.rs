@@ -129,8 +129,8 @@ impl ServerOptions {
         self
     }
 
-    /// Starts another binary, by name or path: `valkey-server`. The default is the environment variable
-    /// `REDLOCK_TEST_SERVER`, or else `redis-server`.
+    /// Starts another binary, by name or path: `valkey-server`. The default is the environment
+    /// variable `REDLOCK_TEST_SERVER`, or else `redis-server`.
     pub fn binary(mut self, binary: &str) -> Self {
         self.binary = Some(binary.to_owned());
         self
@@ -187,8 +187,8 @@ impl ServerOptions {
         }
     }
 
-    /// Starts the server once on a known address. A port that is in use may still belong to the previous
-    /// process of this server, so the caller may try again.
+    /// Starts the server once on a known address. A port that is in use may still belong to the
+    /// previous process of this server, so the caller may try again.
     pub(super) async fn launch(
         &self,
         address: &Address,
@@ -352,15 +352,16 @@ pub(super) fn remove_append_only(dir: &Path) -> io::Result<()> {
 
 /// A free port below the range that the kernel uses for outgoing connections.
 ///
-/// With a port in that range, a client that retries to reach a killed server could be assigned that same
-/// port. It would then connect to itself and block the restart of the server. While this process runs, no process gets the
-/// port again, because a killed server needs its own.
+/// With a port in that range, a client that retries to reach a killed server could be assigned that
+/// same port. It would then connect to itself and block the restart of the server. While this
+/// process runs, no process gets the port again, because a killed server needs its own.
 ///
 /// # Errors
 ///
 /// When it finds none.
 pub fn free_port() -> io::Result<u16> {
-    // A UDP socket with the number of a port reserves it among all processes that call this function.
+    // A UDP socket with the number of a port reserves it among all processes that call this
+    // function.
     static USED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
     // Under `cargo test`, one process reserves more ports than the usual limit of 1,024 open files.
     let files = getrlimit(Resource::Nofile);

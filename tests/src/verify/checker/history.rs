@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// An instant in nanoseconds of `CLOCK_MONOTONIC`. Processes of one host can compare instants until the
-/// host reboots.
+/// An instant in nanoseconds of `CLOCK_MONOTONIC`. Processes of one host can compare instants until
+/// the host reboots.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -31,8 +31,8 @@ impl Stamp {
         Self(seconds * 1_000_000_000 + nanos)
     }
 
-    /// The same instant as `instant`, or an earlier one if the thread was suspended during the conversion.
-    /// A later one would extend a hold beyond its end.
+    /// The same instant as `instant`, or an earlier one if the thread was suspended during the
+    /// conversion. A later one would extend a hold beyond its end.
     #[must_use]
     pub fn of(instant: Instant) -> Self {
         let stamp = Self::now();
@@ -102,8 +102,8 @@ pub enum Event {
     },
 }
 
-/// A fencing token, and when its lock was requested. The order of tokens is promised relative to the
-/// request, not only to the return.
+/// A fencing token, and when its lock was requested. The order of tokens is promised relative to
+/// the request, not only to the return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
     /// When the acquisition was called.
@@ -135,8 +135,9 @@ pub struct History {
 }
 
 impl History {
-    /// Creates a history that is only appended to a file, one JSON object per line. Several processes may
-    /// write to the same file; [`read`](Self::read) returns the events of all of them.
+    /// Creates a history that is only appended to a file, one JSON object per line. Several
+    /// processes may write to the same file; [`read`](Self::read) returns the events of all of
+    /// them.
     ///
     /// # Errors
     ///
@@ -175,14 +176,15 @@ impl History {
         Ok(Self { events: Mutex::new(events), file: None })
     }
 
-    /// Records that `client` holds `key` until `until`. Call it immediately after the acquisition returns.
+    /// Records that `client` holds `key` until `until`. Call it immediately after the acquisition
+    /// returns.
     pub fn acquired(&self, key: &str, client: &str, until: Stamp) {
         let (at, key, client) = (Stamp::now(), key.to_owned(), client.to_owned());
         self.record(Event::Acquired { key, client, at, until, fence: None });
     }
 
-    /// Records that `client` no longer relies on `key`. Call it *before* the lock is released or dropped,
-    /// because another client may acquire the lock immediately afterwards.
+    /// Records that `client` no longer relies on `key`. Call it *before* the lock is released or
+    /// dropped, because another client may acquire the lock immediately afterwards.
     pub fn released(&self, key: &str, client: &str) {
         let (at, key, client) = (Stamp::now(), key.to_owned(), client.to_owned());
         self.record(Event::Released { key, client, at });

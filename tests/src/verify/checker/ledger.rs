@@ -5,14 +5,14 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The digits of the greatest `u64`. All values have the same length, so a reader never sees part of an
-/// older value.
+/// The digits of the greatest `u64`. All values have the same length, so a reader never sees part
+/// of an older value.
 const WIDTH: usize = 20;
 
 /// A counter without protection of its own: it reads, yields, and writes the value plus one.
 ///
-/// If a lock protects it, [`total`](Self::total) equals the number of increments. A smaller total proves
-/// that two clients were inside at the same time.
+/// If a lock protects it, [`total`](Self::total) equals the number of increments. A smaller total
+/// proves that two clients were inside at the same time.
 #[derive(Debug)]
 pub struct Ledger(File);
 

@@ -15,8 +15,8 @@ pub struct TokenVerdict {
     pub by_clock: usize,
     /// Pairs of acquisitions of one key with the same token.
     pub duplicates: Vec<TokenConflict>,
-    /// Pairs in which the second lock was requested after the first one was acquired, and has the smaller
-    /// token.
+    /// Pairs in which the second lock was requested after the first one was acquired, and has the
+    /// smaller token.
     pub regressions: Vec<TokenConflict>,
 }
 
@@ -46,9 +46,9 @@ pub struct Acquisition {
     pub by_clock: bool,
 }
 
-/// The periods in which the counter of a key restarted, because a majority of the servers had lost it. Only
-/// wall clocks order locks that were requested before the end of a period relative to later ones. By default, there are
-/// none.
+/// The periods in which the counter of a key restarted, because a majority of the servers had lost
+/// it. Only wall clocks order locks that were requested before the end of a period relative to
+/// later ones. By default, there are none.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CounterResets(BTreeMap<String, Vec<(Stamp, Stamp)>>);
 
@@ -60,8 +60,8 @@ impl CounterResets {
         Self(merged.filter(|(_, spans)| !spans.is_empty()).collect())
     }
 
-    /// The periods that the history itself contains: a token reports that only a clock ordered it. Periods
-    /// are missing if their client was killed or did not acquire the lock.
+    /// The periods that the history itself contains: a token reports that only a clock ordered it.
+    /// Periods are missing if their client was killed or did not acquire the lock.
     #[must_use]
     pub fn reported_by(history: &History) -> Self {
         let spans = |acquisitions: Vec<Acquisition>| {
@@ -77,8 +77,8 @@ impl CounterResets {
         self.0.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// The locks that report a token ordered by a clock although no counter restarted while they were
-    /// requested.
+    /// The locks that report a token ordered by a clock although no counter restarted while they
+    /// were requested.
     #[must_use]
     pub fn unexplained(&self, history: &History) -> Vec<Acquisition> {
         let mut unexplained = Vec::new();
@@ -93,12 +93,12 @@ impl CounterResets {
     }
 }
 
-/// Finds tokens that were issued twice for a key, and tokens that went backwards: a lock that is requested
-/// while another client already has one must get a greater token. Overlap and duration of the holds do not
-/// matter.
+/// Finds tokens that were issued twice for a key, and tokens that went backwards: a lock that is
+/// requested while another client already has one must get a greater token. Overlap and duration of
+/// the holds do not matter.
 ///
-/// Two locks are not compared if the counter of their key restarted between the request of the first and
-/// the return of the second.
+/// Two locks are not compared if the counter of their key restarted between the request of the
+/// first and the return of the second.
 #[must_use]
 pub fn check_tokens(history: &History, resets: &CounterResets) -> TokenVerdict {
     let mut verdict = TokenVerdict::default();

@@ -22,7 +22,8 @@ const TOKENS: usize = 10;
 /// A page of the server's sweep that is far from those of the [`KEYS`], which are 4, 34, 41 and 63.
 pub(super) const FREE_PAGE: u8 = 10;
 
-/// Clients that agree with each other, clients that do not, clients with a later epoch, and those of a resharding.
+/// Clients that agree with each other, clients that do not, clients with a later epoch, and those
+/// of a resharding.
 pub(super) fn clients() -> Vec<Config> {
     let client = || Config::memory().ttl(SHORT).max_ttl(SHORT);
     let guarded = |epoch| client().epoch(epoch).build().unwrap();
@@ -33,7 +34,8 @@ pub(super) fn clients() -> Vec<Config> {
     clients
 }
 
-/// Clients before, during and after a resharding from one group to two. None of them connects to its servers.
+/// Clients before, during and after a resharding from one group to two. None of them connects to
+/// its servers.
 fn reshardings() -> [Config; 3] {
     let (old, new) = (|| [Group::from(["redis://a"])], || [["redis://a"], ["redis://b"]]);
     [

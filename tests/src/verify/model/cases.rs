@@ -298,7 +298,8 @@ fn clocks() -> Vec<Case> {
     vec![clocks(None), clocks(Some(Mutant::TimeOfTheRequest))]
 }
 
-/// A lease of four ticks. The clock of a server may gain one tick, and the clock of a client may miss one.
+/// A lease of four ticks. The clock of a server may gain one tick, and the clock of a client may
+/// miss one.
 const DRIFTING: Lease = Lease {
     clients: Clients(&[1, 1]),
     ttl: 4,

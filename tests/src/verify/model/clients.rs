@@ -14,7 +14,8 @@ pub const QUORUM: u32 = SERVERS as u32 / 2 + 1;
 /// The most attempts in a model.
 pub const ATTEMPTS: usize = 4;
 
-/// The number of attempts of each client, made one after the other. Attempts are numbered across clients.
+/// The number of attempts of each client, made one after the other. Attempts are numbered across
+/// clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Clients(pub &'static [usize]);
 
@@ -43,8 +44,8 @@ impl Clients {
         (self.client_of(before) == self.client_of(attempt)).then_some(before)
     }
 
-    /// The first attempt of the previous client, if `attempt` is the first of its client and both clients
-    /// make the same number of attempts. It does not matter then which of the two begins.
+    /// The first attempt of the previous client, if `attempt` is the first of its client and both
+    /// clients make the same number of attempts. It does not matter then which of the two begins.
     #[must_use]
     pub fn equivalent(self, attempt: usize) -> Option<usize> {
         let client = self.client_of(attempt);

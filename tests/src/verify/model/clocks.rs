@@ -1,9 +1,11 @@
-//! A model of a process that learns the time of a single server from a request and a reply that may both be late.
+//! A model of a process that learns the time of a single server from a request and a reply that may
+//! both be late.
 //!
-//! The process proposes that time as its fencing token. After a loss of data, the counter begins at the time that the
-//! process learns at the end of the quarantine. Tokens grow if they are less than a quarantine ahead of the server's
-//! clock. So the process takes the time in a reply for that of the moment in which it reads the reply: its estimate
-//! is then never ahead, and never behind the time in the reply.
+//! The process proposes that time as its fencing token. After a loss of data, the counter begins at
+//! the time that the process learns at the end of the quarantine. Tokens grow if they are less than
+//! a quarantine ahead of the server's clock. So the process takes the time in a reply for that of
+//! the moment in which it reads the reply: its estimate is then never ahead, and never behind the
+//! time in the reply.
 
 use std::fmt;
 

@@ -1,24 +1,30 @@
-//! A model of a Redis Cluster that is one lock server: two nodes, of which one owns the slot of the locks.
+//! A model of a Redis Cluster that is one lock server: two nodes, of which one owns the slot of the
+//! locks.
 //!
-//! A node can take the slot over without the locks, while the previous owner still accepts writes. Three rules keep a
-//! lock exclusive:
+//! A node can take the slot over without the locks, while the previous owner still accepts writes.
+//! Three rules keep a lock exclusive:
 //!
-//! 1. A process uses a connection only for `LEAVING` ticks after a majority of the primaries named its node as the
-//!    owner, and a quarantine is longer by that time (M62).
-//! 2. The record has the config epoch of the owner, and another epoch begins a quarantine. A node that gets the slot back
-//!    has its old record, and nothing else shows that it lacks locks (M63).
-//! 3. A node that has never granted a lock waits for a whole quarantine too, because another node had the slot (M64).
+//! 1. A process uses a connection only for `LEAVING` ticks after a majority of the primaries named
+//!    its node as the owner, and a quarantine is longer by that time (M62).
+//! 2. The record has the config epoch of the owner, and another epoch begins a quarantine. A node
+//!    that gets the slot back has its old record, and nothing else shows that it lacks locks (M63).
+//! 3. A node that has never granted a lock waits for a whole quarantine too, because another node
+//!    had the slot (M64).
 //!
-//! The epoch also grows when the owner imports another slot, and it can be reset. Two rules keep the cost of that low:
+//! The epoch also grows when the owner imports another slot, and it can be reset. Two rules keep
+//! the cost of that low:
 //!
-//! 4. A holder renews its lock during a quarantine: after `LEAVING` ticks, or at once if its lease lasts for that time
-//!    anyway (M74). That the node still has the key is no reason to renew at once (M75).
-//! 5. A connection whose epoch is smaller than that of the record begins no quarantine, except with its handshake (M76).
+//! 4. A holder renews its lock during a quarantine: after `LEAVING` ticks, or at once if its lease
+//!    lasts for that time anyway (M74). That the node still has the key is no reason to renew at
+//!    once (M75).
+//! 5. A connection whose epoch is smaller than that of the record begins no quarantine, except with
+//!    its handshake (M76).
 //!
-//! While the slot migrates, the source answers a new key with `ASK`. A process must not follow that answer (M65).
+//! While the slot migrates, the source answers a new key with `ASK`. A process must not follow that
+//! answer (M65).
 //!
-//! The majority of the primaries is one value here. So the model has no partition in which each side
-//! has a majority. A migration is given up only before a key has moved.
+//! The majority of the primaries is one value here. So the model has no partition in which each
+//! side has a majority. A migration is given up only before a key has moved.
 
 use std::fmt;
 
@@ -42,7 +48,8 @@ const RENEWER: usize = 0;
 pub struct Cluster {
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
-    /// One process renews its lock, and the owner may import other slots. Otherwise epochs may be reset.
+    /// One process renews its lock, and the owner may import other slots. Otherwise epochs may be
+    /// reset.
     pub renews: bool,
 }
 
@@ -304,8 +311,9 @@ impl Protocol for Cluster {
         all_hold.then_some("two processes hold the lock")
     }
 
-    /// The first owner has got the slot back and granted a lock, while the second one still accepts writes. With
-    /// renewals: the holder has renewed its lock after two imports, although the second quarantine has only just begun.
+    /// The first owner has got the slot back and granted a lock, while the second one still accepts
+    /// writes. With renewals: the holder has renewed its lock after two imports, although the
+    /// second quarantine has only just begun.
     fn is_witness(&self, state: &State) -> bool {
         let [first, second] = state.nodes;
         let has_record = |left| first.record == Some(Record { epoch: 1 + CHANGES, left });

@@ -1,17 +1,18 @@
 //! A model of three servers that prove when they lost their data.
 //!
-//! A server that was never used votes at once if it is older than all locks. That proves nothing about the locks of
-//! another server that had its address before. So the date of a server counts only if every server of the group has
-//! one: then no lock of the group is left.
+//! A server that was never used votes at once if it is older than all locks. That proves nothing
+//! about the locks of another server that had its address before. So the date of a server counts
+//! only if every server of the group has one: then no lock of the group is left.
 //!
-//! An *opener*, which is any connected process, notes the numbers of the quarantines that it wants to end. Then it reads
-//! the servers one by one, at any moment. Its commands to open them arrive at any later moment, or never.
+//! An *opener*, which is any connected process, notes the numbers of the quarantines that it wants
+//! to end. Then it reads the servers one by one, at any moment. Its commands to open them arrive at
+//! any later moment, or never.
 //!
-//! One server loses its data, or its address leads to another one that was never used. The address does not change
-//! in the moment in which a single server of the group has opened. An attempt could have the vote of the previous server
-//! then, and no other server would show it. All locks last longer than the run, so a quarantine without dates has no end
-//! here. The first contact with a server is one step, and
-//! [`marks`](super::marks) has its parts.
+//! One server loses its data, or its address leads to another one that was never used. The address
+//! does not change in the moment in which a single server of the group has opened. An attempt could
+//! have the vote of the previous server then, and no other server would show it. All locks last
+//! longer than the run, so a quarantine without dates has no end here. The first contact with a
+//! server is one step, and [`marks`](super::marks) has its parts.
 
 use std::fmt;
 

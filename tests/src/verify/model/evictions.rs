@@ -1,27 +1,33 @@
 //! A model of a single server that evicts keys.
 //!
-//! A server does not say which keys it has evicted, only how many. So the record of the server keeps that count, and a
-//! client reads the count after its vote. The first call of the quarantine script that finds another count begins a
-//! quarantine, and leaves a *notice* in the record. From then on each lock also has an *entry* in the record, which has no
-//! time to live, and clients read the notice instead of the count. Holders set their keys again during the quarantine, with
+//! A server does not say which keys it has evicted, only how many. So the record of the server
+//! keeps that count, and a client reads the count after its vote. The first call of the quarantine
+//! script that finds another count begins a quarantine, and leaves a *notice* in the record. From
+//! then on each lock also has an *entry* in the record, which has no time to live, and clients read
+//! the notice instead of the count. Holders set their keys again during the quarantine, with
 //! entries. So when it ends, every valid lock has an entry, and further evictions do not matter.
 //!
-//! Processes of version 0.2.2 know no entries. Their script replaces a notice by a quarantine, and begins that quarantine
-//! again at each eviction.
+//! Processes of version 0.2.2 know no entries. Their script replaces a notice by a quarantine, and
+//! begins that quarantine again at each eviction.
 //!
-//! A durable server keeps its record through a restart, but not its count. So a quarantine follows if the server may evict,
-//! or if it has a notice. Entries end with a quarantine if the server can't evict, and has evicted nothing since its start:
-//! each valid lock was reclaimed in this run then, and still has its key. Processes of version 0.2.3 never end entries. The
-//! operator may change the policy at any time, but does not restart without it while an eviction is still unnoticed.
+//! A durable server keeps its record through a restart, but not its count. So a quarantine follows
+//! if the server may evict, or if it has a notice. Entries end with a quarantine if the server
+//! can't evict, and has evicted nothing since its start: each valid lock was reclaimed in this run
+//! then, and still has its key. Processes of version 0.2.3 never end entries. The operator may
+//! change the policy at any time, but does not restart without it while an eviction is still
+//! unnoticed.
 //!
-//! These quarantines leave the counters and the incarnation in place, so that they do not stop processes that accept
-//! evictions. The server therefore still runs the votes of open connections, and only the witness makes them void.
+//! These quarantines leave the counters and the incarnation in place, so that they do not stop
+//! processes that accept evictions. The server therefore still runs the votes of open connections,
+//! and only the witness makes them void.
 //!
-//! After a failover, no key is set again until all processes have left the previous server. An eviction must not extend
-//! that time, or steady eviction would end all held locks. It must not shorten that time either.
+//! After a failover, no key is set again until all processes have left the previous server. An
+//! eviction must not extend that time, or steady eviction would end all held locks. It must not
+//! shorten that time either.
 //!
-//! Each client has one token. It may extend its key without a lease, as `adopt` and a repair do, and its reclaims may arrive
-//! after its lease. The answers to reclaims take no time here. [`reclaim`](super::reclaim) has those that arrive late.
+//! Each client has one token. It may extend its key without a lease, as `adopt` and a repair do,
+//! and its reclaims may arrive after its lease. The answers to reclaims take no time here.
+//! [`reclaim`](super::reclaim) has those that arrive late.
 
 use std::fmt;
 use std::mem::take;
@@ -42,7 +48,8 @@ pub struct Evictions {
     pub evictions: u8,
     /// Whether another server may take over, once.
     pub fails_over: bool,
-    /// The most restarts of a durable server. With any, its operator also changes its policy and resets its statistics.
+    /// The most restarts of a durable server. With any, its operator also changes its policy and
+    /// resets its statistics.
     pub restarts: u8,
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
@@ -148,7 +155,8 @@ pub enum Step {
     Open(usize),
     /// The server runs an acquisition.
     Acquire(usize),
-    /// The same, behind a read of the state in the same batch. The batch was written by the earlier report.
+    /// The same, behind a read of the state in the same batch. The batch was written by the earlier
+    /// report.
     ReadAndAcquire(usize),
     /// The server runs an extension.
     Extend(usize),
@@ -179,7 +187,8 @@ impl Evictions {
         TTL + if self.fails_over { LEAVING } else { 0 }
     }
 
-    /// The first step of each call of the quarantine script. Returns the notice, if the client knows notices.
+    /// The first step of each call of the quarantine script. Returns the notice, if the client
+    /// knows notices.
     fn call_script(&self, state: &mut State, client: usize) -> Option<u8> {
         let is_suspect = take(&mut state.run.is_suspect);
         let has_evicted = state.evicted != state.recorded;
@@ -432,8 +441,9 @@ impl Protocol for Evictions {
         (holders.count() > 1).then_some("two clients hold the lock")
     }
 
-    /// A holder has kept its lock through all evictions and their quarantine. Only its entry is left, if it can have one.
-    /// On a durable server, entries have ended while a holder has kept its lock.
+    /// A holder has kept its lock through all evictions and their quarantine. Only its entry is
+    /// left, if it can have one. On a durable server, entries have ended while a holder has kept
+    /// its lock.
     fn is_witness(&self, state: &State) -> bool {
         if self.restarts > 0 {
             let run = Run { restarts: self.restarts, has_noeviction: true, ..Run::default() };

@@ -1,10 +1,10 @@
-//! A model of fencing tokens on a few servers. Locks expire at any moment, messages are delayed or lost,
-//! and servers lose their data.
+//! A model of fencing tokens on a few servers. Locks expire at any moment, messages are delayed or
+//! lost, and servers lose their data.
 //!
-//! The model has neither clocks nor the key of the lock. An attempt may propose any numbers. A raise that
-//! is answered 0 has no effect, so it is equivalent to one that never arrives. An answer arrives with its
-//! command or never, because a client that receives it later makes the same decision later. An attempt
-//! begins when its first raise arrives.
+//! The model has neither clocks nor the key of the lock. An attempt may propose any numbers. A
+//! raise that is answered 0 has no effect, so it is equivalent to one that never arrives. An answer
+//! arrives with its command or never, because a client that receives it later makes the same
+//! decision later. An attempt begins when its first raise arrives.
 //!
 //! The decisions are made by the code of the library:
 //! [`is_raised`](redlock_core::internals::fence::is_raised) and [`opening`].
@@ -41,8 +41,8 @@ pub struct Fence<const N: usize> {
     pub failbacks: bool,
     /// How often a server is put into quarantine without losing its counters.
     pub epochs: u8,
-    /// Whether the search begins late: the first attempt has acquired token 2 from the smallest majority,
-    /// and one of these servers has lost its data. That counts as one of the losses.
+    /// Whether the search begins late: the first attempt has acquired token 2 from the smallest
+    /// majority, and one of these servers has lost its data. That counts as one of the losses.
     pub begins_late: bool,
     /// The clock floor of all servers at the beginning, or 0.
     pub floor: u8,
@@ -106,7 +106,8 @@ pub enum Step {
 pub enum Loss {
     /// Nothing is left.
     Flush,
-    /// A stale copy replaces the data. Its counter has the value from the beginning of the incarnation.
+    /// A stale copy replaces the data. Its counter has the value from the beginning of the
+    /// incarnation.
     Failback,
     /// Only the right to vote is lost, because a client raised the epoch.
     Epoch,
@@ -351,8 +352,8 @@ impl<const N: usize> Fence<N> {
         }
     }
 
-    /// An opener reads which quarantines are over, then reads the states of all servers, and then opens the
-    /// servers from the first step.
+    /// An opener reads which quarantines are over, then reads the states of all servers, and then
+    /// opens the servers from the first step.
     fn opening_steps(&self, state: &State<N>, opener: usize, steps: &mut Vec<Step>) {
         let is_reading = state.is_reading(opener);
         let sees_any = state.servers.iter().any(|server| server.views[opener].due != Due::No);

@@ -1,7 +1,8 @@
 //! A model of a job whose `min_hold` is longer than `max_ttl`, on three servers.
 //!
-//! The job never has two valid leases at once. It runs twice within its hold only if a server has lost its data. Each command reaches
-//! some of the servers at once, and the others never. A process that is killed takes no further step.
+//! The job never has two valid leases at once. It runs twice within its hold only if a server has
+//! lost its data. Each command reaches some of the servers at once, and the others never. A process
+//! that is killed takes no further step.
 
 use std::fmt;
 

@@ -1,14 +1,14 @@
-//! A model of leases on three servers. Clocks run at different rates, messages are delayed or lost, and
-//! servers lose their data and vote again after a quarantine.
+//! A model of leases on three servers. Clocks run at different rates, messages are delayed or lost,
+//! and servers lose their data and vote again after a quarantine.
 //!
-//! Time passes in ticks for all at once. The clock of a server may gain ticks while a key lives, and the
-//! clock of a client may miss ticks while a lease runs. The opposite drift makes a lock safer. The first
-//! command of an attempt arrives when the attempt begins, and answers arrive immediately, because both give
-//! the client the longest lease.
+//! Time passes in ticks for all at once. The clock of a server may gain ticks while a key lives,
+//! and the clock of a client may miss ticks while a lease runs. The opposite drift makes a lock
+//! safer. The first command of an attempt arrives when the attempt begins, and answers arrive
+//! immediately, because both give the client the longest lease.
 //!
-//! A SET runs whenever it arrives, even in a quarantine. It counts after a raise behind it was answered 1
-//! under an id that was known before, because nothing was lost in between. If no data is lost, both arrive
-//! together.
+//! A SET runs whenever it arrives, even in a quarantine. It counts after a raise behind it was
+//! answered 1 under an id that was known before, because nothing was lost in between. If no data is
+//! lost, both arrive together.
 
 mod description;
 mod state;
@@ -39,10 +39,11 @@ pub struct Lease {
     pub extensions: u8,
     /// Whether an extension sets the key again on servers without it.
     pub repairs: bool,
-    /// Whether an extension sets the key again on servers in quarantine. It counts on those that confirmed the lease.
+    /// Whether an extension sets the key again on servers in quarantine. It counts on those that
+    /// confirmed the lease.
     pub reclaims: bool,
-    /// Whether a server reports its id during the quarantine already. Its counters are complete only
-    /// afterwards.
+    /// Whether a server reports its id during the quarantine already. Its counters are complete
+    /// only afterwards.
     pub early_ids: bool,
     /// The deliberate mistake, if any.
     pub mutant: Option<Mutant>,
@@ -99,7 +100,8 @@ pub enum Step {
         /// The server.
         server: usize,
     },
-    /// The command to extend arrives on a server in quarantine, which sets the key again or extends it.
+    /// The command to extend arrives on a server in quarantine, which sets the key again or extends
+    /// it.
     Reclaim {
         /// The attempt.
         attempt: usize,

@@ -1,8 +1,9 @@
 //! A model of two jobs with long locks, beside a service whose `max_ttl` is shorter.
 //!
-//! A server remembers the longest lifetime of its locks, but loses that with its data. The service may then end the
-//! quarantine before the lock of a job has ended. So the server remembers when the quarantine began, and a job waits until
-//! that is as long ago as its own lock lasts. The service locks other keys.
+//! A server remembers the longest lifetime of its locks, but loses that with its data. The service
+//! may then end the quarantine before the lock of a job has ended. So the server remembers when the
+//! quarantine began, and a job waits until that is as long ago as its own lock lasts. The service
+//! locks other keys.
 
 use std::fmt;
 

@@ -1,14 +1,15 @@
 //! A model of a single server that lost its data, and proves that the loss is older than any lock.
 //!
-//! A process loads a script, the *mark*, before its first vote. The mark is in the memory of the server, and a loss of
-//! data does not remove it. If it is missing, the server has granted no lock since its start, and all forgotten locks
-//! ended before that. The server then votes at once, because it has run for longer than any lock lasts. The command
-//! statistics show whether the scripts were deleted.
+//! A process loads a script, the *mark*, before its first vote. The mark is in the memory of the
+//! server, and a loss of data does not remove it. If it is missing, the server has granted no lock
+//! since its start, and all forgotten locks ended before that. The server then votes at once,
+//! because it has run for longer than any lock lasts. The command statistics show whether the
+//! scripts were deleted.
 //!
-//! A process takes these steps, and may begin again before each of them. It reads the state of the server, which then
-//! has a record with a number. It probes the mark, and loads it. It dates the loss, which has no effect on a record
-//! with another number, after a deletion of the scripts, or if the mark was there. It opens a server whose loss is
-//! dated. It votes.
+//! A process takes these steps, and may begin again before each of them. It reads the state of the
+//! server, which then has a record with a number. It probes the mark, and loads it. It dates the
+//! loss, which has no effect on a record with another number, after a deletion of the scripts, or
+//! if the mark was there. It opens a server whose loss is dated. It votes.
 //!
 //! All locks last longer than the run, so a quarantine has no end here.
 
@@ -146,7 +147,8 @@ impl Protocol for Marks {
         state
     }
 
-    /// The processes are alike. The key of a process that holds the lock matters only as long as it is there.
+    /// The processes are alike. The key of a process that holds the lock matters only as long as it
+    /// is there.
     fn sort(&self, mut state: State) -> State {
         if state.processes[1] < state.processes[0] {
             state.processes.swap(0, 1);
@@ -159,7 +161,8 @@ impl Protocol for Marks {
         state.processes.iter().all(|process| process.holds).then_some("two clients hold the lock")
     }
 
-    /// A process holds a lock that the server forgot, without the scripts, and the other one waits at the end.
+    /// A process holds a lock that the server forgot, without the scripts, and the other one waits
+    /// at the end.
     fn is_witness(&self, state: &State) -> bool {
         let is_waiting =
             |process: &Process| !process.holds && process.taken == self.order().len() - 2;

@@ -70,7 +70,8 @@ pub enum Mutant {
     /// A server that is restored from others does not copy their floor.
     #[value(name = "M32")]
     FloorForgotten,
-    /// A client assumes that a majority kept its counters, because an earlier token had the same floor.
+    /// A client assumes that a majority kept its counters, because an earlier token had the same
+    /// floor.
     #[value(name = "M33")]
     FloorRemembered,
     /// A SET counts although only raises on other servers were answered 1.
@@ -154,10 +155,12 @@ pub enum Mutant {
     /// An eviction during a quarantine without entries does not begin the quarantine again.
     #[value(name = "M60")]
     FurtherEvictionIgnored,
-    /// An eviction soon after a failover allows reclaims while other processes may use the previous server.
+    /// An eviction soon after a failover allows reclaims while other processes may use the previous
+    /// server.
     #[value(name = "M61")]
     EvictionEndsLeaving,
-    /// A process keeps its connection to a node of a cluster although the primaries have not confirmed it as the owner.
+    /// A process keeps its connection to a node of a cluster although the primaries have not
+    /// confirmed it as the owner.
     #[value(name = "M62")]
     OwnerUnconfirmed,
     /// Another config epoch of the owner of the slot begins no quarantine.
@@ -178,16 +181,19 @@ pub enum Mutant {
     /// The quarantine of a promoted replica behind a host name lasts only for `max_ttl`.
     #[value(name = "M68")]
     PromotedLikeRestarted,
-    /// A process does not look a host name up again if the server has restarted, and knows of no replica.
+    /// A process does not look a host name up again if the server has restarted, and knows of no
+    /// replica.
     #[value(name = "M69")]
     RestartedUnchecked,
-    /// A process sets its key again at once on a new primary that has forgotten its promotion in a restart.
+    /// A process sets its key again at once on a new primary that has forgotten its promotion in a
+    /// restart.
     #[value(name = "M70")]
     PromotionForgotten,
     /// A process takes a previous primary that does not answer for a replica.
     #[value(name = "M71")]
     SilenceIsDemotion,
-    /// A holder renews its lock at once after a failover, although its lease ends before others have left the previous owner.
+    /// A holder renews its lock at once after a failover, although its lease ends before others
+    /// have left the previous owner.
     #[value(name = "M74")]
     ShortLeaseReclaimed,
     /// A holder renews its lock at once after a failover, because the new owner has its key.
@@ -226,10 +232,12 @@ pub enum Mutant {
     /// Entries end with a quarantine although a reset of the statistics may hide an eviction.
     #[value(name = "M89")]
     EntriesEndAfterReset,
-    /// Entries end at the restart of a durable server that can't evict any more, without a quarantine.
+    /// Entries end at the restart of a durable server that can't evict any more, without a
+    /// quarantine.
     #[value(name = "M90")]
     EntriesEndAtRestart,
-    /// The restart of a durable server that may evict begins no quarantine, although it erases the count of evictions.
+    /// The restart of a durable server that may evict begins no quarantine, although it erases the
+    /// count of evictions.
     #[value(name = "M91")]
     RestartHidesEviction,
     /// A job begins before a majority has stored its long hold.

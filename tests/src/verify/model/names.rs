@@ -1,21 +1,25 @@
-//! A model of a primary that is cut off from its replica, behind a host name that moves to the promoted replica.
+//! A model of a primary that is cut off from its replica, behind a host name that moves to the
+//! promoted replica.
 //!
-//! The previous primary keeps granting locks, and any process may reach both servers. A tick is a second. The *lag* is the
-//! time from the first contact with the new primary until the last lookup that returns the previous address, or that gets no
-//! answer. The previous primary may restart without its past, or become a replica. There are four rules:
+//! The previous primary keeps granting locks, and any process may reach both servers. A tick is a
+//! second. The *lag* is the time from the first contact with the new primary until the last lookup
+//! that returns the previous address, or that gets no answer. The previous primary may restart
+//! without its past, or become a replica. There are four rules:
 //!
-//! 1. The reply of a server counts only for [`TRUST`] ticks after a lookup has returned its address. That also applies to a
-//!    server without replicas, because the previous primary stops listing its replica (M66), and forgets it in a restart (M69).
-//! 2. The quarantine of the new primary is [`EXTRA`] ticks longer than `max_ttl`. Otherwise a lock whose TTL is `max_ttl`
-//!    has two holders even without a lag (M68).
-//! 3. The new primary sets the key of a held lock again only if that key outlasts the quarantine. Otherwise the holder goes
-//!    on there, while its key expires on the previous primary, and another process acquires it (M67). That also applies to a
-//!    new primary that has restarted, and has forgotten its promotion (M70).
-//! 4. A process that has found the previous primary to be a replica sets its key again at once. A previous primary that
-//!    does not answer may only be cut off from that process (M71).
+//! 1. The reply of a server counts only for [`TRUST`] ticks after a lookup has returned its
+//!    address. That also applies to a server without replicas, because the previous primary stops
+//!    listing its replica (M66), and forgets it in a restart (M69).
+//! 2. The quarantine of the new primary is [`EXTRA`] ticks longer than `max_ttl`. Otherwise a lock
+//!    whose TTL is `max_ttl` has two holders even without a lag (M68).
+//! 3. The new primary sets the key of a held lock again only if that key outlasts the quarantine.
+//!    Otherwise the holder goes on there, while its key expires on the previous primary, and
+//!    another process acquires it (M67). That also applies to a new primary that has restarted, and
+//!    has forgotten its promotion (M70).
+//! 4. A process that has found the previous primary to be a replica sets its key again at once. A
+//!    previous primary that does not answer may only be cut off from that process (M71).
 //!
-//! The lock then has one holder if `lag <= max_ttl - ttl + 1`, and can have two with any longer lag. Two [`Event`]s shorten
-//! that limit.
+//! The lock then has one holder if `lag <= max_ttl - ttl + 1`, and can have two with any longer
+//! lag. Two [`Event`]s shorten that limit.
 
 use std::fmt;
 
@@ -35,7 +39,8 @@ pub struct Names {
     pub max_ttl: u8,
     /// The time to live of the lock.
     pub ttl: u8,
-    /// For how long after the first contact with the new primary a lookup may return the previous address.
+    /// For how long after the first contact with the new primary a lookup may return the previous
+    /// address.
     pub lag: u8,
     /// What else may happen to the servers.
     pub event: Event,
@@ -46,11 +51,14 @@ pub struct Names {
 /// What may happen to the servers besides the failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The previous primary restarts as a primary: empty and in quarantine, or `durable` with its keys.
+    /// The previous primary restarts as a primary: empty and in quarantine, or `durable` with its
+    /// keys.
     PreviousRestarts,
-    /// The previous primary becomes a replica, and may then restart empty as a primary. A `ttl` below 4 counts as 4.
+    /// The previous primary becomes a replica, and may then restart empty as a primary. A `ttl`
+    /// below 4 counts as 4.
     PreviousDemoted,
-    /// The new primary restarts before its first contact, so its quarantine lacks [`EXTRA`]. The limit is shorter by that.
+    /// The new primary restarts before its first contact, so its quarantine lacks [`EXTRA`]. The
+    /// limit is shorter by that.
     NewRestarted,
 }
 

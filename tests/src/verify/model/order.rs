@@ -1,8 +1,10 @@
-//! A model of attempts that overlap: one that begins first may get the lock last, and needs the largest token then.
+//! A model of attempts that overlap: one that begins first may get the lock last, and needs the
+//! largest token then.
 //!
-//! The first command of an attempt sets the key where it is free, and raises the counter everywhere. Once a majority
-//! granted the lock, the attempt may propose a second, larger number. Keys disappear after the end of their attempt,
-//! because it releases them or they expire. No server loses its data here.
+//! The first command of an attempt sets the key where it is free, and raises the counter
+//! everywhere. Once a majority granted the lock, the attempt may propose a second, larger number.
+//! Keys disappear after the end of their attempt, because it releases them or they expire. No
+//! server loses its data here.
 
 use std::fmt;
 

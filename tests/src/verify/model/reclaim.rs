@@ -1,16 +1,16 @@
 //! A model of a lease on a single server that loses its data.
 //!
-//! A server in quarantine grants no lock, so the holder of a valid lease is the only client that may have one. Its
-//! renewal therefore sets the missing key again, with `NX`. That counts if the answer arrives while the lease is
-//! valid, and the new validity begins with the request.
+//! A server in quarantine grants no lock, so the holder of a valid lease is the only client that
+//! may have one. Its renewal therefore sets the missing key again, with `NX`. That counts if the
+//! answer arrives while the lease is valid, and the new validity begins with the request.
 //!
-//! Servers lose their data at any time and any number of times, and leases are renewed just as often. Commands arrive
-//! late or never. A renewal that its client no longer waits for may even arrive several times, because several of them
-//! may be under way, and after the release, because the standby sends it on another connection. Clocks run at the same
-//! rate.
+//! Servers lose their data at any time and any number of times, and leases are renewed just as
+//! often. Commands arrive late or never. A renewal that its client no longer waits for may even
+//! arrive several times, because several of them may be under way, and after the release, because
+//! the standby sends it on another connection. Clocks run at the same rate.
 //!
-//! With Sentinels, a loss can also be a failover. Processes then use the previous server for some time after the first
-//! contact with the new one, which sets no missing key until they have left.
+//! With Sentinels, a loss can also be a failover. Processes then use the previous server for some
+//! time after the first contact with the new one, which sets no missing key until they have left.
 
 use std::fmt;
 
@@ -42,7 +42,8 @@ pub struct State {
     quarantine: u8,
     /// The time until all processes have left the previous server.
     leaving: u8,
-    /// The attempt whose token is under the key of the previous server, and the time until that expires.
+    /// The attempt whose token is under the key of the previous server, and the time until that
+    /// expires.
     previous: Option<(usize, u8)>,
     /// The time until the previous server votes.
     previous_quarantine: u8,
@@ -267,7 +268,8 @@ impl Protocol for Reclaim {
         (holding.count() > 1).then_some("two clients hold the lock")
     }
 
-    /// The last attempt was renewed with a key that was set after the loss, and the earlier ones have ended.
+    /// The last attempt was renewed with a key that was set after the loss, and the earlier ones
+    /// have ended.
     fn is_witness(&self, state: &State) -> bool {
         let last = self.clients.attempts() - 1;
         let mine = &state.attempts[last];

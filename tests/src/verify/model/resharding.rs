@@ -1,10 +1,10 @@
 //! A model of a key that moves from one group of servers to another while it is in use.
 //!
-//! Each group is one voter here, because the other models are about the votes within a group. Processes have one
-//! of three configurations: the previous one, the one that reshards, and the next one. The first asks the old
-//! group for the key, the last asks the new group, and the one between them asks both. The operator ends the
-//! resharding in three steps: both groups refuse the previous configuration, one time to live passes, and both
-//! groups accept the next configuration.
+//! Each group is one voter here, because the other models are about the votes within a group.
+//! Processes have one of three configurations: the previous one, the one that reshards, and the
+//! next one. The first asks the old group for the key, the last asks the new group, and the one
+//! between them asks both. The operator ends the resharding in three steps: both groups refuse the
+//! previous configuration, one time to live passes, and both groups accept the next configuration.
 
 use std::fmt;
 
@@ -292,12 +292,13 @@ impl Resharding {
         self.attempts[attempt].asks(group)
     }
 
-    /// Whether a group counts the vote for a process with this configuration. A process that reshards is accepted
-    /// throughout.
+    /// Whether a group counts the vote for a process with this configuration. A process that
+    /// reshards is accepted throughout.
     fn is_accepted(&self, state: &State, attempt: usize, group: usize) -> bool {
         match self.attempts[attempt] {
             Config::Both => true,
-            // Votes carry the id of the incarnation. A group that keeps its id counts those of open connections.
+            // Votes carry the id of the incarnation. A group that keeps its id counts those of open
+            // connections.
             Config::Previous if self.is(Mutant::SameIncarnation) => true,
             config => state.groups[group].config == config,
         }

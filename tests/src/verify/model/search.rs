@@ -27,7 +27,8 @@ pub trait Protocol: Clone + Send + Sync + 'static {
         state
     }
 
-    /// The canonical state among all that differ only in the names of servers. The state itself, if their roles differ.
+    /// The canonical state among all that differ only in the names of servers. The state itself, if
+    /// their roles differ.
     fn sort(&self, state: Self::State) -> Self::State {
         state
     }
@@ -83,8 +84,8 @@ pub fn refute<P: Protocol>(protocol: &P, cap: usize) -> Findings {
     nearest(protocol, Goal::Fault, cap)
 }
 
-/// Searches for a state whose path includes everything that the protocol is about. If there is none, the
-/// absence of faults proves nothing.
+/// Searches for a state whose path includes everything that the protocol is about. If there is
+/// none, the absence of faults proves nothing.
 #[must_use]
 pub fn witness<P: Protocol>(protocol: &P, cap: usize) -> Findings {
     nearest(protocol, Goal::Witness, cap)
@@ -116,8 +117,8 @@ fn findings<P: Protocol>(
     }
 }
 
-/// Rebuilds the path with constant names of servers. The canonical states rename the servers, so the steps
-/// are found again from the beginning.
+/// Rebuilds the path with constant names of servers. The canonical states rename the servers, so
+/// the steps are found again from the beginning.
 fn replay<P: Protocol>(protocol: &P, states: &[P::State]) -> Found {
     let mut state = protocol.tidy(protocol.begin());
     let mut trace = Vec::new();

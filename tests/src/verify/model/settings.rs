@@ -1,14 +1,17 @@
-//! A model of two services with different lists of servers: one server, and three servers with the same one among them.
+//! A model of two services with different lists of servers: one server, and three servers with the
+//! same one among them.
 //!
-//! A new server belongs to the service that reaches it first, and refuses the other one. Two lists may have no server in
-//! common that both need for a majority, so a service opens new servers only if it has seen all of its list: no other
-//! service uses one of them, and none is still in quarantine. It may then have lost the data of another service.
+//! A new server belongs to the service that reaches it first, and refuses the other one. Two lists
+//! may have no server in common that both need for a majority, so a service opens new servers only
+//! if it has seen all of its list: no other service uses one of them, and none is still in
+//! quarantine. It may then have lost the data of another service.
 //!
-//! A quarantine ends after all locks that were last renewed before it. A service reads the states of all its servers at
-//! once, and reaches each of them. The shipped code can open new servers while another one is down.
+//! A quarantine ends after all locks that were last renewed before it. A service reads the states
+//! of all its servers at once, and reaches each of them. The shipped code can open new servers
+//! while another one is down.
 //!
-//! The model assumes that a service which uses a server is the first to reach it after a loss of data. One without traffic
-//! may be late. A shorter list of servers can then take one from it.
+//! The model assumes that a service which uses a server is the first to reach it after a loss of
+//! data. One without traffic may be late. A shorter list of servers can then take one from it.
 
 use std::fmt;
 
@@ -222,7 +225,8 @@ impl fmt::Display for Settings {
 }
 
 impl Settings {
-    /// Whether a service may open its servers: one votes for it already, or all of its list are new.
+    /// Whether a service may open its servers: one votes for it already, or all of its list are
+    /// new.
     fn may_open(&self, state: &State, service: usize) -> bool {
         let mut servers = (0..SERVERS)
             .filter(|server| contains(LISTS[service], *server))

@@ -1,7 +1,7 @@
 //! Bursts of requests from one client, which keep many batches in flight on each connection.
 //!
-//! Some requests are dropped while their acquisition is in flight. The release then follows in a later batch of the same
-//! window, and would leave a key behind if it overtook the acquisition.
+//! Some requests are dropped while their acquisition is in flight. The release then follows in a
+//! later batch of the same window, and would leave a key behind if it overtook the acquisition.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{FAR, World};
 
-/// The requests of a burst. They begin a millisecond apart, so all of them begin within one round trip to
-/// a [far](FAR) server.
+/// The requests of a burst. They begin a millisecond apart, so all of them begin within one round
+/// trip to a [far](FAR) server.
 const REQUESTS: u64 = 18;
 
 pub(super) struct Bursts {
@@ -28,8 +28,9 @@ impl Bursts {
         Self { world, redlock, rng }
     }
 
-    /// Sends bursts until it is stopped. Returns the largest number of requests of a burst that got their locks in one round
-    /// trip to far servers. Each of these had a batch of its own, and all these batches were in flight together.
+    /// Sends bursts until it is stopped. Returns the largest number of requests of a burst that got
+    /// their locks in one round trip to far servers. Each of these had a batch of its own, and all
+    /// these batches were in flight together.
     pub(super) async fn send(mut self, stopping: watch::Receiver<bool>) -> usize {
         let mut widest = 0;
         while !*stopping.borrow() {
@@ -44,7 +45,8 @@ impl Bursts {
         widest
     }
 
-    /// Locks a key, which the other client with bursts uses too. Returns the time until the lock was granted.
+    /// Locks a key, which the other client with bursts uses too. Returns the time until the lock
+    /// was granted.
     async fn request(&self, number: u64, mut rng: Rng) -> Option<Duration> {
         sleep(Duration::from_millis(number)).await;
         let key = format!("seat:{number}");

@@ -63,8 +63,8 @@ impl<'w> FaultInjector<'w> {
         }
     }
 
-    /// Restarts all servers without their data. Clients reach them only later, so that a quarantine that counts from
-    /// the start ends before one that counts from the first contact.
+    /// Restarts all servers without their data. Clients reach them only later, so that a quarantine
+    /// that counts from the start ends before one that counts from the first contact.
     async fn restart_all(&mut self) {
         let unreachable = self.millis(0, 6_000);
         self.world.trace.fault(format_args!("all servers are away for {unreachable:?}"));

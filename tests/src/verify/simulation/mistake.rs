@@ -23,8 +23,8 @@ pub enum Mistake {
     OneToken,
     /// M8: a failed acquisition is released only on servers that confirmed it.
     ReleaseGrantedOnly,
-    /// M9: after a reconnect, a release overtakes its acquisition, because earlier connections are not
-    /// killed.
+    /// M9: after a reconnect, a release overtakes its acquisition, because earlier connections are
+    /// not killed.
     ReleaseOvertakes,
     /// M10: half of the servers count as a majority.
     HalfQuorum,

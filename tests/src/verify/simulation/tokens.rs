@@ -25,8 +25,8 @@ impl Tokens {
         self.0.lock().push(Taken { key, requested, returned, token, basis });
     }
 
-    /// Guarantees that do not depend on clocks: tokens are unique, a lock that is requested after another
-    /// was acquired has the larger token, and a majority orders every token.
+    /// Guarantees that do not depend on clocks: tokens are unique, a lock that is requested after
+    /// another was acquired has the larger token, and a majority orders every token.
     pub(super) fn violations(&self) -> Vec<String> {
         let taken = self.0.lock();
         let mut violations = Vec::new();

@@ -1,4 +1,5 @@
-//! Candidates stand for election for hours while servers fail, on simulated servers in virtual time.
+//! Candidates stand for election for hours while servers fail, on simulated servers in virtual
+//! time.
 
 use std::sync::Arc;
 use std::time::Duration;

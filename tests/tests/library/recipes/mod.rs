@@ -1,4 +1,5 @@
-//! The recipes in the guides of the core, as they are printed, with work that fails, panics or hangs.
+//! The recipes in the guides of the core, as they are printed, with work that fails, panics or
+//! hangs.
 //!
 //! Each test runs all its tasks on one thread, so the work and the log are thread-local.
 
@@ -49,7 +50,8 @@ async fn work() -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Lets virtual time pass while a blocking task runs, when tokio does not skip to the next timer by itself.
+/// Lets virtual time pass while a blocking task runs, when tokio does not skip to the next timer by
+/// itself.
 async fn pass_seconds(seconds: u32) {
     for _ in 0..4 * seconds {
         advance(SECOND / 4).await;

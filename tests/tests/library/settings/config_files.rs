@@ -172,7 +172,8 @@ fn the_error_of_a_file_has_the_field_and_the_line_without_a_secret() {
     assert!(missing.contains("/no/such/locks.toml can't be read"), "{missing}");
 }
 
-/// A file of an application whose locks are a section of it, read by `toml` itself, which quotes lines in its errors.
+/// A file of an application whose locks are a section of it, read by `toml` itself, which quotes
+/// lines in its errors.
 #[test]
 fn an_error_within_another_file_does_not_quote_a_line_of_the_settings() {
     #[derive(Debug, serde::Deserialize)]

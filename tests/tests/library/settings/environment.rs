@@ -1,5 +1,5 @@
-//! Configuration by environment variables. A process cannot change its own safely, so the tests start
-//! another one.
+//! Configuration by environment variables. A process cannot change its own safely, so the tests
+//! start another one.
 
 use std::process::Output;
 

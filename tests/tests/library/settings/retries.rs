@@ -63,7 +63,8 @@ async fn the_pauses_of_a_request_that_gets_notifications_grow_while_it_waits() {
     assert!(growing < 40, "{growing} tries in 3 seconds with growing pauses");
 }
 
-/// The number of rounds of a request in its first three seconds, with pauses from `base` to a minute.
+/// The number of rounds of a request in its first three seconds, with pauses from `base` to a
+/// minute.
 async fn simulated_rounds(base: Duration, wait: Option<Duration>) -> u32 {
     let cluster = Cluster::new(3);
     let process = || {
@@ -99,7 +100,8 @@ async fn simulated_rounds(base: Duration, wait: Option<Duration>) -> u32 {
 async fn retry_interval_grows_from_the_base_to_the_cap() {
     // The pauses are random.
     fastrand::seed(1);
-    // With a `wait`, the pauses would stop growing, because simulated servers send no notifications.
+    // With a `wait`, the pauses would stop growing, because simulated servers send no
+    // notifications.
     let growing = simulated_rounds(millis(1), None).await;
     assert!((2..40).contains(&growing), "{growing} tries in 3 seconds with growing pauses");
     // A pause of up to a minute is shortened to the remaining wait.
@@ -123,8 +125,8 @@ async fn reconnection_interval_is_the_pause_between_connection_attempts() {
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert_eq!(error.retry_after(), Some(millis(cap)));
     }
-    // Connection attempts continue without any request. Bounds in connections and not in time hold on slow
-    // machines as well. Each attempt makes four connections.
+    // Connection attempts continue without any request. Bounds in connections and not in time hold
+    // on slow machines as well. Each attempt makes four connections.
     eventually(HANG, "many connections", async || fakes[0].connections() >= 540).await;
     let connections = fakes.each_ref().map(FakeServer::connections);
     assert!(connections[1] <= 20, "{connections:?}");

@@ -46,7 +46,8 @@ async fn refused_with(redlock: &Redlock, part: &str) {
     .await;
 }
 
-/// Lets each node announce a port on which nothing listens, and returns the URL with the real ports.
+/// Lets each node announce a port on which nothing listens, and returns the URL with the real
+/// ports.
 async fn with_published_ports(cluster: &RedisCluster) -> String {
     for node in cluster.iter() {
         node.config_set("cluster-announce-port", &free_port().unwrap().to_string()).await;
@@ -112,8 +113,9 @@ async fn a_forwarded_port_that_leads_to_another_node_is_refused_while_the_owner_
     let tunnel = Proxy::in_front_of(&cluster[0]).await;
     let first = process(&format!("redis+cluster://127.0.0.1:{}", tunnel.port()));
     let _held = first.lock("order").wait(HANG).await.unwrap();
-    // The check closes its connections to seeds until it has found the owner, and keeps the next one. The age is in whole
-    // seconds, so a connection with an age of 2 has outlasted the deadline of its first answer.
+    // The check closes its connections to seeds until it has found the owner, and keeps the next
+    // one. The age is in whole seconds, so a connection with an age of 2 has outlasted the deadline
+    // of its first answer.
     eventually(HANG, "a connection that the check keeps", async || {
         let clients: String = cluster[0].try_run("CLIENT LIST").await.unwrap();
         let is_new = |client: &str| client.contains(" age=0 ") || client.contains(" age=1 ");

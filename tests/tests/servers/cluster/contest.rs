@@ -9,7 +9,8 @@ use tokio::time::sleep;
 /// The prefix of all keys, and so the name of their slot.
 pub(super) const PREFIX: &str = "{app}:";
 
-/// The time to live of guarded locks. It is longer than a failover or a restart takes on an idle machine.
+/// The time to live of guarded locks. It is longer than a failover or a restart takes on an idle
+/// machine.
 pub(super) const TTL: Duration = Duration::from_secs(6);
 
 /// The time between two attempts of the rival during a fault.
@@ -35,7 +36,8 @@ pub(super) struct Held {
 /// What a fault has done to the locks that it was allowed to break.
 #[derive(Debug)]
 pub(super) struct Outcome {
-    /// Whether the plain mode gave its lock to a second holder, which shows that the fault has lost locks.
+    /// Whether the plain mode gave its lock to a second holder, which shows that the fault has lost
+    /// locks.
     pub(super) plain_has_two_holders: bool,
     /// Whether the holder lost its renewed lock.
     pub(super) renewed_was_lost: bool,
@@ -70,7 +72,8 @@ impl Contest {
 
     /// Lets the rival ask for the held locks during `fault` and afterwards, until it has got both.
     ///
-    /// Panics if the rival gets a lock that the holder may still rely on, or a token that is not greater.
+    /// Panics if the rival gets a lock that the holder may still rely on, or a token that is not
+    /// greater.
     pub(super) async fn survive(&self, held: Held, fault: impl Future<Output = ()>) -> Outcome {
         let Held { fixed, renewed, plain } = held;
         let contend = async {
@@ -105,7 +108,8 @@ impl Contest {
         outcome
     }
 
-    /// Checks that the holder gets locks again, from the present owner of the slot and with growing tokens.
+    /// Checks that the holder gets locks again, from the present owner of the slot and with growing
+    /// tokens.
     pub(super) async fn continues_on(&self, cluster: &RedisCluster, owner: usize) {
         let lock = async |redlock: &Redlock| {
             eventually(HANG, "a lock", async || redlock.try_lock("later").renew(true).await).await

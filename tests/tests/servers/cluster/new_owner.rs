@@ -1,7 +1,7 @@
 //! A lock gets no second holder when its slot gets another owner, or the owner loses its data.
 //!
-//! Each test also has a lock in the plain mode. Where that lock gets a second holder, only the guard has protected the
-//! other locks.
+//! Each test also has a lock in the plain mode. Where that lock gets a second holder, only the
+//! guard has protected the other locks.
 
 use std::time::Duration;
 
@@ -47,7 +47,8 @@ async fn a_planned_failover_gives_no_second_holder_in_either_mode() {
     let (cluster, _, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
     let failover = async {
-        // With a long node timeout, a failover that a busy machine has spoiled could not be repeated.
+        // With a long node timeout, a failover that a busy machine has spoiled could not be
+        // repeated.
         cluster.set_node_timeout(Duration::from_secs(5)).await;
         cluster.fail_over(replica).await;
         cluster.set_node_timeout(HANG).await;
@@ -86,8 +87,8 @@ async fn a_holder_that_reaches_only_the_previous_owner_loses_its_lock_before_the
     contest.continues_on(&cluster, replica).await;
 }
 
-/// The first owner keeps its process and its data, and has run no command that changes its role. Only its config
-/// epoch shows that another node has granted locks in between.
+/// The first owner keeps its process and its data, and has run no command that changes its role.
+/// Only its config epoch shows that another node has granted locks in between.
 #[tokio::test]
 async fn a_former_owner_that_is_promoted_before_it_has_copied_anything_gives_no_second_holder() {
     needs(Optional::Redis7);
@@ -102,8 +103,8 @@ async fn a_former_owner_that_is_promoted_before_it_has_copied_anything_gives_no_
     contest.continues_on(&cluster, first).await;
 }
 
-/// The new owner has never granted a lock, and has run for longer than a quarantine. A standalone server with this
-/// history may grant locks at once.
+/// The new owner has never granted a lock, and has run for longer than a quarantine. A standalone
+/// server with this history may grant locks at once.
 /// The new owner waits for a whole quarantine.
 #[tokio::test]
 async fn a_slot_that_goes_to_another_primary_without_its_keys_gives_no_second_holder() {

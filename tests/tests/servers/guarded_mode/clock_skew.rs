@@ -1,5 +1,5 @@
-//! With `max_clock_skew`, servers with a wrong wall clock do not vote, because they expire keys too early or too
-//! late.
+//! With `max_clock_skew`, servers with a wrong wall clock do not vote, because they expire keys too
+//! early or too late.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -28,7 +28,8 @@ fn with_skew_check(fleet: &Fleet) -> Redlock {
     Redlock::new(builder(fleet).max_clock_skew(SKEW).build().unwrap())
 }
 
-/// A lock on two of three servers. The clock of one of them is set forward, and the key expires there.
+/// A lock on two of three servers. The clock of one of them is set forward, and the key expires
+/// there.
 async fn lock_that_expires_early(fleet: &Fleet, holder: &Redlock) -> Guard {
     provision(holder).await;
     let guard = holder.lock("order").await.unwrap();
@@ -67,7 +68,8 @@ async fn max_clock_skew_prevents_a_second_lock_while_a_clock_is_ahead_and_after_
     assert!(!guard.is_lost());
 }
 
-/// No lock is requested while the clock is wrong, so the periodic look at the server has to detect it.
+/// No lock is requested while the clock is wrong, so the periodic look at the server has to detect
+/// it.
 #[tokio::test]
 async fn the_quarantine_after_a_restart_with_a_wrong_clock_restarts_when_the_clock_is_corrected() {
     let fleet = fleet().await;

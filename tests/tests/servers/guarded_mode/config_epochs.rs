@@ -1,4 +1,5 @@
-//! The owner of the slot in a cluster gets a larger config epoch when it imports another slot, and loses nothing.
+//! The owner of the slot in a cluster gets a larger config epoch when it imports another slot, and
+//! loses nothing.
 
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, LONG_TTL, Optional, RedisCluster, eventually, needs, provision};
@@ -35,7 +36,8 @@ async fn raise_epoch(cluster: &RedisCluster, owner: usize) {
     .await;
 }
 
-/// Other slots move to the owner, one after the other. New locks wait for a quarantine, and renewed locks go on.
+/// Other slots move to the owner, one after the other. New locks wait for a quarantine, and renewed
+/// locks go on.
 #[tokio::test]
 async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epoch() {
     needs(Optional::Redis7);
@@ -72,7 +74,8 @@ async fn a_process_that_continues_with_an_old_config_epoch_begins_no_quarantine(
     .unwrap();
     raise_epoch(&cluster, owner).await;
     let quarantine = field_of_record(&cluster, owner, "number").await;
-    // A longer lifetime is announced by a call of the script, which has the epoch of the connection.
+    // A longer lifetime is announced by a call of the script, which has the epoch of the
+    // connection.
     let attempt = move || {
         runtime.block_on(async move { suspended.try_lock("after").ttl(2 * LONG_TTL).await.is_ok() })
     };

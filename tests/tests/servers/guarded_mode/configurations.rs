@@ -111,7 +111,8 @@ async fn a_quarantine_lasts_as_long_as_the_longest_max_ttl_of_any_process() {
     for server in [0, 1] {
         redis::cmd("FLUSHALL").exec_async(&mut fleet[server].connection().await).await.unwrap();
     }
-    // The third server knows the longer `max_ttl`, but the process that opens the other two does not.
+    // The third server knows the longer `max_ttl`, but the process that opens the other two does
+    // not.
     drop(old.try_lock("another").await);
     eventually(HANG, "the longer quarantine", async || {
         let mut connection = fleet[0].connection().await;

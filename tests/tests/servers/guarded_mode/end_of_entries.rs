@@ -1,4 +1,5 @@
-//! The end of entries: ended ones leave the record, and a server that can't evict any more stops keeping them.
+//! The end of entries: ended ones leave the record, and a server that can't evict any more stops
+//! keeping them.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use super::{SHORT, quarantined, settings};
 const WITHOUT_HDEL: &str = "+eval +evalsha +script|load +info +time +get +set +del +pexpire +pttl +hmget +hset +zadd \
     +zscore +zrevrange +hello +auth +ping +select +client|id +client|kill +client|tracking";
 
-/// Adds an ended line with a key of `ARGV[1]` bytes to every 32nd field, and to that of the key `lock`.
+/// Adds an ended line with a key of `ARGV[1]` bytes to every 32nd field, and to that of the key
+/// `lock`.
 const LEAVE_ENDED: &str = "redis.call('DEL', 'lets the script pass the memory limit') \
     local function leave(number) \
       local field = string.format('entries:%04x', number) \
@@ -145,7 +147,8 @@ async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
     .await;
 }
 
-/// The server has entries, and restarts with `noeviction`. Renewed locks outlast the quarantine, and entries end with it.
+/// The server has entries, and restarts with `noeviction`. Renewed locks outlast the quarantine,
+/// and entries end with it.
 #[tokio::test]
 async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_keeps_its_locks() {
     let server = persistent().start().await;
@@ -165,7 +168,8 @@ async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_kee
     assert!(!guard.is_lost(), "{:?}", guard.state());
 }
 
-/// A replica that has the entry of the finished job takes over. That protects a `min_hold` of up to `max_ttl`.
+/// A replica that has the entry of the finished job takes over. That protects a `min_hold` of up to
+/// `max_ttl`.
 #[tokio::test]
 async fn a_job_whose_key_was_evicted_is_not_repeated_after_a_failover() {
     let options = RedisServer::options().config("repl-diskless-sync-delay", "0");

@@ -110,7 +110,8 @@ async fn eviction_that_is_turned_on_while_processes_are_connected_gives_no_secon
         let (holder, rival) =
             (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
         let _guard = lock(&holder, false).await;
-        // The rival's connection now relies on the answer that the server has no limit, if it has none.
+        // The rival's connection now relies on the answer that the server has no limit, if it has
+        // none.
         rival.lock("other").wait(HANG).await.unwrap().release().await;
         let voted_at = Instant::now();
         server.config_set("maxmemory-policy", "volatile-lru").await;
@@ -196,7 +197,8 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
     }
 }
 
-/// Keys without a TTL keep the server above its limit, so it grants no locks. With a single server, renewed locks go on.
+/// Keys without a TTL keep the server above its limit, so it grants no locks. With a single server,
+/// renewed locks go on.
 #[tokio::test]
 async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction() {
     let server = evicting("volatile-lru").await;

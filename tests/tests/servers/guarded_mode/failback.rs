@@ -1,5 +1,5 @@
-//! A primary that becomes a replica and then a primary again keeps its process, but has lost the locks of
-//! the time in between.
+//! A primary that becomes a replica and then a primary again keeps its process, but has lost the
+//! locks of the time in between.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -216,8 +216,9 @@ async fn a_renewed_lease_survives_consecutive_failbacks() {
     assert_eq!(next.fence_basis(), Some(FenceBasis::Majority));
 }
 
-/// Without writes since the replica was promoted, the primary follows it by a partial synchronization. That changes
-/// the replication id, and deletes nothing. The primary then misses the locks that the replica grants.
+/// Without writes since the replica was promoted, the primary follows it by a partial
+/// synchronization. That changes the replication id, and deletes nothing. The primary then misses
+/// the locks that the replica grants.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failback_without_a_full_synchronization_allows_no_second_lock() {
     let server = RedisServer::options();
@@ -315,8 +316,8 @@ async fn split(
     }
 }
 
-/// Two of three servers run the SET, then lose it, and then raise a counter. The promoted replica has
-/// copied this counter, under the name that the client knows.
+/// Two of three servers run the SET, then lose it, and then raise a counter. The promoted replica
+/// has copied this counter, under the name that the client knows.
 async fn acquisition_fails_after(loss: impl AsyncFnOnce(&Deployment)) {
     let deployment = Deployment::start().await;
     let mut splitters = Vec::new();

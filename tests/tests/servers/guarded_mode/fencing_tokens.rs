@@ -50,7 +50,8 @@ async fn later_locks_have_larger_fencing_tokens_even_with_wrong_clocks() {
     assert!(last < 1 << 53, "{last} does not survive JSON");
 }
 
-/// The first lock of a process proposes a small number, because it does not know the time on the servers yet.
+/// The first lock of a process proposes a small number, because it does not know the time on the
+/// servers yet.
 #[tokio::test]
 async fn provisioned_servers_continue_above_the_tokens_of_the_servers_that_they_replace() {
     let mut last = 0;
@@ -80,8 +81,8 @@ async fn a_lock_of_a_frequently_used_key_needs_one_round_trip() {
     redlock.close(HANG).await;
     let commands = fleet.commands().await;
     // A lock is a SET and a ZADD on each of three servers. A release is a script with a GET, or the
-    // compare-and-delete command of newer servers. A second ZADD would be a second round trip. Two locks in a
-    // batch share one.
+    // compare-and-delete command of newer servers. A second ZADD would be a second round trip. Two
+    // locks in a batch share one.
     let releases = ["get", "delex", "delifeq"].iter().filter_map(|name| commands.get(*name));
     assert_eq!((commands["set"], releases.sum()), (60, 60), "{commands:?}");
     assert!(commands["zadd"] <= 60, "{commands:?}");
@@ -140,8 +141,8 @@ async fn after_a_loss_of_counters_only_the_first_lock_is_ordered_by_clocks() {
     assert!(third > second);
 }
 
-/// One of three servers has lost its counters, and one is suspended. The suspended one may have the larger
-/// counter.
+/// One of three servers has lost its counters, and one is suspended. The suspended one may have the
+/// larger counter.
 #[tokio::test]
 async fn no_lock_is_granted_while_neither_a_majority_has_its_counters_nor_a_majority_lost_them() {
     let fleet = Fleet::start(3).await;
@@ -149,7 +150,8 @@ async fn no_lock_is_granted_while_neither_a_majority_has_its_counters_nor_a_majo
     let first = token(&redlock, "order").await;
     fleet.pause(2);
     fleet.restart(0).await;
-    // The key can be locked only after the third server is back, regardless of the quarantine of the first.
+    // The key can be locked only after the third server is back, regardless of the quarantine of
+    // the first.
     let error = redlock.lock("order").wait(3 * SHORT).await.unwrap_err();
     assert!(error.is_unavailable(), "{error}");
     fleet.resume(2);

@@ -49,7 +49,8 @@ async fn a_loss_is_announced_before_the_keys_expire_when_packets_are_dropped() {
     for proxy in &proxies {
         proxy.blackhole();
     }
-    // The lease ends before the keys do. `library/virtual_time.rs` asserts that the report comes at that end.
+    // The lease ends before the keys do. `library/virtual_time.rs` asserts that the report comes at
+    // that end.
     let left = join_all(fleet.iter().map(|server| server.pttl("order"))).await;
     let remaining = guard.remaining();
     let outlast = left.iter().filter(|left| left.unwrap_or_default() >= remaining);
@@ -84,8 +85,8 @@ async fn ensure_reports_the_remaining_and_the_required_time() {
     assert!(error.to_string().contains("and 6000.0s are needed"), "{error}");
 }
 
-/// The process is suspended between two polls for longer than the lease lasts, so no timer and no task of
-/// the library has run.
+/// The process is suspended between two polls for longer than the lease lasts, so no timer and no
+/// task of the library has run.
 #[tokio::test]
 async fn a_suspended_process_notices_the_loss_at_its_first_poll() {
     let fleet = Fleet::start(3).await;

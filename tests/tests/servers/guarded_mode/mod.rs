@@ -1,4 +1,5 @@
-//! The guarded mode: servers that may have forgotten locks do not vote, and every lock has a fencing token.
+//! The guarded mode: servers that may have forgotten locks do not vote, and every lock has a
+//! fencing token.
 
 mod clock_skew;
 mod config_epochs;

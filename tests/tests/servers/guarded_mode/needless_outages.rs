@@ -11,7 +11,8 @@ async fn incarnation(server: &RedisServer) -> Option<String> {
     id.filter(|id| !id.is_empty())
 }
 
-/// The server is flushed while no lock is requested. Its quarantine begins within a tenth of `max_ttl`, or within a second.
+/// The server is flushed while no lock is requested. Its quarantine begins within a tenth of
+/// `max_ttl`, or within a second.
 #[tokio::test]
 async fn an_idle_process_begins_and_ends_the_quarantine_after_a_loss_that_closes_no_connection() {
     let survives = async |loss: &[&str]| {

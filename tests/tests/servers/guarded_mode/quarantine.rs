@@ -201,7 +201,8 @@ async fn unused() -> Fleet {
     fleet
 }
 
-/// With a replica, Redis 6.2 or `max_clock_skew`, new servers vote only one `max_ttl` after their first use.
+/// With a replica, Redis 6.2 or `max_clock_skew`, new servers vote only one `max_ttl` after their
+/// first use.
 #[tokio::test]
 async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
@@ -218,7 +219,8 @@ async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
     quarantined(&redlock).await;
 }
 
-/// A server that lost its data after it had granted locks looks new. Its scripts show that it is not.
+/// A server that lost its data after it had granted locks looks new. Its scripts show that it is
+/// not.
 #[tokio::test]
 async fn one_server_that_granted_locks_keeps_its_whole_group_in_quarantine() {
     let fleet = unused().await;
@@ -249,8 +251,8 @@ async fn deleting_or_renaming_counters_or_records_causes_a_quarantine() {
             });
             sent.exec_async(&mut server.connection().await).await.unwrap();
         }
-        // Processes that know the incarnation continue only while its counters exist. For other processes a
-        // server without a record does not vote.
+        // Processes that know the incarnation continue only while its counters exist. For other
+        // processes a server without a record does not vote.
         let rival = self::redlock(&fleet, LONG_TTL);
         quarantined(&rival).await;
         quarantined(&redlock).await;
@@ -269,7 +271,8 @@ async fn a_grant_of_a_server_without_counters_does_not_count() {
     redlock.try_lock("order").await.expect_err("one server is not a majority");
 }
 
-/// Runs the script that reads the state of a server, after a change that makes the server look like another one.
+/// Runs the script that reads the state of a server, after a change that makes the server look like
+/// another one.
 async fn state(
     server: &RedisServer,
     change: (&str, &str),
@@ -304,7 +307,8 @@ async fn a_server_that_lost_a_part_of_its_record_begins_a_quarantine() {
     assert_eq!((&*state[0], &*state[7]), ("closed", "new"));
 }
 
-/// Most versions load the transactions of their append-only file with the rights of the user `default`.
+/// Most versions load the transactions of their append-only file with the rights of the user
+/// `default`.
 #[tokio::test]
 async fn a_durable_server_whose_default_user_has_no_rights_keeps_a_lock_that_was_passed_on() {
     let options = RedisServer::options().acl("user locker on >locker ~* &* +@all");

@@ -19,7 +19,8 @@ fn rights() -> Vec<&'static str> {
     rights
 }
 
-/// Optional rights: without them a lock needs another round trip, lacks a defense, or leaves an empty field.
+/// Optional rights: without them a lock needs another round trip, lacks a defense, or leaves an
+/// empty field.
 const OPTIONAL: [&str; 9] = [
     "+hdel",
     "+script|load",

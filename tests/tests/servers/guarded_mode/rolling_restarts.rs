@@ -55,7 +55,8 @@ async fn a_renewed_lease_survives_a_rolling_restart_of_all_servers() {
     fleet.eventually_empty(HANG).await;
 }
 
-/// Locks 50 keys in one round each. Returns the largest fencing token, and whether clocks ordered any.
+/// Locks 50 keys in one round each. Returns the largest fencing token, and whether clocks ordered
+/// any.
 async fn all_can_be_locked(redlock: &Redlock, when: &str) -> (u64, FenceBasis) {
     let locks = (0..50).map(|number| redlock.try_lock(format!("order:{number}")).into_future());
     let locks = join_all(locks).await;

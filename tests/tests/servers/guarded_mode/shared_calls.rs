@@ -1,4 +1,5 @@
-//! With entries, the locks of a batch share calls of the script. Each lock still gets its own answer.
+//! With entries, the locks of a batch share calls of the script. Each lock still gets its own
+//! answer.
 
 use futures_util::future::join_all;
 use redlock_core::{Redlock, Released};
@@ -6,7 +7,8 @@ use redlock_tests::{HANG, LONG_TTL, RedisServer, all_vote, eventually, keep_entr
 
 use super::settings;
 
-/// The entries of the first two keys are in the same field, and the next two have characters that a line can't.
+/// The entries of the first two keys are in the same field, and the next two have characters that a
+/// line can't.
 fn keys() -> Vec<String> {
     let special = ["app:0", "app:155085", "app:a\nb", "app:a%0Ab"].map(String::from);
     special.into_iter().chain((1..=36).map(|number| format!("app:{number}"))).collect()

@@ -14,8 +14,8 @@ const MOST_BYTES_PER_CALL: u64 = 1_000;
 /// The size of the request by which this test reads the statistics.
 const OWN_REQUEST: u64 = "*2\r\n$4\r\nINFO\r\n$3\r\nall\r\n".len() as u64;
 
-/// All bytes that a server receives during `work` and `calls` calls of the script, divided by the number of calls. A
-/// measurement with a handshake is repeated.
+/// All bytes that a server receives during `work` and `calls` calls of the script, divided by the
+/// number of calls. A measurement with a handshake is repeated.
 async fn bytes_per_call(server: &RedisServer, calls: u64, work: impl AsyncFn()) -> u64 {
     let connection = server.connection().await;
     let read = async || {
@@ -26,7 +26,8 @@ async fn bytes_per_call(server: &RedisServer, calls: u64, work: impl AsyncFn()) 
             let stats: String = info.get(&format!("cmdstat_{command}")).unwrap_or_default();
             stats.split(['=', ',']).nth(1).map_or(0, |calls| calls.parse::<u64>().unwrap())
         };
-        // A handshake begins with a connection, and ends with `SCRIPT LOAD`. Only the script runs `HMGET`.
+        // A handshake begins with a connection, and ends with `SCRIPT LOAD`. Only the script runs
+        // `HMGET`.
         let handshakes = number("total_connections_received") + calls("script|load");
         (number("total_net_input_bytes"), calls("hmget"), handshakes)
     };

@@ -1,4 +1,5 @@
-//! Proxies of managed services that hide what the guarded mode needs. The mocks follow the documentation of the vendors.
+//! Proxies of managed services that hide what the guarded mode needs. The mocks follow the
+//! documentation of the vendors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,7 +70,8 @@ async fn locks_work(variables: &Variables) {
     rival.lock("a").wait(HANG).await.unwrap().release().await;
 }
 
-/// A server that hides its replication id does not vote. The error has the settings of the plain mode.
+/// A server that hides its replication id does not vote. The error has the settings of the plain
+/// mode.
 #[tokio::test]
 async fn the_first_error_has_all_settings_for_a_server_without_info_in_scripts_and_databases() {
     let server = without_info_in_scripts().await;
@@ -157,7 +159,8 @@ async fn no_other_client_is_killed_after_a_restart_that_keeps_the_run_id() {
         let redlock = redlock(&[proxy.url()]);
         all_answer(&redlock).await;
         let last_id = highest_id(&server.try_run::<String>("CLIENT LIST").await.unwrap());
-        // The proxy notices the restart with the next command. Until then, other clients get the same ids.
+        // The proxy notices the restart with the next command. Until then, other clients get the
+        // same ids.
         server.restart().await;
         let mut strangers = Vec::new();
         for _ in 0..last_id {

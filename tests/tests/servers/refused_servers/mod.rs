@@ -34,8 +34,8 @@ fn redlock<S: AsRef<str>>(urls: &[S]) -> Redlock {
     Redlock::new(config.expect("the URLs are good"))
 }
 
-/// Checks that neither server votes, for `reason`. One such server among three has no effect, and two
-/// prevent locks.
+/// Checks that neither server votes, for `reason`. One such server among three has no effect, and
+/// two prevent locks.
 async fn never_votes(bad: [String; 2], reason: &str) {
     one_of_three_does_no_harm(&bad[0], reason).await;
     two_of_three_are_no_service(&bad, reason).await;

@@ -5,8 +5,8 @@ use redlock_tests::{Command, FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Rep
 
 use super::{check_reason, no_lock, redlock};
 
-/// A server that is out of memory from the start. Redis 6.2 may have memory again after a client that
-/// filled it disconnects.
+/// A server that is out of memory from the start. Redis 6.2 may have memory again after a client
+/// that filled it disconnects.
 async fn out_of_memory() -> RedisServer {
     RedisServer::options().maxmemory(1, "noeviction").start().await
 }

@@ -29,7 +29,8 @@ async fn replica_of(primary: &RedisServer, read_only: &str) -> RedisServer {
 #[tokio::test]
 async fn a_replica_does_not_vote() {
     let primary = RedisServer::start().await;
-    // A writable replica does not qualify either, because the next synchronization deletes its writes.
+    // A writable replica does not qualify either, because the next synchronization deletes its
+    // writes.
     let (first, second) = tokio::join!(replica_of(&primary, "yes"), replica_of(&primary, "no"));
     let reason = "its role is slave; name an independent primary";
     never_votes([first.url(), second.url()], reason).await;
@@ -83,8 +84,8 @@ async fn a_valkey_server_in_cluster_mode_does_not_vote() {
     never_votes(urls, "it runs in cluster mode; use redis+cluster://127.0.0.1:").await;
 }
 
-/// A server that reports that it is still loading its data, while `loads` is set. HELLO and INFO are
-/// answered even then.
+/// A server that reports that it is still loading its data, while `loads` is set. HELLO and INFO
+/// are answered even then.
 fn loading(server: &RedisServer, loads: &Arc<AtomicBool>) -> FakeServer {
     let loads = Arc::clone(loads);
     FakeServer::in_front_of(server, move |command| {

@@ -1,4 +1,5 @@
-//! Servers that lose their data during a resharding, and with it the record of the configurations that they accept.
+//! Servers that lose their data during a resharding, and with it the record of the configurations
+//! that they accept.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use super::{KEYS, LONG, TTL, connected, finish_resharding, groups, long_settings
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_restart_during_a_resharding_accept_the_same_processes_as_before() {
     let fleet = Fleet::start(6).await;
-    // Twelve quarantines follow each other, so they are short. Each call that has to succeed is repeated.
+    // Twelve quarantines follow each other, so they are short. Each call that has to succeed is
+    // repeated.
     let settings = |count, epoch| {
         let ttl = Duration::from_secs(1);
         settings(groups(&fleet, count), epoch).ttl(ttl).max_ttl(ttl).server_deadline(ttl / 5)
@@ -62,8 +64,8 @@ async fn a_group_that_lost_all_data_after_a_resharding_accepts_the_next_configur
     all_vote(&connected(settings(groups(&fleet, 2), 1)).await).await;
 }
 
-/// The first process to connect to a server without a record writes a new one. This can be a process that the servers
-/// have refused so far.
+/// The first process to connect to a server without a record writes a new one. This can be a
+/// process that the servers have refused so far.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
     let fleet = Fleet::start(6).await;
@@ -127,8 +129,8 @@ async fn a_server_that_lost_its_data_opens_after_the_last_process_with_both_grou
     }
 }
 
-/// The operator changes one server after the other. A server that loses its data meanwhile opens with the stage of
-/// those that were not changed yet.
+/// The operator changes one server after the other. A server that loses its data meanwhile opens
+/// with the stage of those that were not changed yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_lose_their_data_while_a_resharding_ends_refuse_the_previous_configuration() {
     let fleet = Fleet::start(6).await;

@@ -202,7 +202,8 @@ async fn longest_pause(record: &Record, work: impl Future<Output = ()>) -> Durat
     }
 }
 
-/// Without the rules of a resharding, processes with the old groups and with the new ones hold the same locks.
+/// Without the rules of a resharding, processes with the old groups and with the new ones hold the
+/// same locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_test_detects_services_that_do_not_know_of_the_resharding() {
     let fleet = Fleet::start(6).await;
@@ -219,7 +220,8 @@ async fn the_test_detects_services_that_do_not_know_of_the_resharding() {
     }
 }
 
-/// Only a process that has the previous groups can end a resharding, and only while all servers vote.
+/// Only a process that has the previous groups can end a resharding, and only while all servers
+/// vote.
 #[tokio::test]
 async fn a_resharding_ends_only_while_all_servers_vote() {
     let fleet = Fleet::start(6).await;

@@ -15,7 +15,8 @@ fn settings(urls: &[String], epoch: u32) -> ConfigBuilder {
     Config::servers(urls).ttl(TTL).max_ttl(TTL).server_deadline(TTL / 4).epoch(epoch)
 }
 
-/// The first server becomes the other three, which write snapshots meanwhile. Returns a process with both groups.
+/// The first server becomes the other three, which write snapshots meanwhile. Returns a process
+/// with both groups.
 async fn resharding(fleet: &Fleet) -> Redlock {
     let urls = fleet.urls();
     connected(settings(&urls[..1], 0)).await.close(HANG).await;

@@ -146,7 +146,8 @@ async fn settle_stops_on_a_full_disk_and_not_when_its_reader_has_seen_enough() {
     }
 }
 
-/// A run of `settle` that has settled its only request, and can't print that because its pipe is full.
+/// A run of `settle` that has settled its only request, and can't print that because its pipe is
+/// full.
 struct Stuck {
     child: Child,
     output: PipeReader,

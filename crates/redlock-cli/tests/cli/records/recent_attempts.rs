@@ -10,7 +10,8 @@ use super::{HOUR, MONTH, Shop, attempt, now, plant, records, results};
 
 const SETTLE: [&str; 5] = ["settle", "--not-done", "--older-than", "30m", "--json"];
 
-/// An attempt of a process that does not store the time of the latest one. The first attempt began a day ago.
+/// An attempt of a process that does not store the time of the latest one. The first attempt began
+/// a day ago.
 fn without_time(expires_at: u64) -> Attempt {
     let mut attempt = attempt(24 * HOUR).with_latest_at(None);
     attempt.expires_at = expires_at;
@@ -42,7 +43,8 @@ async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone()
     let ann = shop.layer().caller(|_: &Parts| Some("ann"));
     let app = shop.app(ann.on_unfinished(Unfinished::PassToHandler));
     let id = shop.handle(&app, "lost", 504).await;
-    // After the first round, the retry is a new request. Before the second, it continues an old one.
+    // After the first round, the retry is a new request. Before the second, it continues an old
+    // one.
     for is_removed_first in [true, false] {
         let (parsed, mut old) = shop.store.unfinished(1).await.unwrap()[0];
         (old.started_at, old.latest_at) = (now() - HOUR, Some(now() - HOUR));

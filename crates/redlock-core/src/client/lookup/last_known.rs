@@ -1,4 +1,5 @@
-//! The host names of each server, and the run id of the server process that was last reached through each name.
+//! The host names of each server, and the run id of the server process that was last reached
+//! through each name.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -64,8 +65,9 @@ impl Name {
 
     /// The addresses from the resolver's last answer, as a fallback while it is silent.
     ///
-    /// `None` if the name has never resolved for this server, even if it has for another server on the same host. A fallback
-    /// address is accepted only with a known run id, and there is none yet.
+    /// `None` if the name has never resolved for this server, even if it has for another server on
+    /// the same host. A fallback address is accepted only with a known run id, and there is none
+    /// yet.
     pub(super) fn addresses(&self) -> Option<Vec<SocketAddr>> {
         let has_answer = self.with(|known| known.has_answer)?;
         Some(last_addresses(&self.host)).filter(|addresses| has_answer && !addresses.is_empty())

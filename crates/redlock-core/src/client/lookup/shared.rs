@@ -1,4 +1,5 @@
-//! The lookups of each host name, which all connections of the process share. At most one runs for a name.
+//! The lookups of each host name, which all connections of the process share. At most one runs for
+//! a name.
 
 use std::collections::VecDeque;
 use std::io;
@@ -45,7 +46,8 @@ struct Kept {
     resolution: Resolution,
     /// New connections use the result for [`REUSE`] from this moment.
     since: Moment,
-    /// The result came so late that its callers may have given up, and no connection has taken it since.
+    /// The result came so late that its callers may have given up, and no connection has taken it
+    /// since.
     is_late: bool,
 }
 
@@ -53,8 +55,8 @@ struct Kept {
 #[derive(Clone, Debug)]
 pub(super) struct Lookup {
     pub(super) began: Moment,
-    /// The id of the process that began the lookup. A forked child lacks the thread of the lookup, so it must not wait for
-    /// the result.
+    /// The id of the process that began the lookup. A forked child lacks the thread of the lookup,
+    /// so it must not wait for the result.
     process: u32,
     result: watch::Receiver<Option<Resolution>>,
 }
@@ -66,7 +68,8 @@ pub(super) struct Resolution {
     pub(super) is_missing: bool,
 }
 
-/// Returns the lookup that runs for a name, or that began less than `max_age` ago. Otherwise begins one.
+/// Returns the lookup that runs for a name, or that began less than `max_age` ago. Otherwise begins
+/// one.
 pub(super) fn look_up(name: &str, max_age: Duration) -> io::Result<Lookup> {
     let mut hosts = HOSTS.lock();
     let index = hosts.iter().position(|host| host.name == name);
@@ -122,8 +125,8 @@ impl Host {
             self.addresses = resolution.addresses.clone().unwrap_or_default();
         }
         let since = system_now();
-        // A late result is saved for the next connection, unless the resolver gave no answer and a last known address
-        // exists. That connection can use the address, and ask again.
+        // A late result is saved for the next connection, unless the resolver gave no answer and a
+        // last known address exists. That connection can use the address, and ask again.
         let is_news = !resolution.is_missing || self.addresses.is_empty();
         let is_late = is_news && since.since(began) >= KNOWN_NAME_WAIT;
         self.result = Some(Kept { resolution, since, is_late });
@@ -176,13 +179,14 @@ fn resolve(host: &str) -> io::Result<Vec<SocketAddr>> {
     Ok((host, 0).to_socket_addrs()?.collect())
 }
 
-/// Whether a lookup failed because no name server answered. Any unrecognized error counts as the answer that the name does
-/// not exist.
+/// Whether a lookup failed because no name server answered. Any unrecognized error counts as the
+/// answer that the name does not exist.
 fn is_no_answer(error: &io::Error) -> bool {
-    /// `WSATRY_AGAIN`. On Windows, "no such host" has an OS error code too, so only this code means that no name server
-    /// answered.
+    /// `WSATRY_AGAIN`. On Windows, "no such host" has an OS error code too, so only this code means
+    /// that no name server answered.
     const TRY_AGAIN: i32 = 11_002;
-    // The standard library has only the message of `EAI_AGAIN`, in the wording of glibc and the BSDs, or of musl.
+    // The standard library has only the message of `EAI_AGAIN`, in the wording of glibc and the
+    // BSDs, or of musl.
     let text = error.to_string();
     error.raw_os_error().is_some_and(|code| cfg!(unix) || code == TRY_AGAIN)
         || ["Temporary failure", "Try again"].iter().any(|again| text.contains(again))

@@ -14,12 +14,12 @@ use crate::cause::{Cause, CauseKind};
 use crate::clock::{Moment, system_now};
 use crate::config::LEAVING_TIME;
 
-/// The interval at which the [`Source`] is asked who the primary is. It is short enough that one unanswered query does not
-/// end a connection.
+/// The interval at which the [`Source`] is asked who the primary is. It is short enough that one
+/// unanswered query does not end a connection.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a DNS lookup confirms that a host name still resolves to the connected server, counted from the start of the
-/// lookup. After that, replies wait for the next lookup.
+/// How long a DNS lookup confirms that a host name still resolves to the connected server, counted
+/// from the start of the lookup. After that, replies wait for the next lookup.
 const LOOKUP_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Checks continuously that the server of one connection is still the primary.
@@ -99,12 +99,13 @@ impl PrimaryCheck {
         cause.reworded(format!("{cause} ({} name the address {primary})", self.source))
     }
 
-    /// Ready if the server was recently confirmed as the primary, so that its replies can be trusted. Fails if the
-    /// connection must not be used any longer. Call it after a reply has arrived, because the process may have been
-    /// suspended in between.
+    /// Ready if the server was recently confirmed as the primary, so that its replies can be
+    /// trusted. Fails if the connection must not be used any longer. Call it after a reply has
+    /// arrived, because the process may have been suspended in between.
     ///
-    /// Without a recent confirmation, a connection that relies on Sentinels or a cluster ends. Behind a host name its
-    /// replies only wait for the next lookup, because an outage of the resolver must not end connections.
+    /// Without a recent confirmation, a connection that relies on Sentinels or a cluster ends.
+    /// Behind a host name its replies only wait for the next lookup, because an outage of the
+    /// resolver must not end connections.
     pub(in crate::client) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Cause>> {
         let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;
         if let Poll::Ready(moved) = watching.as_mut().poll(cx) {
@@ -126,8 +127,8 @@ impl PrimaryCheck {
     }
 }
 
-/// Runs one `step` of connecting, and polls `check` meanwhile. Otherwise the confirmation of the primary could expire during
-/// a slow step.
+/// Runs one `step` of connecting, and polls `check` meanwhile. Otherwise the confirmation of the
+/// primary could expire during a slow step.
 pub(in crate::client) async fn while_checking<T>(
     check: &mut Option<PrimaryCheck>,
     step: impl Future<Output = Result<T, Cause>>,
@@ -142,10 +143,11 @@ pub(in crate::client) async fn while_checking<T>(
     .await
 }
 
-/// Chooses the `CauseKind` to report when no majority of the `asked` Sentinels or cluster nodes names a primary.
+/// Chooses the `CauseKind` to report when no majority of the `asked` Sentinels or cluster nodes
+/// names a primary.
 ///
-/// The kind of one of the `failures` is used if it is more telling than `otherwise`: the resolver is slow, or at least half
-/// of the servers fail for one reason that is not an outage.
+/// The kind of one of the `failures` is used if it is more telling than `otherwise`: the resolver
+/// is slow, or at least half of the servers fail for one reason that is not an outage.
 pub(super) fn kind_without_majority<'a>(
     failures: impl Iterator<Item = &'a Cause> + Clone,
     asked: usize,

@@ -1,11 +1,11 @@
 //! Detects failovers through DNS: a connection ends when its host name resolves to another server.
 //!
-//! A server without replicas is checked too, because a previous primary forgets its replica after `repl-timeout` or a
-//! restart. It then looks like a standalone server, and would keep granting locks beside the new primary
-//! (`model --mutant M66`, `M69`).
+//! A server without replicas is checked too, because a previous primary forgets its replica after
+//! `repl-timeout` or a restart. It then looks like a standalone server, and would keep granting
+//! locks beside the new primary (`model --mutant M66`, `M69`).
 //!
-//! A connection stays open while the resolver gives no answer, or answers that the name has no address. So an outage of the
-//! resolver has the same effect as an outdated answer.
+//! A connection stays open while the resolver gives no answer, or answers that the name has no
+//! address. So an outage of the resolver has the same effect as an outdated answer.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use crate::tasks::reporter;
 /// The largest number of addresses that a connection remembers for its server.
 const MAX_OTHER_ADDRESSES: usize = 32;
 
-/// Returns the check of a connection to `address`. `None` if the server has no name that could move.
+/// Returns the check of a connection to `address`. `None` if the server has no name that could
+/// move.
 pub(in crate::client) fn check(
     server: &CheckedServer,
     route: Route,
@@ -47,7 +48,8 @@ struct Target {
 }
 
 impl Target {
-    /// Checks the name until it resolves to another server, and returns that as the reason to end the connection.
+    /// Checks the name until it resolves to another server, and returns that as the reason to end
+    /// the connection.
     async fn watch(mut self, name: Name, confirmed: Arc<Confirmed>) -> Cause {
         loop {
             let mut begun = system_now();
@@ -66,8 +68,9 @@ impl Target {
 
     /// Whether the `addresses` from a DNS answer still belong to the connected server.
     ///
-    /// A server can have several addresses, of which each answer may list only some. So if all of them are unknown, the run
-    /// ids of the servers there are compared with that of the connected server.
+    /// A server can have several addresses, of which each answer may list only some. So if all of
+    /// them are unknown, the run ids of the servers there are compared with that of the connected
+    /// server.
     async fn is_behind(&mut self, addresses: &[IpAddr]) -> bool {
         let is_known =
             |address: &IpAddr| *address == self.address || self.other_addresses.contains(address);

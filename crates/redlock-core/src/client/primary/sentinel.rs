@@ -1,14 +1,15 @@
 //! Sentinels as the source. Two rules keep a process from staying on a previous primary:
 //!
-//! - Each connection begins with a [`Primary`] that a majority of the Sentinels named. A [`PrimaryCheck`] asks them
-//!   again once a second. It ends the connection if a majority names another primary, or if no majority has
-//!   confirmed this one for `LEAVING_TIME`.
-//! - Two majorities share a Sentinel, which names the new primary only after the previous one. So every process has
-//!   left the previous primary within `LEAVING_TIME` after the first contact with the new one. That contact
-//!   begins a quarantine, which lasts for `max_ttl` and this time.
+//! - Each connection begins with a [`Primary`] that a majority of the Sentinels named. A
+//!   [`PrimaryCheck`] asks them again once a second. It ends the connection if a majority names
+//!   another primary, or if no majority has confirmed this one for `LEAVING_TIME`.
+//! - Two majorities share a Sentinel, which names the new primary only after the previous one. So
+//!   every process has left the previous primary within `LEAVING_TIME` after the first contact with
+//!   the new one. That contact begins a quarantine, which lasts for `max_ttl` and this time.
 //!
-//! Each failover has a new epoch, which is part of the primary. A former primary that the Sentinels choose again
-//! before it has become a replica lacks the locks in between, and only the epoch shows that.
+//! Each failover has a new epoch, which is part of the primary. A former primary that the Sentinels
+//! choose again before it has become a replica lacks the locks in between, and only the epoch shows
+//! that.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,8 +71,8 @@ impl Sentinels {
         Self { server: server.address().into(), name: name.into(), sentinels }
     }
 
-    /// Asks all Sentinels at the same time, until all have answered or `is_decided`. Closes the connections to those
-    /// that have not answered.
+    /// Asks all Sentinels at the same time, until all have answered or `is_decided`. Closes the
+    /// connections to those that have not answered.
     async fn ask(&mut self, is_decided: impl Fn(&Answers) -> bool) -> Answers {
         let mut answers = Answers { asked: self.sentinels.len(), ..Answers::default() };
         let name = &*self.name;
@@ -88,8 +89,8 @@ impl Sentinels {
         answers
     }
 
-    /// Asks the Sentinels about a primary until a majority names another one, and returns that as the reason to end the
-    /// connection.
+    /// Asks the Sentinels about a primary until a majority names another one, and returns that as
+    /// the reason to end the connection.
     async fn watch(mut self, current: Primary, confirmed: Arc<Confirmed>) -> Cause {
         let mut next_round = Instant::now() + INTERVAL;
         loop {
@@ -98,7 +99,8 @@ impl Sentinels {
             let sent_at = system_now();
             let has_moved = |answers: &Answers| match answers.majority() {
                 Some(now) if *now == current => {
-                    // Confirm as soon as a majority agrees, because `ask` goes on waiting for Sentinels that are down.
+                    // Confirm as soon as a majority agrees, because `ask` goes on waiting for
+                    // Sentinels that are down.
                     confirmed.renew(sent_at);
                     false
                 }
@@ -120,8 +122,8 @@ impl Sentinels {
 }
 
 impl Sentinel {
-    /// Returns the present primary. `None` if the Sentinel does not know its name. The error has the address of the
-    /// Sentinel.
+    /// Returns the present primary. `None` if the Sentinel does not know its name. The error has
+    /// the address of the Sentinel.
     async fn primary(&mut self, name: &str) -> Result<Option<Primary>, Cause> {
         let answer = async {
             let connection = match self.connection.take() {
@@ -133,8 +135,8 @@ impl Sentinel {
         let answer = answer.await;
         answer.map_err(|cause| {
             let address = self.server.address();
-            // Replace the usual advice for a failed login. It points to `user:password@` in the URL, which is the login of
-            // the primary and not of the Sentinels.
+            // Replace the usual advice for a failed login. It points to `user:password@` in the
+            // URL, which is the login of the primary and not of the Sentinels.
             let problem = match cause.kind {
                 CauseKind::MissingLogin => "it needs a password",
                 CauseKind::WrongLogin => "it rejects the user or the password",
@@ -149,8 +151,8 @@ impl Sentinel {
         mut connection: Connection,
         name: &str,
     ) -> Result<Option<Primary>, Cause> {
-        // `SENTINEL MASTER` gives the epoch. During a failover it still reports the previous address, so the address comes
-        // from the second command.
+        // `SENTINEL MASTER` gives the epoch. During a failover it still reports the previous
+        // address, so the address comes from the second command.
         for command in ["MASTER", "GET-MASTER-ADDR-BY-NAME"] {
             connection.requests().command(3).arg("SENTINEL").arg(command).arg(name);
         }
@@ -162,8 +164,9 @@ impl Sentinel {
     }
 }
 
-/// Connects to a Sentinel within [`CONNECT_DEADLINE`], including the DNS lookup, so that it can't delay the next query to
-/// the other Sentinels for long. A slow lookup continues in the background, and the next query uses its result.
+/// Connects to a Sentinel within [`CONNECT_DEADLINE`], including the DNS lookup, so that it can't
+/// delay the next query to the other Sentinels for long. A slow lookup continues in the background,
+/// and the next query uses its result.
 async fn connect(sentinel: &CheckedServer) -> Result<Connection, Cause> {
     let connecting = async {
         let login = sentinel.login().await.map_err(Cause::other)?;

@@ -9,8 +9,8 @@ use crate::client::resp::Requests;
 #[expect(missing_debug_implementations, reason = "it may have the body of a response")]
 pub struct Command(Arc<Words>);
 
-/// The name and the arguments of a command in one buffer. That saves allocations, because the write of an idempotency record
-/// has about thirty arguments.
+/// The name and the arguments of a command in one buffer. That saves allocations, because the write
+/// of an idempotency record has about thirty arguments.
 struct Words {
     bytes: Vec<u8>,
     lengths: Vec<usize>,

@@ -1,7 +1,9 @@
-//! The task of a shared connection. It sends the calls, passes the replies on, and replaces the connection.
+//! The task of a shared connection. It sends the calls, passes the replies on, and replaces the
+//! connection.
 //!
-//! A primary that is cut off keeps accepting writes. A connection notices that by itself if Sentinels, a cluster or a host
-//! name show the failover. Behind a proxy or a pool, only a new connection shows it, so those connections expire.
+//! A primary that is cut off keeps accepting writes. A connection notices that by itself if
+//! Sentinels, a cluster or a host name show the failover. Behind a proxy or a pool, only a new
+//! connection shows it, so those connections expire.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -27,12 +29,12 @@ use crate::tasks::reporter;
 /// The most calls in the queue, and the most that one connection has not answered.
 pub(super) const MAX_CALLS: usize = 1024;
 
-/// How long calls wait for a new connection, counted from the start of the attempt to connect. They then fail, but the
-/// attempt continues.
+/// How long calls wait for a new connection, counted from the start of the attempt to connect. They
+/// then fail, but the attempt continues.
 pub(super) const CONNECT_WAIT: Duration = MAX_CONNECT_DEADLINE;
 
-/// How long calls wait for the replacement of an expired connection. They then use the expired one, so that an outage of the
-/// resolver does not stop them.
+/// How long calls wait for the replacement of an expired connection. They then use the expired one,
+/// so that an outage of the resolver does not stop them.
 const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The shortest time between the starts of two attempts to connect.
@@ -41,22 +43,24 @@ const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long before a connection expires its replacement begins.
 const REPLACEMENT_LEAD: Duration = Duration::from_secs(1);
 
-/// The pause after a failed attempt to replace a connection. A connection whose server says that it is not the primary is
-/// also kept until it has this age, which limits reconnects.
+/// The pause after a failed attempt to replace a connection. A connection whose server says that it
+/// is not the primary is also kept until it has this age, which limits reconnects.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection that has owed a reply for this long gets no more calls. Its server may have died without closing it.
+/// A connection that has owed a reply for this long gets no more calls. Its server may have died
+/// without closing it.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 
-/// The intervals at which the driver checks its deadlines: the first while a call waits in `Driver::held`, the second
-/// otherwise.
+/// The intervals at which the driver checks its deadlines: the first while a call waits in
+/// `Driver::held`, the second otherwise.
 const TICKS: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 
-/// When the first call arrived since the driver last ran. The driver clears it, so an old value shows that the driver has
-/// stalled.
+/// When the first call arrived since the driver last ran. The driver clears it, so an old value
+/// shows that the driver has stalled.
 pub(super) type WaitingSince = Arc<Mutex<Option<Instant>>>;
 
-/// The result of a call. `Ok(None)` if it was not sent, because `Call::only` names a connection that has been replaced.
+/// The result of a call. `Ok(None)` if it was not sent, because `Call::only` names a connection
+/// that has been replaced.
 pub(super) type Answer = Result<Option<(LineId, Reply)>, CallError>;
 
 type ReplySender = oneshot::Sender<Answer>;
@@ -89,7 +93,8 @@ struct Line {
     id: LineId,
     connection: PrimaryConnection,
     awaited: VecDeque<ReplySender>,
-    /// When the server's current silence began: at its last reply, or at the call that ended an idle period.
+    /// When the server's current silence began: at its last reply, or at the call that ended an
+    /// idle period.
     heard_at: Instant,
     opened_at: Instant,
     /// From this time, calls wait for a new connection.
@@ -151,8 +156,8 @@ impl Driver {
     fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut has_news = false;
         self.retired.retain_mut(|line| line.receive(cx, |_| {}).is_ok());
-        // Don't poll an idle connection of a pool. Polling would make it send `PING`, for which the Redis user may lack the
-        // permission.
+        // Don't poll an idle connection of a pool. Polling would make it send `PING`, for which the
+        // Redis user may lack the permission.
         let is_polled = |line: &Line| !line.awaited.is_empty() || !self.route.server().has_pool();
         if let Some(mut line) = self.current.take_if(|line| is_polled(line)) {
             let mut hint = Hint::None;
@@ -181,8 +186,9 @@ impl Driver {
         if has_news { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Puts `line` back as the current connection, unless its server has redirected us. If the server is not a working
-    /// primary, the connection expires, provided that it is [`RETRY_AFTER`] old.
+    /// Puts `line` back as the current connection, unless its server has redirected us. If the
+    /// server is not a working primary, the connection expires, provided that it is [`RETRY_AFTER`]
+    /// old.
     fn keep(&mut self, mut line: Line, hint: Hint) {
         match hint {
             Hint::Redirect(_) => {
@@ -200,8 +206,8 @@ impl Driver {
     fn connect_if_due(&mut self) {
         let is_needed = self.held.is_some();
         let is_due = match &self.current {
-            // Replace a connection shortly before it expires. Those of a pool live only seconds, so they are replaced only
-            // when a call is waiting.
+            // Replace a connection shortly before it expires. Those of a pool live only seconds, so
+            // they are replaced only when a call is waiting.
             Some(line) => {
                 line.expires_within(REPLACEMENT_LEAD)
                     && (is_needed || !self.route.server().has_pool())
@@ -227,7 +233,8 @@ impl Driver {
         match (opened, &mut self.current) {
             (Ok(mut connection), current) => {
                 connection.allow_long_replies();
-                // The age counts from the start of the attempt, because the name was looked up then.
+                // The age counts from the start of the attempt, because the name was looked up
+                // then.
                 let expires_at = self.route.max_age().map(|age| begun_at + age);
                 let awaited = VecDeque::new();
                 let line = Line {
@@ -242,8 +249,8 @@ impl Driver {
                 self.retired.extend(current.replace(line));
             }
             (Err(error), Some(old)) => {
-                // Keep the old connection until the next try. The `min` keeps an attempt that ends late, as after a
-                // suspension of the process, from prolonging its life further.
+                // Keep the old connection until the next try. The `min` keeps an attempt that ends
+                // late, as after a suspension of the process, from prolonging its life further.
                 old.expires_at =
                     Some(now.min(begun_at + CONNECT_WAIT) + RETRY_AFTER + REPLACEMENT_LEAD);
                 if !std::mem::replace(&mut old.has_warned, true) {
@@ -311,7 +318,8 @@ impl Line {
         command.write(self.connection.requests());
     }
 
-    /// Passes on the replies that have arrived, and shows each to `inspect`. Fails if the connection has ended.
+    /// Passes on the replies that have arrived, and shows each to `inspect`. Fails if the
+    /// connection has ended.
     fn receive(
         &mut self,
         cx: &mut Context<'_>,

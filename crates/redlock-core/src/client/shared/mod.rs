@@ -1,7 +1,7 @@
 //! A connection that concurrent callers share. The idempotency records of `tower-redlock` use it.
 //!
-//! Callers put their commands into a bounded queue. One task, the [`driver`], sends them and replaces the connection, and
-//! [`route`] decides which server to connect to next.
+//! Callers put their commands into a bounded queue. One task, the [`driver`], sends them and
+//! replaces the connection, and [`route`] decides which server to connect to next.
 
 mod command;
 mod driver;
@@ -30,12 +30,12 @@ use crate::config::{CheckedServer, Config, ConfigError, Server};
 /// The deadline for a reply. It is long, because a caller has to learn the result of a late write.
 const REPLY_WAIT: Duration = Duration::from_secs(120);
 
-/// A driver task that has not run for this long after a call is replaced. Its runtime may still exist without being driven,
-/// as between two calls of `block_on`.
+/// A driver task that has not run for this long after a call is replaced. Its runtime may still
+/// exist without being driven, as between two calls of `block_on`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The upper limit for the lifetime of a connection that may go through a proxy, where only reconnecting reveals a failover.
-/// It is half of the default `max_ttl`.
+/// The upper limit for the lifetime of a connection that may go through a proxy, where only
+/// reconnecting reveals a failover. It is half of the default `max_ttl`.
 const MAX_AGE: Duration = Duration::from_secs(15);
 
 /// The lower limit for the lifetime of a connection. It leaves time to open the next one.
@@ -46,8 +46,8 @@ const MIN_AGE: Duration = Duration::from_secs(2);
 /// Only for `tower-redlock`. It is no part of the documented API.
 pub struct SharedConnection {
     server: CheckedServer,
-    /// The lifetime of a connection that may miss a failover, as behind a proxy. It has to be replaced before the new
-    /// primary ends its quarantine and grants locks.
+    /// The lifetime of a connection that may miss a failover, as behind a proxy. It has to be
+    /// replaced before the new primary ends its quarantine and grants locks.
     age: Duration,
     task: Mutex<Option<Task>>,
 }
@@ -55,11 +55,13 @@ pub struct SharedConnection {
 struct Task {
     calls: mpsc::Sender<Call>,
     waiting_since: WaitingSince,
-    /// Owns the current driver task, and replaced ones until they have delivered their last replies.
+    /// Owns the current driver task, and replaced ones until they have delivered their last
+    /// replies.
     owner: JoinSet<()>,
 }
 
-/// Tells the connections of a [`SharedConnection`] apart, because the next one may reach another server.
+/// Tells the connections of a [`SharedConnection`] apart, because the next one may reach another
+/// server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LineId(u64);
 
@@ -144,7 +146,8 @@ impl SharedConnection {
         Self { server, age, task: Mutex::default() }
     }
 
-    /// Prepares another connection to the same server. In a cluster, it connects to the owner of this key's hash tag.
+    /// Prepares another connection to the same server. In a cluster, it connects to the owner of
+    /// this key's hash tag.
     #[must_use]
     pub fn for_key(&self, key: &str) -> Self {
         Self::new(self.server.for_key(key), self.age)
@@ -173,8 +176,8 @@ impl SharedConnection {
 
     /// Runs a command at most once, and also returns the connection that has answered.
     ///
-    /// With `only`, the command is for that connection. If another one has replaced it, nothing runs, and the result is
-    /// `None`.
+    /// With `only`, the command is for that connection. If another one has replaced it, nothing
+    /// runs, and the result is `None`.
     ///
     /// # Errors
     ///
@@ -188,8 +191,8 @@ impl SharedConnection {
         only: Option<LineId>,
         command: &Command,
     ) -> Result<Option<(LineId, Reply)>, CallError> {
-        // A node that redirects has not run the command. The next connection may be one that was being opened before
-        // the slot moved, so a second redirect is followed too.
+        // A node that redirects has not run the command. The next connection may be one that was
+        // being opened before the slot moved, so a second redirect is followed too.
         for _ in 0..2 {
             match self.send(only, command).await {
                 Err(CallError::Server { code, .. }) if code == "MOVED" && !self.has_pool() => {}
@@ -213,7 +216,8 @@ impl SharedConnection {
         }
     }
 
-    /// Returns the queue of the task. Starts the task on the runtime of the caller, unless it is running.
+    /// Returns the queue of the task. Starts the task on the runtime of the caller, unless it is
+    /// running.
     fn queue(&self) -> Result<mpsc::Sender<Call>, CallError> {
         let mut task = self.task.lock();
         if let Some(Task { calls, waiting_since, .. }) = &*task

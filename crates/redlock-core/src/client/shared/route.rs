@@ -1,7 +1,8 @@
 //! Chooses the server to which a `SharedConnection` connects next.
 //!
-//! Usually that is the primary, as the client finds it for any other connection. A cluster can't be asked for it if the URL
-//! names a single server, or if the user may not run `CLUSTER NODES`. The route then follows the `MOVED` of a seed.
+//! Usually that is the primary, as the client finds it for any other connection. A cluster can't be
+//! asked for it if the URL names a single server, or if the user may not run `CLUSTER NODES`. The
+//! route then follows the `MOVED` of a seed.
 
 use std::time::Duration;
 
@@ -38,8 +39,8 @@ pub(super) struct Route {
     /// The target of the last redirect.
     owner: Option<CheckedServer>,
     has_connected: bool,
-    /// How long a connection to a fixed address is used. The address may belong to a proxy, where only reconnecting reveals
-    /// a failover.
+    /// How long a connection to a fixed address is used. The address may belong to a proxy, where
+    /// only reconnecting reveals a failover.
     age: Duration,
 }
 
@@ -62,15 +63,16 @@ impl Route {
         (!self.seeds.is_empty()).then_some(self.age)
     }
 
-    /// Updates `hint` if this error reply says that the next connection should go to another server.
+    /// Updates `hint` if this error reply says that the next connection should go to another
+    /// server.
     pub(super) fn read_hint(&self, code: &str, message: &str, hint: &mut Hint) {
         match (code, message.rsplit_once(' ')) {
             ("MOVED", Some((_, node))) if !self.client.server.has_pool() => {
                 *hint = Hint::Redirect(node.into())
             }
             ("MOVED" | "READONLY" | "CLUSTERDOWN" | "MASTERDOWN", _) => *hint = Hint::Elsewhere,
-            // `ASK` is deliberately not followed: the target of a slot migration would report a key that has not moved yet
-            // as missing.
+            // `ASK` is deliberately not followed: the target of a slot migration would report a key
+            // that has not moved yet as missing.
             _ => {}
         }
     }
@@ -101,15 +103,16 @@ impl Route {
                 opened = open(&self.seeds[0], deadline).await;
             }
         }
-        // Try the target of the last redirect only after all seeds have failed, because its address may belong to another
-        // server by now.
+        // Try the target of the last redirect only after all seeds have failed, because its address
+        // may belong to another server by now.
         match (opened, &self.owner) {
             (Err(cause), Some(owner)) => open(owner, deadline).await.map_err(|_| cause),
             (opened, _) => opened,
         }
     }
 
-    /// Follows redirects from now on if the first seed that answers refuses `CLUSTER NODES`. Returns whether it does.
+    /// Follows redirects from now on if the first seed that answers refuses `CLUSTER NODES`.
+    /// Returns whether it does.
     async fn fall_back_to_seeds(&mut self) -> bool {
         let seeds = self.client.server.endpoint.seeds().iter();
         let seeds: Vec<_> =
@@ -136,7 +139,8 @@ impl Route {
         false
     }
 
-    /// The server at the `host:port` of a `MOVED`. If the host is empty or `?`, the host of the current seed is used.
+    /// The server at the `host:port` of a `MOVED`. If the host is empty or `?`, the host of the
+    /// current seed is used.
     fn redirected(&self, node: &str) -> Option<CheckedServer> {
         let (host, port) = node.rsplit_once(':')?;
         let host = match (host, &self.seeds.first()?.endpoint) {

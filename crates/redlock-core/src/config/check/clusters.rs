@@ -6,8 +6,9 @@ use crate::config::{ConfigBuilder, ConfigError, Group, Server};
 impl ConfigBuilder {
     /// The key prefix that was set, or else `DEFAULT_PREFIX` for Redis Clusters.
     ///
-    /// The default applies only if all servers are clusters. In a mixed list it would rename the keys on the other servers
-    /// too, and a process without the cluster could then hold the same lock.
+    /// The default applies only if all servers are clusters. In a mixed list it would rename the
+    /// keys on the other servers too, and a process without the cluster could then hold the same
+    /// lock.
     pub(in crate::config) fn effective_key_prefix(&self) -> &str {
         let has_only_clusters = self.has_cluster() && self.all_servers().all(Server::is_cluster);
         match self.key_prefix.is_empty() && has_only_clusters {
@@ -50,8 +51,9 @@ impl ConfigBuilder {
     }
 }
 
-/// Refuses a group that has a Redis Cluster and further servers. If there are several groups, a cluster's group also needs
-/// an explicit name: the name decides which keys it owns, and the default name changes with the seeds.
+/// Refuses a group that has a Redis Cluster and further servers. If there are several groups, a
+/// cluster's group also needs an explicit name: the name decides which keys it owns, and the
+/// default name changes with the seeds.
 pub(super) fn check_cluster_group(
     field: &str,
     group: &Group,

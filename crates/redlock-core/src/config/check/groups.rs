@@ -71,8 +71,8 @@ pub(in crate::config) fn check_groups(
         let fix = "a cluster needs a group of servers: name at least one";
         return Err(ConfigError::new(source.field(), "(empty)", fix));
     }
-    // Check every URL before the group checks, whose errors show addresses. An unescaped `,` or `;` in a password splits its
-    // URL, and a part of the password can then pass for an address.
+    // Check every URL before the group checks, whose errors show addresses. An unescaped `,` or `;`
+    // in a password splits its URL, and a part of the password can then pass for an address.
     let check_servers = |(index, group): (usize, &Group)| {
         let check = |(server_index, server): (usize, &Server)| match server.check() {
             Ok(server) => Ok(server.with_slot_of(key_prefix)),
@@ -99,8 +99,8 @@ pub(in crate::config) fn check_groups(
     Ok(checked)
 }
 
-/// Checks the groups from before a resharding. A previous group and a current group must have either exactly the same
-/// servers, or none in common.
+/// Checks the groups from before a resharding. A previous group and a current group must have
+/// either exactly the same servers, or none in common.
 pub(in crate::config) fn check_previous(
     source: Source,
     previous: &[Group],
@@ -161,7 +161,8 @@ pub(in crate::config) fn check_fingerprints(
     Err(ConfigError::new(source.field(), "(the same groups)", fix))
 }
 
-/// With several servers, requires an address for each pool, so that all processes identify the servers in the same way.
+/// With several servers, requires an address for each pool, so that all processes identify the
+/// servers in the same way.
 #[cfg(feature = "bb8-redis")]
 pub(in crate::config) fn check_pools(
     groups: &[Group],
@@ -176,7 +177,8 @@ pub(in crate::config) fn check_pools(
     Err(ConfigError::new("servers", "(a pool)", fix))
 }
 
-/// Maps each server or group name to the field in which it first appeared, for errors about duplicates.
+/// Maps each server or group name to the field in which it first appeared, for errors about
+/// duplicates.
 type FirstSeen = HashMap<String, String>;
 
 fn check_is_new(server: &Server, field: String, seen: &mut FirstSeen) -> Result<(), ConfigError> {

@@ -39,7 +39,8 @@ impl ConfigBuilder {
             check_max_clock_skew(skew, self.settings.safety)?;
         }
         let usable = usable_ttl(ttl, self.drift(), self.effective_server_deadline());
-        // If `ttl` is unset and was derived from `max_ttl`, blame `max_ttl`, which the user has set.
+        // If `ttl` is unset and was derived from `max_ttl`, blame `max_ttl`, which the user has
+        // set.
         usable.map_err(|error| match (self.ttl, self.max_ttl) {
             (None, Some(max_ttl)) if max_ttl == ttl => error.of("max_ttl"),
             _ => error,
@@ -65,8 +66,9 @@ impl ConfigBuilder {
         Ok(())
     }
 
-    /// Refuses `durable` with Sentinels. `durable` skips the quarantine after a restart. But a promoted replica can lack
-    /// locks, and if it restarts before any process has connected, only that quarantine protects them.
+    /// Refuses `durable` with Sentinels. `durable` skips the quarantine after a restart. But a
+    /// promoted replica can lack locks, and if it restarts before any process has connected, only
+    /// that quarantine protects them.
     fn check_durable(&self) -> Result<(), ConfigError> {
         let mut servers = self.groups.iter().chain(&self.previous).flat_map(Group::servers);
         if self.settings.durable && servers.any(Server::is_found_by_sentinels) {
@@ -103,7 +105,8 @@ impl ConfigBuilder {
     }
 }
 
-/// Returns the TTL in whole milliseconds, if it is longer than the clock drift plus two server deadlines.
+/// Returns the TTL in whole milliseconds, if it is longer than the clock drift plus two server
+/// deadlines.
 pub(super) fn usable_ttl(
     ttl: Duration,
     drift: Drift,

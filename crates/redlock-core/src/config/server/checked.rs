@@ -14,8 +14,8 @@ use crate::config::server::{Endpoint, Fault, NodeAddress, Password, Server, Tls}
 pub(crate) struct CheckedServer {
     pub(super) address: String,
     pub(crate) endpoint: Endpoint,
-    /// The host names that the user wrote with a final dot, stored without it. Lookups add the dot again, even if the name
-    /// came from a cluster node or a Sentinel.
+    /// The host names that the user wrote with a final dot, stored without it. Lookups add the dot
+    /// again, even if the name came from a cluster node or a Sentinel.
     pub(super) absolute_names: Arc<[String]>,
     pub(super) username: Option<Arc<str>>,
     pub(super) password: Password,
@@ -26,9 +26,11 @@ pub(crate) struct CheckedServer {
     pub(crate) sentinels: Arc<[Self]>,
     /// The hash slot of the keys. Only used for a Redis Cluster.
     pub(crate) slot: u16,
-    /// Identifies this server and its clones by pointer, so that they share one `SharedCheck` of a cluster.
+    /// Identifies this server and its clones by pointer, so that they share one `SharedCheck` of a
+    /// cluster.
     pub(crate) identity: Arc<()>,
-    /// For a node of a cluster: the seeds of that cluster. Its certificate may have the name of a seed.
+    /// For a node of a cluster: the seeds of that cluster. Its certificate may have the name of a
+    /// seed.
     pub(crate) seeds_of_cluster: Arc<[NodeAddress]>,
     /// Makes the connections, with an address, a login and a TLS setup of its own.
     #[cfg(feature = "bb8-redis")]
@@ -36,13 +38,14 @@ pub(crate) struct CheckedServer {
 }
 
 impl CheckedServer {
-    /// `host:port/database`, `unix:/path/database`, `name/database` or `cluster:host:port/0`, for reports.
+    /// `host:port/database`, `unix:/path/database`, `name/database` or `cluster:host:port/0`, for
+    /// reports.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
-    /// The name to pass to the resolver. Restores the final dot if the user wrote one, because it turns the search domains
-    /// off.
+    /// The name to pass to the resolver. Restores the final dot if the user wrote one, because it
+    /// turns the search domains off.
     pub(crate) fn name_to_look_up(&self, host: &str) -> String {
         match self.absolute_names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
             true => format!("{host}."),
@@ -50,8 +53,8 @@ impl CheckedServer {
         }
     }
 
-    /// The address for the fingerprint of the configuration, which servers store. It differs from `address` only for a pool
-    /// without an address: `pool:0/0` instead of "the Redis pool".
+    /// The address for the fingerprint of the configuration, which servers store. It differs from
+    /// `address` only for a pool without an address: `pool:0/0` instead of "the Redis pool".
     pub(in crate::config) fn stored_address(&self) -> String {
         #[cfg(feature = "bb8-redis")]
         if let (Some(pool), Endpoint::Tcp { host, port, .. }) = (&self.pool, &self.endpoint)
@@ -75,7 +78,8 @@ impl CheckedServer {
         false
     }
 
-    /// The database that has the locks. That of a pool is known as soon as the pool has made a connection.
+    /// The database that has the locks. That of a pool is known as soon as the pool has made a
+    /// connection.
     pub(crate) fn database_in_use(&self) -> u32 {
         #[cfg(feature = "bb8-redis")]
         if let Some(pool) = &self.pool {
@@ -94,8 +98,8 @@ impl CheckedServer {
         !self.has_pool()
     }
 
-    /// Whether both are the same database of one server. Different Sentinels can have primaries with the same name.
-    /// Two clusters are the same if they have a seed in common.
+    /// Whether both are the same database of one server. Different Sentinels can have primaries
+    /// with the same name. Two clusters are the same if they have a seed in common.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         if self.is_cluster() {
             return self.endpoint.seeds().iter().any(|seed| other.endpoint.seeds().contains(seed));
@@ -107,7 +111,8 @@ impl CheckedServer {
             && (self.sentinels.is_empty() || self.sentinels.iter().any(is_shared))
     }
 
-    /// The same server at the address that its Sentinels know, or at the address of one node of its cluster.
+    /// The same server at the address that its Sentinels know, or at the address of one node of its
+    /// cluster.
     pub(crate) fn located_at(&self, host: String, port: u16) -> Self {
         let endpoint = Endpoint::Tcp { host, port, tls: self.tls.is_some() };
         let seeds_of_cluster = self.endpoint.seeds().into();
@@ -170,8 +175,8 @@ impl Server {
             }
         };
         if let Password::File(path) = &self.password {
-            // A relative path may be the password itself, entered by mistake. Refuse it before an error of `read_password`
-            // shows it.
+            // A relative path may be the password itself, entered by mistake. Refuse it before an
+            // error of `read_password` shows it.
             if path.is_relative() {
                 let fix = "password_file needs an absolute path, such as /run/secrets/redis";
                 return Err(error(fix.into()));

@@ -54,8 +54,9 @@ impl CheckedServer {
     }
 }
 
-/// The part of a key prefix that decides the slot of every key with this prefix: the text between the first `{` and
-/// the next `}`. `None` if there is none or if it is empty, because a cluster then hashes the whole key.
+/// The part of a key prefix that decides the slot of every key with this prefix: the text between
+/// the first `{` and the next `}`. `None` if there is none or if it is empty, because a cluster
+/// then hashes the whole key.
 pub(crate) fn hash_tag(key_prefix: &[u8]) -> Option<&[u8]> {
     let begin = key_prefix.iter().position(|byte| *byte == b'{')?;
     let rest = key_prefix.get(begin + 1..)?;
@@ -63,7 +64,8 @@ pub(crate) fn hash_tag(key_prefix: &[u8]) -> Option<&[u8]> {
     (!tag.is_empty()).then_some(tag)
 }
 
-/// The prefix that errors recommend instead of one without a hash tag. It has no character that needs quotes in a shell.
+/// The prefix that errors recommend instead of one without a hash tag. It has no character that
+/// needs quotes in a shell.
 pub(crate) fn with_hash_tag(key_prefix: &str) -> String {
     let is_plain = |character: char| character.is_alphanumeric() || ":-_./".contains(character);
     let name = key_prefix.replace(|character: char| !is_plain(character), "");

@@ -16,8 +16,8 @@ use crate::panic::caught;
 /// The deadline for one call of a provider.
 const PROVIDER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A password or token for a server, from a [provider](Server::credentials). `Debug` shows neither the
-/// password nor the user.
+/// A password or token for a server, from a [provider](Server::credentials). `Debug` shows neither
+/// the password nor the user.
 ///
 /// ```
 /// use std::time::Duration;
@@ -53,8 +53,9 @@ impl Credentials {
         self
     }
 
-    /// Sets how long the server accepts the credentials from now on. Open connections log in again with new credentials
-    /// when three quarters of this time have passed. A time below one second counts as one second.
+    /// Sets how long the server accepts the credentials from now on. Open connections log in again
+    /// with new credentials when three quarters of this time have passed. A time below one second
+    /// counts as one second.
     ///
     /// Default: unlimited. Open connections keep their login.
     #[must_use]
@@ -71,9 +72,9 @@ impl fmt::Debug for Credentials {
 }
 
 impl Server {
-    /// Sets a provider of credentials, which is called for each new connection. Passwords that are rotated
-    /// and tokens that expire then work without a restart. Replaces [`auth`](Self::auth) and
-    /// [`password_file`](Self::password_file).
+    /// Sets a provider of credentials, which is called for each new connection. Passwords that are
+    /// rotated and tokens that expire then work without a restart. Replaces [`auth`](Self::auth)
+    /// and [`password_file`](Self::password_file).
     ///
     /// ```
     /// use std::time::Duration;
@@ -95,14 +96,15 @@ impl Server {
     /// # Ok::<(), redlock_core::ConfigError>(())
     /// ```
     ///
-    /// - Each call may take up to 5 s. It runs on the task of a connection, so it must not block the thread. While the
-    ///   application's runtime shuts down, the call may run on another runtime, which sends the last releases.
-    /// - If a call fails, the server does not vote, and the next attempt to connect calls the provider again.
-    ///   An open connection keeps its login and tries again.
-    /// - Calls may overlap and repeat within a second. A provider that asks a rate-limited service should
-    ///   cache the credentials, and subtract their age from `expires_in`.
-    /// - The message of an error that the provider returns appears in the errors of locks and in logs, so it must not
-    ///   contain a secret. The message of a panic does not appear.
+    /// - Each call may take up to 5 s. It runs on the task of a connection, so it must not block
+    ///   the thread. While the application's runtime shuts down, the call may run on another
+    ///   runtime, which sends the last releases.
+    /// - If a call fails, the server does not vote, and the next attempt to connect calls the
+    ///   provider again. An open connection keeps its login and tries again.
+    /// - Calls may overlap and repeat within a second. A provider that asks a rate-limited service
+    ///   should cache the credentials, and subtract their age from `expires_in`.
+    /// - The message of an error that the provider returns appears in the errors of locks and in
+    ///   logs, so it must not contain a secret. The message of a panic does not appear.
     ///
     /// Default: none.
     #[must_use]
@@ -139,7 +141,8 @@ impl Provider {
         match timeout(PROVIDER_DEADLINE, answer).await {
             Ok(Ok(Ok(credentials))) => Ok(credentials),
             Ok(Ok(Err(error))) => Err(format!("the credentials provider failed: {error}")),
-            // Don't repeat the panic message. It may contain a secret, because `unwrap` prints the error.
+            // Don't repeat the panic message. It may contain a secret, because `unwrap` prints the
+            // error.
             Ok(Err(_)) => Err("the credentials provider panicked".into()),
             Err(_) => {
                 Err(format!("the credentials provider did not answer within {PROVIDER_DEADLINE:?}"))

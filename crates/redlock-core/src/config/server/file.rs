@@ -15,8 +15,8 @@ use crate::config::text;
 /// The largest file. A longer one is a mistake, such as the path of a device.
 const MAX_SIZE: u64 = 1 << 20;
 
-/// Limits the concurrent file reads of this process. A read on a hung network file system occupies a thread of tokio's
-/// blocking pool, which the application needs too.
+/// Limits the concurrent file reads of this process. A read on a hung network file system occupies
+/// a thread of tokio's blocking pool, which the application needs too.
 static READS: Semaphore = Semaphore::const_new(8);
 
 /// Reads the whole file, in UTF-8 and without a byte-order mark. The error names the path.
@@ -37,8 +37,8 @@ pub(in crate::config) fn read(path: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Removes the byte-order mark, with which editors on Windows begin a file. It would be a part of the password, or hide the
-/// first certificate. Also converts UTF-16, which PowerShell writes.
+/// Removes the byte-order mark, with which editors on Windows begin a file. It would be a part of
+/// the password, or hide the first certificate. Also converts UTF-16, which PowerShell writes.
 pub(super) fn in_utf8(content: Vec<u8>) -> Vec<u8> {
     let decoded = |text: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
@@ -64,7 +64,8 @@ pub(super) fn read_password(path: &Path) -> Result<Arc<str>, String> {
     }
 }
 
-/// Runs `work` on a thread that may block, because a file may be on a network. Callers need a deadline.
+/// Runs `work` on a thread that may block, because a file may be on a network. Callers need a
+/// deadline.
 pub(super) async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {

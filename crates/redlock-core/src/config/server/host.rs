@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-/// Returns the host in its canonical form: names in lower case and without the final dot, addresses without brackets.
-/// Otherwise two spellings of one server would count as two servers.
+/// Returns the host in its canonical form: names in lower case and without the final dot, addresses
+/// without brackets. Otherwise two spellings of one server would count as two servers.
 pub(super) fn checked_host(host: &str) -> Result<String, String> {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     if let Ok(address) = bare.parse::<Ipv6Addr>().map(IpAddr::V6).or_else(|_| host.parse()) {
@@ -37,8 +37,8 @@ pub(super) fn checked_host(host: &str) -> Result<String, String> {
     Ok(name)
 }
 
-/// Whether a resolver would read `name` as a 32-bit IP address, as it reads `17000` as `0.0.66.104`. A number beyond 32 bits
-/// is a valid host name, such as the id of a container.
+/// Whether a resolver would read `name` as a 32-bit IP address, as it reads `17000` as
+/// `0.0.66.104`. A number beyond 32 bits is a valid host name, such as the id of a container.
 fn is_number(name: &str) -> bool {
     let (digits, radix) = match name.strip_prefix("0x") {
         Some(digits) => (digits, 16),
@@ -49,7 +49,8 @@ fn is_number(name: &str) -> bool {
 
 /// Returns the names that are written with a final dot, in lower case and without the dot.
 ///
-/// `localhost` is left out, because it comes from `/etc/hosts`, where a name with a final dot matches no line.
+/// `localhost` is left out, because it comes from `/etc/hosts`, where a name with a final dot
+/// matches no line.
 pub(super) fn absolute_names<'h>(hosts: impl IntoIterator<Item = &'h str>) -> Arc<[String]> {
     let names = hosts.into_iter().filter_map(|host| host.strip_suffix('.'));
     names.map(str::to_ascii_lowercase).filter(|name| name != "localhost").collect()

@@ -62,7 +62,8 @@ impl Login {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RenewalTime {
     pub(crate) at: Instant,
-    /// The pause after a renewal that failed. About ten retries fit into the last quarter of the credentials' lifetime.
+    /// The pause after a renewal that failed. About ten retries fit into the last quarter of the
+    /// credentials' lifetime.
     pub(crate) retry: Duration,
 }
 
@@ -76,12 +77,13 @@ impl RenewalTime {
 }
 
 impl CheckedServer {
-    /// Returns the login for a new connection. `None`: the server needs none. The error is the reason for the
-    /// operator, without a secret.
+    /// Returns the login for a new connection. `None`: the server needs none. The error is the
+    /// reason for the operator, without a secret.
     pub(crate) async fn login(&self) -> Result<Option<Login>, String> {
         let username = self.username.clone();
         let login = match &self.password {
-            // `AUTH` can't send a user name alone, so send an empty password. A user with `nopass` accepts any password.
+            // `AUTH` can't send a user name alone, so send an empty password. A user with `nopass`
+            // accepts any password.
             Password::Fixed(None) if username.is_some() => {
                 Login { username, password: Arc::from(""), renewal: None }
             }

@@ -37,8 +37,8 @@ use crate::config::text;
 
 const DEFAULT_PORT: u16 = 6379;
 
-/// A Redis or Valkey server. Convert it from a URL, or build it with [`Server::new`] and the methods that set its
-/// fields.
+/// A Redis or Valkey server. Convert it from a URL, or build it with [`Server::new`] and the
+/// methods that set its fields.
 ///
 /// ```
 /// use redlock_core::config::Server;
@@ -63,15 +63,15 @@ const DEFAULT_PORT: u16 = 6379;
 /// | `redis+cluster://[user][:password@]seed1,seed2:7000` | TCP to a [Redis Cluster or Valkey Cluster](#redis-cluster) |
 /// | `rediss+cluster://…` | TLS to all nodes of the cluster |
 ///
-/// `valkey://`, `valkeys://`, `valkey+unix://` and so on mean the same. The default port is 6379, or 26379 for a
-/// Sentinel, and the default database is 0.
+/// `valkey://`, `valkeys://`, `valkey+unix://` and so on mean the same. The default port is 6379,
+/// or 26379 for a Sentinel, and the default database is 0.
 ///
-/// A password needs a colon in front of it, even without a user: `redis://:password@host`. A user without a
-/// password is an ACL user with `nopass`. In the user and the password, write `@ : / ? # % &` as
-/// `%40 %3A %2F %3F %23 %25 %26`.
+/// A password needs a colon in front of it, even without a user: `redis://:password@host`. A user
+/// without a password is an ACL user with `nopass`. In the user and the password, write
+/// `@ : / ? # % &` as `%40 %3A %2F %3F %23 %25 %26`.
 ///
-/// A URL can name files by their absolute paths. Each new connection reads them again, so that a changed
-/// password or a renewed certificate needs no restart:
+/// A URL can name files by their absolute paths. Each new connection reads them again, so that a
+/// changed password or a renewed certificate needs no restart:
 ///
 /// | parameter | content of the file |
 /// |---|---|
@@ -81,36 +81,43 @@ const DEFAULT_PORT: u16 = 6379;
 ///
 /// `rediss://locker@redis-1.internal?ca=/etc/redis/ca.pem&password_file=/run/secrets/redis`
 ///
-/// The login in a URL with Sentinels is the login of the primary. The parameters `sentinel_username`, and
-/// `sentinel_password` or `sentinel_password_file`, are the login of the Sentinels. The certificates apply to the
-/// primary and to the Sentinels.
+/// The login in a URL with Sentinels is the login of the primary. The parameters
+/// `sentinel_username`, and `sentinel_password` or `sentinel_password_file`, are the login of the
+/// Sentinels. The certificates apply to the primary and to the Sentinels.
 ///
-/// [`ConfigBuilder::build`](crate::ConfigBuilder::build) returns an error for a server that can't be used.
-/// `Debug` hides the password. It hides the user too, because a password may be in its place.
+/// [`ConfigBuilder::build`](crate::ConfigBuilder::build) returns an error for a server that can't
+/// be used. `Debug` hides the password. It hides the user too, because a password may be in its
+/// place.
 ///
 /// # Host names
 ///
-/// All connections of a process share one lookup of a name per second, also while the server is down. Only a new connection to a server that
-/// answers adds one, to detect a name that leads to several servers in turn.
+/// All connections of a process share one lookup of a name per second, also while the server is
+/// down. Only a new connection to a server that answers adds one, to detect a name that leads to
+/// several servers in turn.
 ///
-/// End a full name with a dot, as in `redis://redis.example.com.`, so that the resolver skips its search domains. In Kubernetes, that saves
-/// several queries for each lookup, and a wildcard record in a search domain can't capture the connection. Certificates and the comparison
-/// of settings between processes ignore the dot.
+/// End a full name with a dot, as in `redis://redis.example.com.`, so that the resolver skips its
+/// search domains. In Kubernetes, that saves several queries for each lookup, and a wildcard record
+/// in a search domain can't capture the connection. Certificates and the comparison of settings
+/// between processes ignore the dot.
 ///
-/// A process keeps its connection as long as the name leads to the same server. Suppose that it is connected to `10.0.0.1`. It stays if the
-/// resolver's answer contains `10.0.0.1`. If the answer is only `10.0.0.2`, the process asks the server at that address for its `run_id`,
-/// the random id of a Redis process, and stays if the id is the same. Anything else may mean a failover, so two kinds of answers make a
-/// process leave a healthy server and connect again:
+/// A process keeps its connection as long as the name leads to the same server. Suppose that it is
+/// connected to `10.0.0.1`. It stays if the resolver's answer contains `10.0.0.1`. If the answer is
+/// only `10.0.0.2`, the process asks the server at that address for its `run_id`, the random id of
+/// a Redis process, and stays if the id is the same. Anything else may mean a failover, so two
+/// kinds of answers make a process leave a healthy server and connect again:
 ///
-/// - **An answer that sometimes lacks an address family,** IPv4 or IPv6, if the process can't reach the server by the other one. Fix the
-///   resolver, or use a name that has only the family that works.
-/// - **One address that rotates among several,** if the server shows no `run_id` or a different one at each address, as services that need
-///   the plain mode may do. Use a name that returns all its addresses, or always the same one.
+/// - **An answer that sometimes lacks an address family,** IPv4 or IPv6, if the process can't reach
+///   the server by the other one. Fix the resolver, or use a name that has only the family that
+///   works.
+/// - **One address that rotates among several,** if the server shows no `run_id` or a different one
+///   at each address, as services that need the plain mode may do. Use a name that returns all its
+///   addresses, or always the same one.
 ///
 /// # Redis Cluster
 ///
-/// A Redis Cluster or Valkey Cluster counts as one server. All keys are in the slot of the hash tag in the
-/// [`key_prefix`](crate::ConfigBuilder::key_prefix), so the primary that owns this slot has all locks.
+/// A Redis Cluster or Valkey Cluster counts as one server. All keys are in the slot of the hash tag
+/// in the [`key_prefix`](crate::ConfigBuilder::key_prefix), so the primary that owns this slot has
+/// all locks.
 ///
 /// ```
 /// use redlock_core::config::Server;
@@ -122,25 +129,29 @@ const DEFAULT_PORT: u16 = 6379;
 /// # Ok::<(), redlock_core::ConfigError>(())
 /// ```
 ///
-/// The seeds in the URL are any nodes of the cluster, primaries or replicas. One of them has to answer when the process
-/// first connects. If the name of a seed has several addresses, up to 16 of them are asked. Processes can have different
-/// seeds. The login and the certificates apply to all nodes, and the user needs the permission `+cluster|nodes`.
+/// The seeds in the URL are any nodes of the cluster, primaries or replicas. One of them has to
+/// answer when the process first connects. If the name of a seed has several addresses, up to 16 of
+/// them are asked. Processes can have different seeds. The login and the certificates apply to all
+/// nodes, and the user needs the permission `+cluster|nodes`.
 ///
 /// To reach a node, a process tries these addresses in turn:
 ///
 /// 1. The addresses that the nodes show in `CLUSTER NODES`.
-/// 2. The node's port on the host of a seed, which finds nodes in containers that publish their ports. Suppose that the nodes show
-///    `172.18.0.2:7001` and `172.18.0.3:7002`, which your process can't reach, and that the seed is `localhost:7001`. The first node has answered
-///    at its own port, but only on `localhost`, so the process tries `localhost:7002` for the second one. It does not try that if the first
-///    node answers at `172.18.0.2:7001`, or if the seed has another port, such as `localhost:9001`. Port 7002 of that host might then
-///    belong to another program, which must not get your password.
-/// 3. A seed that leads to the node. If ports are forwarded or published under other numbers, list all nodes as seeds.
+/// 2. The node's port on the host of a seed, which finds nodes in containers that publish their
+///    ports. Suppose that the nodes show `172.18.0.2:7001` and `172.18.0.3:7002`, which your
+///    process can't reach, and that the seed is `localhost:7001`. The first node has answered at
+///    its own port, but only on `localhost`, so the process tries `localhost:7002` for the second
+///    one. It does not try that if the first node answers at `172.18.0.2:7001`, or if the seed has
+///    another port, such as `localhost:9001`. Port 7002 of that host might then belong to another
+///    program, which must not get your password.
+/// 3. A seed that leads to the node. If ports are forwarded or published under other numbers, list
+///    all nodes as seeds.
 ///
-/// In each process, one thread asks all primaries for the owner of the slot once a second, on one connection to each
-/// primary. Locks need a majority of the primaries to name the same owner, so use three shards or more.
-/// After a failover, no new lock is granted for one
-/// [`max_ttl`](crate::ConfigBuilder::max_ttl) plus 3 seconds. The same pause follows if the slot of the locks migrates
-/// to another node, or if any other slot migrates to its owner.
+/// In each process, one thread asks all primaries for the owner of the slot once a second, on one
+/// connection to each primary. Locks need a majority of the primaries to name the same owner, so
+/// use three shards or more. After a failover, no new lock is granted for one
+/// [`max_ttl`](crate::ConfigBuilder::max_ttl) plus 3 seconds. The same pause follows if the slot of
+/// the locks migrates to another node, or if any other slot migrates to its owner.
 ///
 /// A cluster has only database 0, and is the only server of its group. Several clusters can be
 /// [named groups](crate::Group::named) of one configuration.
@@ -195,7 +206,8 @@ impl Endpoint {
     }
 }
 
-/// The first error of a server, kept until the configuration is built. It never contains a password.
+/// The first error of a server, kept until the configuration is built. It never contains a
+/// password.
 #[derive(Clone)]
 struct Fault {
     value: String,
@@ -294,8 +306,9 @@ impl Server {
         self
     }
 
-    /// Sets the file with the password, such as a mounted secret. The path must be absolute. The password is the
-    /// first line. Each new connection reads the file again. Replaces [`auth`](Self::auth) and [`credentials`](Self::credentials).
+    /// Sets the file with the password, such as a mounted secret. The path must be absolute. The
+    /// password is the first line. Each new connection reads the file again. Replaces
+    /// [`auth`](Self::auth) and [`credentials`](Self::credentials).
     ///
     /// [`build`](crate::ConfigBuilder::build) returns an error if the file can't be used.
     ///
@@ -308,10 +321,11 @@ impl Server {
 
     /// Sets the number of the database.
     ///
-    /// Stop all old processes before you change the database. Otherwise an old and a new process can hold the same
-    /// lock, and the servers can't detect that.
+    /// Stop all old processes before you change the database. Otherwise an old and a new process
+    /// can hold the same lock, and the servers can't detect that.
     ///
-    /// Default: 0. If you pass a pool instead of a `Server` with an address, the locks use the database of the pool.
+    /// Default: 0. If you pass a pool instead of a `Server` with an address, the locks use the
+    /// database of the pool.
     #[must_use]
     pub fn database(mut self, database: u32) -> Self {
         self.database = database;
@@ -324,16 +338,16 @@ impl Server {
 
     /// Sets the certificate authorities to trust, in PEM, and turns TLS on.
     ///
-    /// Default: the authorities that the system trusts. New connections notice changes to these authorities within a
-    /// minute.
+    /// Default: the authorities that the system trusts. New connections notice changes to these
+    /// authorities within a minute.
     #[must_use]
     pub fn tls_ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.tls.ca = Some(Pem::Text(in_utf8(pem.into()).into()));
         self.ssl(true)
     }
 
-    /// Sets the file with the certificate authorities to trust, in PEM, and turns TLS on. Each new connection
-    /// reads the file again.
+    /// Sets the file with the certificate authorities to trust, in PEM, and turns TLS on. Each new
+    /// connection reads the file again.
     ///
     /// [`build`](crate::ConfigBuilder::build) returns an error if the file can't be used.
     ///
@@ -344,9 +358,10 @@ impl Server {
         self.ssl(true)
     }
 
-    /// Sets the file with the client certificate and its chain, in PEM, and turns TLS on. Redis asks for a client
-    /// certificate unless it has `tls-auth-clients no`. Needs [`tls_key_file`](Self::tls_key_file). Each new connection
-    /// reads both files again, so a renewed certificate needs no restart.
+    /// Sets the file with the client certificate and its chain, in PEM, and turns TLS on. Redis
+    /// asks for a client certificate unless it has `tls-auth-clients no`. Needs
+    /// [`tls_key_file`](Self::tls_key_file). Each new connection reads both files again, so a
+    /// renewed certificate needs no restart.
     ///
     /// [`build`](crate::ConfigBuilder::build) returns an error if the files can't be used.
     ///
@@ -357,8 +372,8 @@ impl Server {
         self.ssl(true)
     }
 
-    /// Sets the file with the private key of the [client certificate](Self::tls_cert_file), in PEM without a
-    /// passphrase, and turns TLS on.
+    /// Sets the file with the private key of the [client certificate](Self::tls_cert_file), in PEM
+    /// without a passphrase, and turns TLS on.
     ///
     /// Default: none.
     #[must_use]
@@ -367,7 +382,8 @@ impl Server {
         self.ssl(true)
     }
 
-    /// Returns `host:port/database`, `unix:/path/database`, `name/database` or `cluster:host:port/0`, for reports.
+    /// Returns `host:port/database`, `unix:/path/database`, `name/database` or
+    /// `cluster:host:port/0`, for reports.
     pub(crate) fn address(&self) -> String {
         #[cfg(feature = "bb8-redis")]
         if self.is_unnamed_pool() {
@@ -420,8 +436,8 @@ impl Server {
         Self::unusable(Fault::new("(no address)", fix))
     }
 
-    /// Creates a server that only has an error. The text that caused it is dropped, because it may contain a
-    /// password.
+    /// Creates a server that only has an error. The text that caused it is dropped, because it may
+    /// contain a password.
     fn unusable(fault: Fault) -> Self {
         let endpoint = Endpoint::Tcp { host: "unusable".into(), port: DEFAULT_PORT, tls: false };
         Self { fault: Some(fault), ..Self::at(endpoint) }

@@ -8,17 +8,20 @@ use crate::config::server::{CheckedServer, Endpoint, Fault, Server};
 /// The port of a Sentinel whose URL has none.
 const SENTINEL_PORT: u16 = 26379;
 
-/// How long a connection to a primary is used after a majority of its Sentinels confirmed the address.
+/// How long a connection to a primary is used after a majority of its Sentinels confirmed the
+/// address.
 ///
-/// A process can use the previous primary for this time after another process has used the new one, which begins
-/// its quarantine. The quarantine is therefore longer by this time, see [`Config::quarantine`](crate::Config).
+/// A process can use the previous primary for this time after another process has used the new one,
+/// which begins its quarantine. The quarantine is therefore longer by this time, see
+/// [`Config::quarantine`](crate::Config).
 pub(crate) const LEAVING_TIME: Duration = Duration::from_secs(3);
 
 const NAME_FIX: &str = "it is not the name of a primary: write the name that follows `sentinel monitor` in the \
                         configuration of the Sentinels, such as mymaster";
 
 impl Server {
-    /// Creates a server whose address comes from Sentinels: the current primary that they monitor under this name.
+    /// Creates a server whose address comes from Sentinels: the current primary that they monitor
+    /// under this name.
     ///
     /// ```
     /// use redlock_core::config::Server;
@@ -31,15 +34,16 @@ impl Server {
     /// # Ok::<(), redlock_core::ConfigError>(())
     /// ```
     ///
-    /// The other methods of [`Server`] set the login, the database and TLS of the primary. The login and TLS of each
-    /// Sentinel are in its URL, and its port is 26379 by default. Name all Sentinels, and the same ones in all
-    /// processes.
+    /// The other methods of [`Server`] set the login, the database and TLS of the primary. The
+    /// login and TLS of each Sentinel are in its URL, and its port is 26379 by default. Name all
+    /// Sentinels, and the same ones in all processes.
     ///
-    /// Each new connection asks the Sentinels for the address of the primary, and open connections ask again once a
-    /// second. A majority of the Sentinels has to agree. [The guide][guide] describes a failover.
+    /// Each new connection asks the Sentinels for the address of the primary, and open connections
+    /// ask again once a second. A majority of the Sentinels has to agree. [The guide][guide]
+    /// describes a failover.
     ///
-    /// The server must be the only one in its group, because a replica is not independent of its primary.
-    /// [`build`](crate::ConfigBuilder::build) returns an error otherwise.
+    /// The server must be the only one in its group, because a replica is not independent of its
+    /// primary. [`build`](crate::ConfigBuilder::build) returns an error otherwise.
     ///
     /// [guide]: crate::guide::failovers#sentinel
     #[must_use]
@@ -63,8 +67,8 @@ impl Server {
         Self { sentinels: sentinels.into_iter().map(with_port).collect(), ..self }
     }
 
-    /// Returns the strings that identify the server. Two servers are the same if they have one in common. The name of a
-    /// primary is only unique among the primaries of the same Sentinels.
+    /// Returns the strings that identify the server. Two servers are the same if they have one in
+    /// common. The name of a primary is only unique among the primaries of the same Sentinels.
     pub(in crate::config) fn identities(&self) -> Vec<String> {
         if self.is_cluster() {
             return self.endpoint.seeds().iter().map(ToString::to_string).collect();

@@ -52,8 +52,8 @@ pub(super) enum Pem {
 pub(crate) struct Tls {
     authorities: Authorities,
     client: Option<ClientCertificate>,
-    /// The cached configuration, because reading the system's certificate authorities takes milliseconds. It is not cached
-    /// if any setting is a file, because files may change.
+    /// The cached configuration, because reading the system's certificate authorities takes
+    /// milliseconds. It is not cached if any setting is a file, because files may change.
     config: Kept<ClientConfig>,
 }
 
@@ -115,8 +115,8 @@ impl TlsSettings {
 }
 
 impl Tls {
-    /// Returns the configuration for a new connection. Connections share TLS sessions, unless the settings
-    /// are in files, which are read each time.
+    /// Returns the configuration for a new connection. Connections share TLS sessions, unless the
+    /// settings are in files, which are read each time.
     pub(crate) async fn config(self: &Arc<Self>) -> Result<Arc<ClientConfig>, String> {
         if let Some(config) = self.config.get() {
             return Ok(config);
@@ -131,8 +131,8 @@ impl Tls {
 
     #[allow(deprecated, reason = "the other provider of rustls needs a C compiler")]
     fn load(&self) -> Result<Arc<ClientConfig>, String> {
-        // The provider that the application installed, if any. Without this choice, rustls would panic if
-        // two providers are compiled in.
+        // The provider that the application installed, if any. Without this choice, rustls would
+        // panic if two providers are compiled in.
         let provider = CryptoProvider::get_default().cloned();
         let provider = provider.unwrap_or_else(|| Arc::new(ring::default_provider()));
         let config = ClientConfig::builder_with_provider(provider)
@@ -237,7 +237,8 @@ fn certificates_in(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-/// Whether the content is binary and begins like a certificate or a key in DER, or like an archive in PKCS #12.
+/// Whether the content is binary and begins like a certificate or a key in DER, or like an archive
+/// in PKCS #12.
 fn is_der(content: &[u8]) -> bool {
     const SEQUENCE: u8 = 0x30;
     content.first() == Some(&SEQUENCE) && str::from_utf8(content).is_err()

@@ -72,7 +72,8 @@ impl From<&str> for Server {
             return Self::unusable(Fault::new("(empty)", fix));
         }
         Self::parse(url).unwrap_or_else(|fix| {
-            // Look for an unexpanded variable only after the login, because a password may contain `$`.
+            // Look for an unexpanded variable only after the login, because a password may contain
+            // `$`.
             let address = url.rsplit_once('@').map_or(url, |(_, address)| address);
             let fix = text::value(address).map_or_else(|cause| cause.fix().into(), |_| fix);
             Self::unusable(Fault::new(masked(url), fix))
@@ -150,8 +151,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Parses `redis+sentinel://login@s1,s2/name/database`, of which `scheme` and `rest` are the parts around
-    /// `+sentinel://`. The hosts are split here, because `Url` accepts only one.
+    /// Parses `redis+sentinel://login@s1,s2/name/database`, of which `scheme` and `rest` are the
+    /// parts around `+sentinel://`. The hosts are split here, because `Url` accepts only one.
     fn parse_sentinel(scheme: &str, rest: &str) -> Result<Self, String> {
         let (authority, path) = rest.split_once('/').ok_or(SENTINEL_FIX)?;
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -181,8 +182,8 @@ impl Server {
         Ok(Self { endpoint, ..server }.found_by(sentinels))
     }
 
-    /// Parses `redis+cluster://login@seed1,seed2?parameters`, of which `scheme` and `rest` are the parts around
-    /// `+cluster://`.
+    /// Parses `redis+cluster://login@seed1,seed2?parameters`, of which `scheme` and `rest` are the
+    /// parts around `+cluster://`.
     fn parse_cluster(scheme: &str, rest: &str) -> Result<Self, String> {
         let (authority, rest) = rest.split_at(rest.find(AFTER_HOSTS).unwrap_or(rest.len()));
         let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -255,7 +256,8 @@ fn parse_url(text: &str) -> Result<Url, String> {
     })
 }
 
-/// Splits a list of URLs at its commas, except for those between the Sentinels or the seeds of a URL.
+/// Splits a list of URLs at its commas, except for those between the Sentinels or the seeds of a
+/// URL.
 pub(in crate::config) fn split_urls(list: &str) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for part in list.split(',') {
@@ -304,8 +306,8 @@ fn parse_path(path: &str) -> Result<PathBuf, String> {
 }
 
 fn decoded(login: &str) -> Result<String, String> {
-    // Refuse an unexpanded `${NAME}`, whose braces `Url` has percent-encoded. A password that really has this form can write
-    // its dollar sign as `%24`.
+    // Refuse an unexpanded `${NAME}`, whose braces `Url` has percent-encoded. A password that
+    // really has this form can write its dollar sign as `%24`.
     if text::is_variable(&login.replace("%7B", "{").replace("%7D", "}")) {
         return Err(text::Cause::Variable.fix().into());
     }
@@ -325,8 +327,8 @@ fn parse_database(number: &str) -> Result<u32, String> {
     })
 }
 
-/// Masks everything but a well-known scheme. In an invalid URL the password may be anywhere, because its
-/// special characters may not be encoded.
+/// Masks everything but a well-known scheme. In an invalid URL the password may be anywhere,
+/// because its special characters may not be encoded.
 fn masked(url: &str) -> String {
     match SHOWN_SCHEMES.iter().find(|scheme| url.starts_with(**scheme)) {
         Some(scheme) => format!("{scheme}***"),

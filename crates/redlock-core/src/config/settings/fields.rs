@@ -69,8 +69,8 @@ impl Fields {
         self.parsed(name, "write true or false", text::flag)
     }
 
-    /// Parses the field from its text, so that a quoted number or flag works too. Some deserializers deliver every value as
-    /// a string.
+    /// Parses the field from its text, so that a quoted number or flag works too. Some
+    /// deserializers deliver every value as a string.
     fn parsed<T>(
         &mut self,
         name: &str,
@@ -83,8 +83,8 @@ impl Fields {
         value.map(Some).ok_or_else(|| self.wrong(name, fix))
     }
 
-    /// Takes a field that must be a string. A number is refused, because parsing may have changed it, as from `1.10` to
-    /// `1.1`.
+    /// Takes a field that must be a string. A number is refused, because parsing may have changed
+    /// it, as from `1.10` to `1.1`.
     fn exact(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         match self.take(name) {
             None => Ok(None),

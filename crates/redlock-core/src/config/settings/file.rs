@@ -1,7 +1,7 @@
 //! Configurations in files of any format.
 //!
-//! No error repeats a value that may be a password. Some parsers quote the whole line in their errors, so a parser's
-//! error is never passed on.
+//! No error repeats a value that may be a password. Some parsers quote the whole line in their
+//! errors, so a parser's error is never passed on.
 
 use std::fmt;
 
@@ -32,7 +32,8 @@ struct File {
     servers: Option<Vec<Server>>,
     cluster: Option<Vec<Group>>,
     names: Vec<String>,
-    /// The error that ended the reading, and whether the deserializer's position is the line at fault.
+    /// The error that ended the reading, and whether the deserializer's position is the line at
+    /// fault.
     refused: Option<(ConfigError, bool)>,
 }
 
@@ -180,7 +181,8 @@ impl<'de> Visitor<'de> for &mut File {
     }
 }
 
-/// Reads one field, and validates it during deserialization, so that the deserializer adds the field's line to an error.
+/// Reads one field, and validates it during deserialization, so that the deserializer adds the
+/// field's line to an error.
 struct Field<'a>(&'a mut File, &'a str);
 
 impl<'de> DeserializeSeed<'de> for Field<'_> {

@@ -188,8 +188,8 @@ impl Setting {
     }
 }
 
-/// The value as an error may show it. Anything like a URL is hidden, because a URL with a password may have been put into
-/// the wrong setting.
+/// The value as an error may show it. Anything like a URL is hidden, because a URL with a password
+/// may have been put into the wrong setting.
 pub(super) fn shown(value: &str) -> String {
     match value {
         "" => "(empty)".into(),
@@ -198,15 +198,16 @@ pub(super) fn shown(value: &str) -> String {
     }
 }
 
-/// The error for an unknown setting, with a suggestion. It hides the value, which may be a password. It also hides a name
-/// that looks like a URL, which a misplaced colon in a file can produce.
+/// The error for an unknown setting, with a suggestion. It hides the value, which may be a
+/// password. It also hides a name that looks like a URL, which a misplaced colon in a file can
+/// produce.
 pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>) -> ConfigError {
     let name = shown(name);
     let known: Vec<String> = known.collect();
     let own = name.strip_prefix("REDLOCK_").unwrap_or(&name);
     let distance = |known: &&String| strsim::damerau_levenshtein(&name, known);
-    // Suggest a name with the same ending, such as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`. Otherwise suggest the nearest
-    // name, if at most half of the characters differ.
+    // Suggest a name with the same ending, such as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`.
+    // Otherwise suggest the nearest name, if at most half of the characters differ.
     let longer = known.iter().find(|known| own.len() > 3 && known.ends_with(own));
     let nearest = known.iter().min_by_key(distance);
     let nearest = nearest.filter(|nearest| 2 * distance(nearest) <= own.chars().count());

@@ -22,8 +22,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with the field, its value, a fix and the line number. It never quotes the line, which may
-    /// contain a password.
+    /// [`ConfigError`] with the field, its value, a fix and the line number. It never quotes the
+    /// line, which may contain a password.
     #[cfg_attr(docsrs, doc(cfg(feature = "toml")))]
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
@@ -55,8 +55,8 @@ fn line_at(text: &str, position: usize) -> usize {
     1 + before.filter(|byte| **byte == b'\n').count()
 }
 
-/// The byte offset of a field such as `cluster[1].servers[0].port` in the file. If the field is missing, the offset of its
-/// nearest parent.
+/// The byte offset of a field such as `cluster[1].servers[0].port` in the file. If the field is
+/// missing, the offset of its nearest parent.
 fn position(document: DeTable<'_>, field: &str) -> Option<usize> {
     let mut value = DeValue::Table(document);
     let mut position = None;

@@ -1,7 +1,7 @@
 //! A value in a file of any format.
 //!
-//! The errors of serde repeat the value that they found, which may be a password. So every type is accepted here, and
-//! checked afterwards.
+//! The errors of serde repeat the value that they found, which may be a password. So every type is
+//! accepted here, and checked afterwards.
 
 use std::convert::Infallible;
 use std::fmt::{self, Display};
@@ -20,8 +20,8 @@ pub(super) enum Value {
 }
 
 impl Value {
-    /// The text of a value that is neither a list nor a table. A number may differ from how it was written: `1.10` gives
-    /// `1.1`.
+    /// The text of a value that is neither a list nor a table. A number may differ from how it was
+    /// written: `1.10` gives `1.1`.
     pub(super) fn into_text(self) -> Option<String> {
         match self {
             Self::Flag(flag) => Some(flag.to_string()),
@@ -39,8 +39,9 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-/// A visitor that passes the value to a function, so that it is validated during deserialization. The deserializer then adds
-/// the value's own line to an error. An error raised later would get the line of whatever follows.
+/// A visitor that passes the value to a function, so that it is validated during deserialization.
+/// The deserializer then adds the value's own line to an error. An error raised later would get the
+/// line of whatever follows.
 pub(super) struct ValueVisitor<F>(pub(super) F);
 
 impl<F> ValueVisitor<F> {

@@ -7,21 +7,23 @@ use std::time::Duration;
 use crate::clock::micros;
 use crate::config::Config;
 
-/// The deadline for a batch, in round-trip times of the server. [`ServerDeadline`] clamps the result.
+/// The deadline for a batch, in round-trip times of the server. [`ServerDeadline`] clamps the
+/// result.
 const ROUND_TRIPS: u32 = 4;
 
 /// The deadline for a new connection with all its checks, in round-trip times of the server.
 const ROUND_TRIPS_TO_CONNECT: u32 = 10;
 
-/// The minimum default deadline for the only server of a group. It is generous, because no other server can answer while
-/// this one stalls, as when a large Redis begins to save its data or a packet is lost.
+/// The minimum default deadline for the only server of a group. It is generous, because no other
+/// server can answer while this one stalls, as when a large Redis begins to save its data or a
+/// packet is lost.
 const SINGLE_SERVER_DEADLINE: Duration = Duration::from_millis(500);
 
-/// The deadline for the answers of one server. Unless the user has set it, it is longer for a server that is far away or
-/// alone.
+/// The deadline for the answers of one server. Unless the user has set it, it is longer for a
+/// server that is far away or alone.
 ///
-/// It is a multiple of the shortest recent round-trip time. A server that hangs completes no round trip, so it never gets
-/// more time.
+/// It is a multiple of the shortest recent round-trip time. A server that hangs completes no round
+/// trip, so it never gets more time.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerDeadline {
     least: Duration,

@@ -26,11 +26,12 @@ pub(crate) struct Driver<C: Connector> {
     failures: u32,
     /// When the server last left a batch without an answer.
     hung_at: Option<Instant>,
-    /// Connections that may still run commands: the current one, and earlier ones that were not killed.
+    /// Connections that may still run commands: the current one, and earlier ones that were not
+    /// killed.
     abandoned: Vec<ConnectionId>,
     connects_early: bool,
-    /// If set, dropping the driver does not start a thread for unsent releases. It is set once `run` has finished, and for
-    /// the driver on such a thread.
+    /// If set, dropping the driver does not start a thread for unsent releases. It is set once
+    /// `run` has finished, and for the driver on such a thread.
     is_final: bool,
 }
 
@@ -39,13 +40,15 @@ impl<C: Connector> Drop for Driver<C> {
         let lane = &self.lane;
         lane.abandoned.lock().append(&mut self.abandoned);
         lane.mailbox.driver_ended(self.driver_id);
-        // A driver is dropped before it has finished only when its runtime shuts down. The process may exit next, so send
-        // the remaining releases from a thread now.
+        // A driver is dropped before it has finished only when its runtime shuts down. The process
+        // may exit next, so send the remaining releases from a thread now.
         if !self.is_final && lane.mailbox.has_releases() {
-            // Catch panics: this drop may run while `main` unwinds, and a second panic would abort the process.
+            // Catch panics: this drop may run while `main` unwinds, and a second panic would abort
+            // the process.
             let _sent = caught_now("the last release", || lane.flush_and_wait());
         }
-        // Answer the commands that are still queued, because callers on another runtime may be waiting for them.
+        // Answer the commands that are still queued, because callers on another runtime may be
+        // waiting for them.
         lane.mailbox.answer_waiting();
         lane.shutdown.driver_ended();
     }
@@ -81,8 +84,8 @@ impl<C: Connector> Driver<C> {
         Some(driver)
     }
 
-    /// Ends when the lane is closed. A panic counts as a failure of the server: commands are refused with
-    /// its message, and the lane connects again.
+    /// Ends when the lane is closed. A panic counts as a failure of the server: commands are
+    /// refused with its message, and the lane connects again.
     pub(crate) async fn run(mut self) {
         let lane = Arc::clone(&self.lane);
         if !self.is_final {
@@ -115,8 +118,8 @@ impl<C: Connector> Driver<C> {
             };
             let Err(failure) = served else { return };
             let pause = lane.reconnection.delay(self.failures.saturating_sub(1));
-            // A connection that broke while idle is replaced at once, and is no failure of the server. If it broke soon
-            // after it was opened, it does count, to avoid a busy loop.
+            // A connection that broke while idle is replaced at once, and is no failure of the
+            // server. If it broke soon after it was opened, it does count, to avoid a busy loop.
             reconnects = matches!(failure, Failure::Idle(_)) && connected_at.elapsed() > pause;
             if reconnects {
                 self.failures = 0;
@@ -142,9 +145,9 @@ impl<C: Connector> Driver<C> {
         }
     }
 
-    /// Whether to connect once more before the breaker opens, because the server may have restarted or
-    /// stalled briefly. Not after two failures in a row, nor if the server also hung within the last
-    /// second.
+    /// Whether to connect once more before the breaker opens, because the server may have restarted
+    /// or stalled briefly. Not after two failures in a row, nor if the server also hung within the
+    /// last second.
     fn may_retry_at_once(&mut self, failure: &Failure) -> bool {
         if self.failures > 0 || matches!(failure, Failure::Down(_)) {
             return false;
@@ -158,8 +161,8 @@ impl<C: Connector> Driver<C> {
 
     /// Sends batches until the lane is closed or the connection fails.
     async fn serve(&mut self, mut link: C::Link) -> Result<(), Failure> {
-        // Kill the earlier connections before adding this one to `abandoned`. If that fails, this one has sent no lock
-        // command, so it needs no kill itself.
+        // Kill the earlier connections before adding this one to `abandoned`. If that fails, this
+        // one has sent no lock command, so it needs no kill itself.
         self.kill_abandoned(&mut link).await?;
         self.abandoned.extend(link.id().cloned());
         let lane = Arc::clone(&self.lane);
@@ -170,11 +173,11 @@ impl<C: Connector> Driver<C> {
         Ok(())
     }
 
-    /// Sends `CLIENT KILL` for the lane's earlier connections. Otherwise an acquisition that is still in flight on one of
-    /// them could arrive after its release, and leave the key locked.
+    /// Sends `CLIENT KILL` for the lane's earlier connections. Otherwise an acquisition that is
+    /// still in flight on one of them could arrive after its release, and leave the key locked.
     async fn kill_abandoned(&mut self, link: &mut C::Link) -> Result<(), Failure> {
-        // Kill only connections to the same server process. A restart has closed the others, and their client ids may belong
-        // to other clients now.
+        // Kill only connections to the same server process. A restart has closed the others, and
+        // their client ids may belong to other clients now.
         if let Some(run) = link.id().map(|id| Arc::clone(&id.run_id)) {
             let kills = self.abandoned.iter().filter(|id| id.run_id == run).cloned();
             let kills: Vec<Call> = kills.map(Call::Kill).collect();

@@ -1,28 +1,32 @@
 //! Notices that a connection has Nagle's algorithm, which the crate `redis` leaves on by default.
 //!
-//! With that algorithm, the system holds a small write back until the previous one is acknowledged, which takes a round
-//! trip. A batch that is sent early then gains nothing. It even does harm: it leaves the moment that a reply arrives, so the
-//! commands that this reply causes have to wait for another whole round trip. A lane therefore sends one batch at a time on
-//! such a connection.
+//! With that algorithm, the system holds a small write back until the previous one is acknowledged,
+//! which takes a round trip. A batch that is sent early then gains nothing. It even does harm: it
+//! leaves the moment that a reply arrives, so the commands that this reply causes have to wait for
+//! another whole round trip. A lane therefore sends one batch at a time on such a connection.
 //!
-//! The connection of a pool does not reveal its socket, so only the times can tell: a small batch was sent long before the
-//! answer to the previous one, and is still answered a whole round trip after that.
+//! The connection of a pool does not reveal its socket, so only the times can tell: a small batch
+//! was sent long before the answer to the previous one, and is still answered a whole round trip
+//! after that.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Nagle's algorithm is assumed when batches were held back for this number of round trips, and seldom passed freely.
+/// Nagle's algorithm is assumed when batches were held back for this number of round trips, and
+/// seldom passed freely.
 const ROUND_TRIPS_OF_EVIDENCE: u32 = 8;
 
-/// The detector stops assuming Nagle's algorithm after this many slow batches in a row that were sent with nothing else in
-/// flight. The algorithm never delays such a batch, so the cause must be a slow server or a busy runtime.
+/// The detector stops assuming Nagle's algorithm after this many slow batches in a row that were
+/// sent with nothing else in flight. The algorithm never delays such a batch, so the cause must be
+/// a slow server or a busy runtime.
 const SLOW_BATCHES: u32 = 8;
 
 /// How long Nagle's algorithm is assumed at most. The lane then tries overlapping batches again.
 const ASSUMED_FOR: Duration = Duration::from_secs(10);
 
-/// The detector ignores batches with more commands than this, because their size alone can make them late.
+/// The detector ignores batches with more commands than this, because their size alone can make
+/// them late.
 const SMALL_BATCH: usize = 16;
 
 /// When a batch was sent and answered.
@@ -36,7 +40,8 @@ pub(crate) struct Flight {
 #[derive(Debug, Default)]
 pub(crate) struct NagleDetector {
     last_answered_at: Option<Instant>,
-    /// The time for which batches were held back, less twice the time in which batches passed freely.
+    /// The time for which batches were held back, less twice the time in which batches passed
+    /// freely.
     evidence: Duration,
     assumed_until: Option<Instant>,
     /// The number of slow batches in a row that travelled alone.
@@ -84,8 +89,8 @@ mod tests {
 
     const MIN_RTT: Duration = Duration::from_millis(1);
 
-    /// Sends a batch with this number of commands at each interval. `answered_at` maps the time of sending to that of the
-    /// answer. Times are in microseconds.
+    /// Sends a batch with this number of commands at each interval. `answered_at` maps the time of
+    /// sending to that of the answer. Times are in microseconds.
     fn after_batches(
         began: Instant,
         interval: usize,

@@ -1,8 +1,9 @@
 //! Sends the last releases when a runtime ends, because the process may exit right afterwards.
 //!
-//! The end of a runtime drops the drivers of its lanes. This also happens when `main` returns right after a guard was
-//! dropped. Another driver then sends the remaining releases on a thread of its own. With `own_thread`, the drivers
-//! live on another thread anyway. In both cases the runtime waits a short time for the releases.
+//! The end of a runtime drops the drivers of its lanes. This also happens when `main` returns right
+//! after a guard was dropped. Another driver then sends the remaining releases on a thread of its
+//! own. With `own_thread`, the drivers live on another thread anyway. In both cases the runtime
+//! waits a short time for the releases.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,8 +47,8 @@ impl State {
 }
 
 impl ShutdownGrace {
-    /// The part of the remaining time for one lane. Runtimes drop drivers one after the other, so a silent
-    /// server must not use up the time of the other lanes.
+    /// The part of the remaining time for one lane. Runtimes drop drivers one after the other, so a
+    /// silent server must not use up the time of the other lanes.
     fn share(&self) -> Duration {
         let now = Instant::now();
         let mut state = self.0.lock();
@@ -60,7 +61,8 @@ impl ShutdownGrace {
 pub(crate) struct LaneShutdown {
     /// `None`: the lane does not outlive its runtime, because its server is simulated.
     grace: Option<Arc<ShutdownGrace>>,
-    /// The id of the latest driver that `flush_in_background` has started, until `wait_for_flush` waits for it.
+    /// The id of the latest driver that `flush_in_background` has started, until `wait_for_flush`
+    /// waits for it.
     flushing: Mutex<Option<u64>>,
 }
 
@@ -77,8 +79,8 @@ impl LaneShutdown {
 
     /// Resets the grace period, so that the next shutdown gets all of it.
     ///
-    /// A driver calls this when it first runs, and not when it is created: a runtime that has shut down still accepts new
-    /// drivers and drops them at once, and each would get a new period.
+    /// A driver calls this when it first runs, and not when it is created: a runtime that has shut
+    /// down still accepts new drivers and drops them at once, and each would get a new period.
     pub(crate) fn renew(&self) {
         if let Some(grace) = &self.grace {
             grace.0.lock().until = None;
@@ -94,8 +96,8 @@ impl LaneShutdown {
 }
 
 impl<C: Connector> Lane<C> {
-    /// Sends the remaining releases on a thread, for a caller without a runtime. Does not wait: `wait_for_flush` does that
-    /// when the last handle is dropped.
+    /// Sends the remaining releases on a thread, for a caller without a runtime. Does not wait:
+    /// `wait_for_flush` does that when the last handle is dropped.
     pub(crate) fn flush_in_background(self: &Arc<Self>) {
         self.shutdown.renew();
         if let Some(driver_id) = self.flush() {
@@ -105,8 +107,8 @@ impl<C: Connector> Lane<C> {
         }
     }
 
-    /// Sends the remaining releases on a thread, and waits for the lane's share of [`SHUTDOWN_GRACE`]. Blocks the calling
-    /// thread, which is fine where a runtime ends.
+    /// Sends the remaining releases on a thread, and waits for the lane's share of
+    /// [`SHUTDOWN_GRACE`]. Blocks the calling thread, which is fine where a runtime ends.
     pub(crate) fn flush_and_wait(self: &Arc<Self>) {
         let Some(grace) = &self.shutdown.grace else { return };
         let share = grace.share();
@@ -123,8 +125,8 @@ impl<C: Connector> Lane<C> {
         }
     }
 
-    /// Runs a driver on a thread until everything is sent, for [`SHUTDOWN_GRACE`] at most. Returns its number; `None`
-    /// if there is none to wait for.
+    /// Runs a driver on a thread until everything is sent, for [`SHUTDOWN_GRACE`] at most. Returns
+    /// its number; `None` if there is none to wait for.
     fn flush(self: &Arc<Self>) -> Option<u64> {
         self.shutdown.grace.as_ref().filter(|_| !self.tasks.is_forked())?;
         let driver = Driver::for_flush(self)?;
@@ -134,8 +136,8 @@ impl<C: Connector> Lane<C> {
             lane.mailbox.allow_flush(SHUTDOWN_GRACE);
             spawn(driver.run());
             let all_sent = async {
-                // Another runtime may enqueue further commands, which this driver has to send. Once retired it is not polled
-                // again, so it can't replace the waker of the next driver.
+                // Another runtime may enqueue further commands, which this driver has to send. Once
+                // retired it is not polled again, so it can't replace the waker of the next driver.
                 while !lane.mailbox.retire_driver() {
                     lane.mailbox.drained().await;
                 }
@@ -152,8 +154,9 @@ impl<C: Connector> Lane<C> {
 }
 
 impl TaskRuntime {
-    /// With `own_thread`, makes the shutdown of the caller's runtime wait until that thread has sent the last releases, for
-    /// [`SHUTDOWN_GRACE`] at most. The process may exit right after the runtime.
+    /// With `own_thread`, makes the shutdown of the caller's runtime wait until that thread has
+    /// sent the last releases, for [`SHUTDOWN_GRACE`] at most. The process may exit right after the
+    /// runtime.
     ///
     /// It spawns a task that owns a [`LastReleases`], which blocks when the runtime drops the task.
     pub(crate) fn delay_runtime_end(
@@ -173,14 +176,15 @@ impl TaskRuntime {
                 closing.wait().await;
                 let drained = join_all(last.nodes.iter().map(|node| node.drained()));
                 let _sent_or_late = timeout(SHUTDOWN_GRACE, drained).await;
-                // The wait is done. With nodes left, dropping `last` would wait again, and block this runtime.
+                // The wait is done. With nodes left, dropping `last` would wait again, and block
+                // this runtime.
                 last.nodes.clear();
             });
         }
     }
 
-    /// Waits for the last releases, for [`SHUTDOWN_GRACE`] at most, if the application's runtime has ended or ends.
-    /// Does nothing while it runs.
+    /// Waits for the last releases, for [`SHUTDOWN_GRACE`] at most, if the application's runtime
+    /// has ended or ends. Does nothing while it runs.
     pub(crate) fn wait_for_releases(&self, nodes: impl FnOnce() -> Vec<Arc<dyn Node>>) {
         if let Some(own) = &self.own
             && !own.is_awaited.load(Ordering::Acquire)

@@ -1,14 +1,16 @@
 //! The window of a lane: the number of batches that may be in flight at once.
 //!
-//! A command that waits for room in the window loses up to a round trip. But each batch costs the client and the server a
-//! system call and, in the default mode, a witness. So the window is wide while both have time to spare, and narrow when
-//! they are busy, which makes the batches fewer and larger.
+//! A command that waits for room in the window loses up to a round trip. But each batch costs the
+//! client and the server a system call and, in the default mode, a witness. So the window is wide
+//! while both have time to spare, and narrow when they are busy, which makes the batches fewer and
+//! larger.
 //!
-//! The round trips show which is the case. The shortest round trip of a small batch is the *minimum round-trip time*,
-//! `min_rtt`. The average time by which round trips exceed `min_rtt` is their *queueing* time: batches wait for the client
-//! or the server, or are being worked on. The window allows `min_rtt / (queueing / 2)` batches. With evenly spread commands,
-//! the wait for room is then shorter than the queueing time. Nothing paces the batches, so a burst can fill the window at
-//! once.
+//! The round trips show which is the case. The shortest round trip of a small batch is the *minimum
+//! round-trip time*, `min_rtt`. The average time by which round trips exceed `min_rtt` is their
+//! *queueing* time: batches wait for the client or the server, or are being worked on. The window
+//! allows `min_rtt / (queueing / 2)` batches. With evenly spread commands, the wait for room is
+//! then shorter than the queueing time. Nothing paces the batches, so a burst can fill the window
+//! at once.
 
 use std::time::Duration;
 
@@ -18,16 +20,16 @@ const MAX_WINDOW: u128 = 16;
 /// The largest window while the client or the server is busy.
 const MAX_BUSY_WINDOW: u128 = 8;
 
-/// The lower limit of the spacing between batches, where the window size is `min_rtt / spacing`. It is about the CPU time of
-/// a small batch.
+/// The lower limit of the spacing between batches, where the window size is `min_rtt / spacing`. It
+/// is about the CPU time of a small batch.
 const MIN_SPACING: Duration = Duration::from_micros(40);
 
-/// The upper limit of the spacing between batches, reached when the client or the server is busy. A longer spacing would
-/// leave both idle while batches travel.
+/// The upper limit of the spacing between batches, reached when the client or the server is busy. A
+/// longer spacing would leave both idle while batches travel.
 const MAX_SPACING: Duration = Duration::from_micros(350);
 
-/// Below this round-trip time, the server counts as local and gets one batch at a time. Such a round trip is mostly CPU time
-/// of the client and the server, so more batches only add work.
+/// Below this round-trip time, the server counts as local and gets one batch at a time. Such a
+/// round trip is mostly CPU time of the client and the server, so more batches only add work.
 const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(120);
 
 /// The queueing time is an average over about this number of batches.
@@ -40,7 +42,8 @@ const SMALL_BATCH: usize = 2;
 pub(crate) struct Window {
     /// The shortest recent round trip of batches of any size.
     recent: Shortest<64>,
-    /// The shortest round trip of small batches. It outlasts a period of high load, in which few batches are small.
+    /// The shortest round trip of small batches. It outlasts a period of high load, in which few
+    /// batches are small.
     min_rtt: Shortest<256>,
     queueing: Duration,
     size: usize,
@@ -81,8 +84,8 @@ impl Window {
         self.size.max(self.size_when_busy())
     }
 
-    /// The lower limit of the window size. It follows the round trips of all batches, so the window also grows if the
-    /// latency rises while no batch is small enough to update `min_rtt`.
+    /// The lower limit of the window size. It follows the round trips of all batches, so the window
+    /// also grows if the latency rises while no batch is small enough to update `min_rtt`.
     pub(crate) fn size_when_busy(&self) -> usize {
         let batches = self.shortest().as_micros() / MAX_SPACING.as_micros();
         batches.clamp(1, MAX_BUSY_WINDOW) as usize
@@ -93,7 +96,8 @@ impl Window {
 #[derive(Debug, Default)]
 struct Shortest<const N: u32> {
     value: Option<Duration>,
-    /// The shortest of the samples that `count` counts. It becomes the value when there are `N` of them.
+    /// The shortest of the samples that `count` counts. It becomes the value when there are `N` of
+    /// them.
     next: Option<Duration>,
     count: u32,
 }
@@ -114,7 +118,8 @@ impl<const N: u32> Shortest<N> {
 mod tests {
     use super::*;
 
-    /// The size after many batches with this round trip in microseconds, and this number of commands.
+    /// The size after many batches with this round trip in microseconds, and this number of
+    /// commands.
     fn size_after(window: &mut Window, micros: u64, commands: usize) -> usize {
         (0..512).for_each(|_| window.observe(Duration::from_micros(micros), commands));
         window.size()

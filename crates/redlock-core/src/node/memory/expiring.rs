@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// Values with an expiry time. Expired values are removed when the map has doubled since the last time, so
-/// that its size follows the number of live values.
+/// Values with an expiry time. Expired values are removed when the map has doubled since the last
+/// time, so that its size follows the number of live values.
 #[derive(Clone, Debug)]
 pub(crate) struct Expiring<K, V> {
     pub(super) entries: HashMap<K, (V, u64)>,

@@ -1,4 +1,5 @@
-//! Refuses a cluster node or a Sentinel that was configured with the URL of a single server. The error names the URL to use instead.
+//! Refuses a cluster node or a Sentinel that was configured with the URL of a single server. The
+//! error names the URL to use instead.
 
 use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
@@ -11,8 +12,8 @@ use crate::key::Key;
 const IS_SENTINEL: &str = "it is a Sentinel; use redis+sentinel://s1:26379,s2:26379,s3:26379/NAME, with all Sentinels \
                            and the name that follows `sentinel monitor` in their configuration";
 
-/// Adapts the `failed` checks if the server is a Sentinel or a cluster node. Cluster mode is fine with a cluster URL. With
-/// the wrong kind of URL, the error names the right one.
+/// Adapts the `failed` checks if the server is a Sentinel or a cluster node. Cluster mode is fine
+/// with a cluster URL. With the wrong kind of URL, the error names the right one.
 pub(super) fn adapt_checks(
     mut failed: Vec<(ServerCheck, String)>,
     info: &ServerInfo,
@@ -25,7 +26,8 @@ pub(super) fn adapt_checks(
     }
     failed.retain(|(check, _)| *check != ServerCheck::Mode);
     if !server.is_cluster() {
-        // Report this first: the cluster URL finds the primary, so it also fixes a failed role check.
+        // Report this first: the cluster URL finds the primary, so it also fixes a failed role
+        // check.
         failed.insert(0, (ServerCheck::Mode, wrong_url(server)));
     }
     for (check, reason) in &mut failed {
@@ -38,8 +40,8 @@ pub(super) fn adapt_checks(
     failed
 }
 
-/// Refuses the connection of a `KeyReader` to a Sentinel, or to a cluster node that does not have all lock keys. A listing
-/// of that server's keys would silently miss locks.
+/// Refuses the connection of a `KeyReader` to a Sentinel, or to a cluster node that does not have
+/// all lock keys. A listing of that server's keys would silently miss locks.
 pub(super) async fn check_reader(
     connection: &mut PrimaryConnection,
     server: &CheckedServer,

@@ -1,23 +1,27 @@
 //! Locks on a server that [evicts](super::eviction) keys.
 //!
-//! An evicted lock could be granted twice. So on such a server each lock also has an *entry*: a copy in the server record,
-//! which has no TTL. `scripts/entries.lua` has the stored format, and `scripts/with_entries.lua` the operations.
-//! Consecutive acquisitions of a batch share one call of that script, and so do its releases.
+//! An evicted lock could be granted twice. So on such a server each lock also has an *entry*: a
+//! copy in the server record, which has no TTL. `scripts/entries.lua` has the stored format, and
+//! `scripts/with_entries.lua` the operations. Consecutive acquisitions of a batch share one call of
+//! that script, and so do its releases.
 //!
-//! The [notice](crate::quarantine::state::Incarnation::notice), a field of the server record, tells all processes to write
-//! entries:
+//! The [notice](crate::quarantine::state::Incarnation::notice), a field of the server record, tells
+//! all processes to write entries:
 //!
-//! 1. The first eviction sets the notice, and begins a quarantine that keeps the incarnation and the fencing counters.
-//!    Locks without an entry expire during it, or get an entry when their holder reclaims them.
+//! 1. The first eviction sets the notice, and begins a quarantine that keeps the incarnation and
+//!    the fencing counters. Locks without an entry expire during it, or get an entry when their
+//!    holder reclaims them.
 //! 2. The notice stays after that quarantine, so further evictions need none.
-//! 3. A quarantine for any other reason removes the notice. During that quarantine, reads and releases still use the
-//!    remaining entries.
-//! 4. A `durable` server keeps the notice through a restart, but repeats the quarantine of step 1. At its end the notice is
-//!    removed if the server has evicted nothing since the restart, and can't evict.
+//! 3. A quarantine for any other reason removes the notice. During that quarantine, reads and
+//!    releases still use the remaining entries.
+//! 4. A `durable` server keeps the notice through a restart, but repeats the quarantine of step 1.
+//!    At its end the notice is removed if the server has evicted nothing since the restart, and
+//!    can't evict.
 //!
-//! Entries don't expire by themselves. So each read of the server's state may run one step of the *sweep*
-//! (`scripts/sweep.lua`), which removes the expired entries of one page of fields. The field `swept` has the next page, so
-//! all processes share one sweep. `recovery/poll.rs` reads more often while the steps free much memory.
+//! Entries don't expire by themselves. So each read of the server's state may run one step of the
+//! *sweep* (`scripts/sweep.lua`), which removes the expired entries of one page of fields. The
+//! field `swept` has the next page, so all processes share one sweep. `recovery/poll.rs` reads more
+//! often while the steps free much memory.
 
 use std::time::Duration;
 
@@ -30,14 +34,15 @@ use crate::node::lane::call::Call;
 use crate::node::lane::link::{Dialect, ScriptBy};
 use crate::protocol::op::Op;
 
-/// Whether `call` is an acquisition, and so may share a script call with adjacent acquisitions. Other operations must stay
-/// out: once a script has written anything, a full server allows its further writes, and would grant new locks.
+/// Whether `call` is an acquisition, and so may share a script call with adjacent acquisitions.
+/// Other operations must stay out: once a script has written anything, a full server allows its
+/// further writes, and would grant new locks.
 pub(super) fn is_acquisition(call: &Call) -> bool {
     matches!(call, Call::Single(one) if matches!(one.op(), Op::Acquire { .. } | Op::Restore { .. }))
 }
 
-/// Writes one call, or several acquisitions, as one call of `with_entries.lua`. A single call gets the same reply as on a
-/// server without entries. Several acquisitions get an array of replies.
+/// Writes one call, or several acquisitions, as one call of `with_entries.lua`. A single call gets
+/// the same reply as on a server without entries. Several acquisitions get an array of replies.
 pub(super) fn encode_with_entries(
     requests: &mut Requests,
     calls: &[Call],
@@ -54,8 +59,8 @@ pub(super) fn encode_with_entries(
     let locks = commands.chain(pending.iter().map(|one| (Op::Release, &one.key, &one.token)));
     let count = locks.clone().count();
     let reads_all = matches!(calls, [Call::Releases(_)]) && reads_all_at_once(dialect, count);
-    // A hand-off sends the whole script. If it had to be resent after `NOSCRIPT`, later commands on the key could overtake
-    // it.
+    // A hand-off sends the whole script. If it had to be resent after `NOSCRIPT`, later commands on
+    // the key could overtake it.
     let by = if matches!(calls, [Call::HandOff(..)]) { ScriptBy::Source } else { by };
     let arguments = 1 + 3 * count + usize::from(reads_all);
     let mut script = invoke(requests, &WITH_ENTRIES, by, (1 + count, arguments));

@@ -1,16 +1,20 @@
-//! Servers that may evict keys: whether a new connection accepts one, and the reads that notice an eviction.
+//! Servers that may evict keys: whether a new connection accepts one, and the reads that notice an
+//! eviction.
 //!
-//! In the default mode an eviction is a loss of data. The quarantine script stores the server's count of evicted keys, and
-//! each batch reads that count again after its votes. A read before them would miss an eviction in between
-//! (`model --mutant M59`). If the count differs, the votes do not count, and the next connection begins a quarantine.
-//! Processes that are configured to accept evictions ignore that quarantine.
+//! In the default mode an eviction is a loss of data. The quarantine script stores the server's
+//! count of evicted keys, and each batch reads that count again after its votes. A read before them
+//! would miss an eviction in between (`model --mutant M59`). If the count differs, the votes do not
+//! count, and the next connection begins a quarantine. Processes that are configured to accept
+//! evictions ignore that quarantine.
 //!
-//! The quarantine leaves a *notice* in the server record. From then on each lock has an [entry](super::entries), so further
-//! evictions do not matter, and batches read the notice instead of the count. Without that read they would miss that a
-//! process of version 0.2.2 has replaced the notice, and takes locks without entries (`model --mutant M84`).
+//! The quarantine leaves a *notice* in the server record. From then on each lock has an
+//! [entry](super::entries), so further evictions do not matter, and batches read the notice instead
+//! of the count. Without that read they would miss that a process of version 0.2.2 has replaced the
+//! notice, and takes locks without entries (`model --mutant M84`).
 //!
-//! A server without a memory limit can't evict, so it is not asked in each batch. An operator can set a limit at any time,
-//! so the limit and the count are read again if their last read is older than [`RECHECK_INTERVAL`].
+//! A server without a memory limit can't evict, so it is not asked in each batch. An operator can
+//! set a limit at any time, so the limit and the count are read again if their last read is older
+//! than [`RECHECK_INTERVAL`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +31,9 @@ use crate::quarantine::state::Incarnation;
 /// For how long votes rely on the answer that a server has no memory limit.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Decides about a server that may evict keys, and so has failed [`ServerCheck::Eviction`]. Returns `None` to accept it,
-/// because the default mode will detect its evictions. Otherwise returns the message for the operator.
+/// Decides about a server that may evict keys, and so has failed [`ServerCheck::Eviction`]. Returns
+/// `None` to accept it, because the default mode will detect its evictions. Otherwise returns the
+/// message for the operator.
 pub(super) fn failed_check(
     failed_check: String,
     info: &ServerInfo,
@@ -73,8 +78,9 @@ impl EvictionReads {
         }
     }
 
-    /// Whether the batch was written before this connection knew of the eviction notice. Its votes must not count then:
-    /// their locks may have no entries, and an eviction would free them unnoticed (`model --mutant M80`).
+    /// Whether the batch was written before this connection knew of the eviction notice. Its votes
+    /// must not count then: their locks may have no entries, and an eviction would free them
+    /// unnoticed (`model --mutant M80`).
     pub(crate) fn lack_notice_of(self, incarnation: &Incarnation) -> bool {
         !self.notice && incarnation.watched_notice().is_some()
     }
@@ -85,7 +91,8 @@ impl EvictionReads {
 pub(crate) struct EvictionWatch {
     /// When `INFO memory` was last sent to read `maxmemory`.
     limit_query_sent_at: Option<Instant>,
-    /// Whether `INFO memory` has shown a memory limit that the last report of the server's state did not have.
+    /// Whether `INFO memory` has shown a memory limit that the last report of the server's state
+    /// did not have.
     has_new_limit: bool,
     /// The offset of `evicted_keys` in the last reply to `INFO stats`.
     count_at: usize,
@@ -117,7 +124,8 @@ impl EvictionWatch {
         self.has_new_limit = false;
     }
 
-    /// Reads the reply to `INFO memory`. If it lacks `maxmemory`, the server is assumed to have a limit.
+    /// Reads the reply to `INFO memory`. If it lacks `maxmemory`, the server is assumed to have a
+    /// limit.
     pub(crate) fn read_limit(&mut self, info: Frame<'_>) {
         let limit = match info {
             Frame::Bulk(text) => find_number(text, b"\nmaxmemory:", &mut 0),
@@ -158,8 +166,8 @@ pub(super) fn check_notice(reply: Frame<'_>, incarnation: &Incarnation) -> Resul
     }
 }
 
-/// The number that follows `name` in a reply to `INFO`. `at` caches the offset of `name`, which moves only when a value
-/// before it changes its length.
+/// The number that follows `name` in a reply to `INFO`. `at` caches the offset of `name`, which
+/// moves only when a value before it changes its length.
 fn find_number(info: &[u8], name: &[u8], at: &mut usize) -> Option<u64> {
     if !info.get(*at..).is_some_and(|rest| rest.starts_with(name)) {
         *at = info.windows(name.len()).position(|window| window == name)?;

@@ -1,8 +1,8 @@
 //! Servers that hide what the default mode needs, as the proxies of some managed services do.
 //!
-//! The default mode detects a loss of data by the replication id, which a script has to read. A server that hides the
-//! id works only in the plain mode, and often fails other checks too. Its first error therefore names all settings at
-//! once.
+//! The default mode detects a loss of data by the replication id, which a script has to read. A
+//! server that hides the id works only in the plain mode, and often fails other checks too. Its
+//! first error therefore names all settings at once.
 
 use super::cluster_mode::adapt_checks;
 use super::server_checks::SECTIONS;
@@ -17,7 +17,8 @@ use crate::key::Key;
 /// Returns 0 if scripts can't run `INFO`, and otherwise 1.
 const READS_INFO: &str = "return type(redis.pcall('INFO', 'replication')) == 'string' and 1 or 0";
 
-/// Builds the error for a server that hides its replication id. The fields are the settings on which its advice depends.
+/// Builds the error for a server that hides its replication id. The fields are the settings on
+/// which its advice depends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Diagnosis<'a> {
     pub(super) server: &'a CheckedServer,
@@ -28,20 +29,23 @@ pub(super) struct Diagnosis<'a> {
 }
 
 impl Diagnosis<'_> {
-    /// Returns the error for a server that hides its replication id. `None` for any other server. It writes nothing.
+    /// Returns the error for a server that hides its replication id. `None` for any other server.
+    /// It writes nothing.
     pub(super) async fn of(
         self,
         connection: &mut PrimaryConnection,
         info: &ServerInfo,
     ) -> Option<Cause> {
-        // A denied `INFO`, a replica and a Sentinel each have their own error, with a better fix than the plain mode.
+        // A denied `INFO`, a replica and a Sentinel each have their own error, with a better fix
+        // than the plain mode.
         if info.is_refused() || info.is_replica() || info.field("redis_mode") == Some("sentinel") {
             return None;
         }
         let requests = connection.requests();
         let key = Key::internal(self.key_prefix, "preflight");
         requests.command(4).arg("EVAL").arg(READS_INFO).arg("1").arg(key.as_bytes());
-        // Test whether one script may use two lock keys. A cluster answers `CROSSSLOT`, unless the prefix has a hash tag.
+        // Test whether one script may use two lock keys. A cluster answers `CROSSSLOT`, unless the
+        // prefix has a hash tag.
         let [one, other] = [b"a", b"b"].map(|name| [self.key_prefix, name].concat());
         requests.command(5).arg("EVAL").arg("return 1").arg("2").arg(one).arg(other);
         let hidden = match connection.reply().await.ok()? {

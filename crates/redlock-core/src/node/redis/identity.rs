@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The run id of each server of a `Redlock`. Two addresses with the same run id would count the vote of
-/// one server twice.
+/// The run id of each server of a `Redlock`. Two addresses with the same run id would count the
+/// vote of one server twice.
 #[derive(Debug, Default)]
 pub(crate) struct Identities {
-    /// The address and the run id of each server. Addresses are compared by pointer: behind Sentinels the address is the
-    /// primary's name, and two sets of Sentinels can use the same name.
+    /// The address and the run id of each server. Addresses are compared by pointer: behind
+    /// Sentinels the address is the primary's name, and two sets of Sentinels can use the same
+    /// name.
     run_ids: Mutex<Vec<(Arc<str>, Arc<str>)>>,
 }
 

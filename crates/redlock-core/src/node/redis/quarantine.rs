@@ -28,12 +28,12 @@ pub(crate) struct LaterCall<'a> {
     pub(crate) lock: Option<(&'a Key, &'a Token)>,
 }
 
-/// Writes a call of the quarantine script, which runs `op` and returns the server's state. `failover` is the failover epoch
-/// that Sentinels or the cluster reported for this primary.
+/// Writes a call of the quarantine script, which runs `op` and returns the server's state.
+/// `failover` is the failover epoch that Sentinels or the cluster reported for this primary.
 ///
-/// If `later` is `None`, the call belongs to a handshake, and sends the whole script. A resend after `NOSCRIPT` would be
-/// too late, because the call must precede the test for the [canary scripts](super::scripts::CanaryScript). The server
-/// caches the script for later calls.
+/// If `later` is `None`, the call belongs to a handshake, and sends the whole script. A resend
+/// after `NOSCRIPT` would be too late, because the call must precede the test for the
+/// [canary scripts](super::scripts::CanaryScript). The server caches the script for later calls.
 pub(crate) fn encode_state(
     requests: &mut Requests,
     parameters: &GuardParameters,
@@ -95,7 +95,8 @@ pub(crate) fn arguments(
     let of_resharding = |config: fn(&Resharding) -> &str| resharding.map_or("", config).to_owned();
     more.extend([
         ("command", command.to_owned()),
-        // The id for a quarantine that this call may begin. An empty value makes the call read-only.
+        // The id for a quarantine that this call may begin. An empty value makes the call
+        // read-only.
         ("number", text(if parameters.may_change_state() { fastrand::u64(1..) } else { 0 })),
         // Three times in milliseconds, which the top of `quarantine/parameters.rs` explains.
         ("length", parameters.promotion.length(parameters.quarantine_ms).to_string()),

@@ -1,7 +1,7 @@
 //! Refuses a server on which other processes use the same key prefix with its quotes kept.
 //!
-//! Docker passes `REDLOCK_KEY_PREFIX="shop:"` on with its quotes. This version strips the quotes, and version 0.2.0
-//! does not. During a rolling deployment the two would lock different keys.
+//! Docker passes `REDLOCK_KEY_PREFIX="shop:"` on with its quotes. This version strips the quotes,
+//! and version 0.2.0 does not. During a rolling deployment the two would lock different keys.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use crate::key::Key;
 
 const SCRIPT: &str = include_str!("scripts/quoted_prefix.lua");
 
-/// If both the quoted and the unquoted prefix have a server record, the quoted one counts as abandoned after this time
-/// without a lock. It is longer than the interval of a daily job.
+/// If both the quoted and the unquoted prefix have a server record, the quoted one counts as
+/// abandoned after this time without a lock. It is longer than the interval of a daily job.
 const UNUSED_AFTER: Duration = Duration::from_secs(25 * 60 * 60);
 
-/// How long the server is still refused after the server record of the quoted prefix has vanished, as in a restart.
-/// Processes that still use that prefix write it again within this time.
+/// How long the server is still refused after the server record of the quoted prefix has vanished,
+/// as in a restart. Processes that still use that prefix write it again within this time.
 const HEAD_START: Duration = Duration::from_secs(5);
 
 /// The check of one server.
@@ -32,8 +32,8 @@ pub(crate) struct QuotedPrefix {
     /// The keys of the script.
     keys: [Key; 3],
     refusal: String,
-    /// The error if both prefixes are in use. Unlike `refusal`, it does not advise keeping the quotes, which would not
-    /// help.
+    /// The error if both prefixes are in use. Unlike `refusal`, it does not advise keeping the
+    /// quotes, which would not help.
     refusal_of_both: String,
     seen: Mutex<Seen>,
 }
@@ -47,7 +47,8 @@ enum Seen {
 }
 
 impl QuotedPrefix {
-    /// `None` if no quotes were stripped from the prefix, and in the plain mode, which has no server records.
+    /// `None` if no quotes were stripped from the prefix, and in the plain mode, which has no
+    /// server records.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let written =
             config.written_prefix.as_deref().filter(|_| config.safety() == Safety::Guarded)?;
@@ -76,8 +77,8 @@ impl QuotedPrefix {
         Some(Self { keys, refusal, refusal_of_both, seen: Mutex::new(Seen::Never) })
     }
 
-    /// Fails if other processes use the quoted prefix. Call it before the handshake, which writes a server record for our
-    /// prefix.
+    /// Fails if other processes use the quoted prefix. Call it before the handshake, which writes a
+    /// server record for our prefix.
     pub(super) async fn check(&self, connection: &mut PrimaryConnection) -> Result<(), Cause> {
         let [record, counters, own] = self.keys.each_ref().map(Key::as_bytes);
         connection
@@ -91,12 +92,14 @@ impl QuotedPrefix {
             .arg(own)
             .number(UNUSED_AFTER.as_secs());
         let records = match connection.reply().await? {
-            // These errors are temporary. If they were ignored, the handshake could succeed without this check.
+            // These errors are temporary. If they were ignored, the handshake could succeed without
+            // this check.
             Frame::Error(error) if matches!(error_code(error), "LOADING" | "BUSY") => {
                 return Err(describe(error));
             }
             Frame::Integer(records) => records,
-            // A user without permission for those keys can't have locked them. The handshake names all other errors.
+            // A user without permission for those keys can't have locked them. The handshake names
+            // all other errors.
             _ => 0,
         };
         let mut seen = self.seen.lock();

@@ -1,4 +1,5 @@
-//! The checks of a server by its `INFO`. A check passes if its field is missing, and a warning lists these checks.
+//! The checks of a server by its `INFO`. A check passes if its field is missing, and a warning
+//! lists these checks.
 
 use crate::client::server_info::ServerInfo;
 use crate::config::ServerCheck;
@@ -33,8 +34,8 @@ impl ServerInfo {
         skipped.map(|(check, _, condition)| (check, condition)).collect()
     }
 
-    /// The failed checks, each with a text for the operator. [`ServerCheck::Identity`] is not among them,
-    /// because it compares several servers.
+    /// The failed checks, each with a text for the operator. [`ServerCheck::Identity`] is not among
+    /// them, because it compares several servers.
     pub(crate) fn failed_checks(&self) -> Vec<(ServerCheck, String)> {
         let all = [
             (ServerCheck::Role, self.role()),

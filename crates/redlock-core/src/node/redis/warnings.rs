@@ -1,4 +1,5 @@
-//! Warnings about a server that votes. The log has each of them once, and `redlock doctor` shows them.
+//! Warnings about a server that votes. The log has each of them once, and `redlock doctor` shows
+//! them.
 
 use std::time::Duration;
 
@@ -7,14 +8,16 @@ use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks, Config, Safety};
 
-/// The time that DNS should at least get after a failover, to update the DNS record and to let all caches expire.
+/// The time that DNS should at least get after a failover, to update the DNS record and to let all
+/// caches expire.
 const TIME_FOR_DNS: Duration = Duration::from_secs(10);
 
-/// The time that DNS gets beyond `max_ttl - ttl`: the extra quarantine of a promoted replica, less the time in which a
-/// process acts on a new address.
+/// The time that DNS gets beyond `max_ttl - ttl`: the extra quarantine of a promoted replica, less
+/// the time in which a process acts on a new address.
 const SPARE_TIME: Duration = Duration::from_secs(1);
 
-/// Returns a warning if the server has a replica, and this process would keep using the old primary after a failover.
+/// Returns a warning if the server has a replica, and this process would keep using the old primary
+/// after a failover.
 pub(super) fn cut_off_primary(
     connection: &PrimaryConnection,
     info: &ServerInfo,
@@ -27,7 +30,8 @@ pub(super) fn cut_off_primary(
     )
 }
 
-/// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave the resolvers little time.
+/// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave the
+/// resolvers little time.
 pub(super) fn little_time_for_dns(config: &Config) -> Option<String> {
     let time = config.max_ttl().saturating_sub(config.ttl()).saturating_add(SPARE_TIME);
     let enough = config.ttl().saturating_add(TIME_FOR_DNS - SPARE_TIME);
@@ -39,7 +43,8 @@ pub(super) fn little_time_for_dns(config: &Config) -> Option<String> {
     })
 }
 
-/// Whether only a change in DNS would stop this process from using the old primary after a failover.
+/// Whether only a change in DNS would stop this process from using the old primary after a
+/// failover.
 pub(super) fn relies_on_dns(connection: &PrimaryConnection, info: &ServerInfo) -> bool {
     connection.address_of_name().is_some()
         && info.lists_a_replica()

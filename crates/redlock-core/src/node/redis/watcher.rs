@@ -1,9 +1,9 @@
 //! Notifications of released keys, by `CLIENT TRACKING` on a connection of their own.
 //!
-//! After a key was read on this connection, the server reports its next change once: a write, a deletion or
-//! its expiry. The waiting request then reads the key again. Releases need no further command for this,
-//! and nothing is sent while no request waits. If a notification is lost or not supported, the request
-//! finds the free key at its next poll.
+//! After a key was read on this connection, the server reports its next change once: a write, a
+//! deletion or its expiry. The waiting request then reads the key again. Releases need no further
+//! command for this, and nothing is sent while no request waits. If a notification is lost or not
+//! supported, the request finds the free key at its next poll.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::{pending, poll_fn};
@@ -30,8 +30,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 /// How long the connection is kept while no key is watched.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reply to `PTTL` for a missing key. Keys are read with `PTTL`, because `GET` could return a large value of another
-/// program.
+/// The reply to `PTTL` for a missing key. Keys are read with `PTTL`, because `GET` could return a
+/// large value of another program.
 const NO_KEY: Frame<'_> = Frame::Integer(-2);
 
 /// The requests that watch each key.
@@ -51,7 +51,8 @@ pub(crate) struct Watcher {
     link: watch::Sender<Option<Link>>,
     closed: SetOnce<()>,
     has_task: AtomicBool,
-    /// Whether the server refused the last `CLIENT TRACKING`. Only the first refusal in a row is logged.
+    /// Whether the server refused the last `CLIENT TRACKING`. Only the first refusal in a row is
+    /// logged.
     is_refused: AtomicBool,
 }
 
@@ -77,8 +78,8 @@ struct Read {
 }
 
 impl Link {
-    /// Reads whether the key is free, after which the server reports its next change. `None` if there was no
-    /// answer in time.
+    /// Reads whether the key is free, after which the server reports its next change. `None` if
+    /// there was no answer in time.
     async fn is_free(&self, key: &Key, deadline: Duration) -> Option<bool> {
         let (is_free, answer) = oneshot::channel();
         self.reads.queue.lock().push_back(Read { key: key.clone(), is_free });
@@ -255,7 +256,8 @@ pub(crate) struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// Reads whether the key is free. Without a connection, waits for the next one and returns `None`.
+    /// Reads whether the key is free. Without a connection, waits for the next one and returns
+    /// `None`.
     pub(crate) async fn is_free(&mut self) -> Option<bool> {
         let link = self.link.borrow_and_update().clone();
         if let Some(link) = link {

@@ -1,9 +1,9 @@
 //! Limits how long a caller waits for the votes of a round.
 //!
-//! Each server has its own, shorter deadline. But the timer of that deadline runs on the runtime of the connection,
-//! which the application may block, or leave idle between two calls of `block_on`. So the
-//! [standby](crate::lock::standby) checks all waiting callers periodically. A timer for each caller would cost more
-//! than any other part of a lock.
+//! Each server has its own, shorter deadline. But the timer of that deadline runs on the runtime of
+//! the connection, which the application may block, or leave idle between two calls of `block_on`.
+//! So the [standby](crate::lock::standby) checks all waiting callers periodically. A timer for each
+//! caller would cost more than any other part of a lock.
 
 use std::mem::replace;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use tokio::time::sleep;
 
 use super::Round;
 
-/// Ends each round whose caller has waited for `limit`. The check is periodic, so a wait can last up to 1.5 × `limit`.
+/// Ends each round whose caller has waited for `limit`. The check is periodic, so a wait can last
+/// up to 1.5 × `limit`.
 #[derive(Debug)]
 pub(crate) struct RoundLimit {
     limit: Duration,
@@ -27,7 +28,8 @@ pub(crate) struct RoundLimit {
 
 #[derive(Debug, Default)]
 struct Waits {
-    /// Each awaited round, with the tick at which its wait began. `enforce` ticks every `limit / 2`.
+    /// Each awaited round, with the tick at which its wait began. `enforce` ticks every
+    /// `limit / 2`.
     rounds: Slab<(u64, Arc<Round>)>,
     ticks: u64,
     is_tick_due: bool,
@@ -70,13 +72,14 @@ impl RoundLimit {
         }
     }
 
-    /// Counts one tick, and returns the rounds whose callers have waited for `limit`. Ticking stops if no caller waits.
+    /// Counts one tick, and returns the rounds whose callers have waited for `limit`. Ticking stops
+    /// if no caller waits.
     fn overdue(&self) -> Vec<Arc<Round>> {
         let mut waits = self.waits.lock();
         waits.is_tick_due = !waits.rounds.is_empty();
         waits.ticks += 1;
-        // Two intervals make one `limit`, but the first tick may come right after the wait began. So a round is overdue only
-        // at its third tick.
+        // Two intervals make one `limit`, but the first tick may come right after the wait began.
+        // So a round is overdue only at its third tick.
         let overdue = waits.rounds.iter().filter(|(_, (before, _))| waits.ticks - before > 2);
         overdue.map(|(_, (_, round))| Arc::clone(round)).collect()
     }

@@ -1,5 +1,5 @@
-//! Measures how long a machine was unable to see the key of a scheduled job. After too long a delay, another machine
-//! may have run the job unnoticed, so this machine skips the job.
+//! Measures how long a machine was unable to see the key of a scheduled job. After too long a
+//! delay, another machine may have run the job unnoticed, so this machine skips the job.
 
 use std::time::Duration;
 
@@ -27,16 +27,16 @@ impl Obstacle {
     }
 }
 
-/// For how long this machine could not reach the lock servers. Meanwhile another machine may have run the job, and its lock
-/// may have expired.
+/// For how long this machine could not reach the lock servers. Meanwhile another machine may have
+/// run the job, and its lock may have expired.
 #[derive(Debug)]
 pub(super) struct Delay {
     by_servers: Duration,
     by_resolver: Duration,
     /// The time up to which the delay is counted.
     counted: Instant,
-    /// What the current wait is blamed on. `None` if it is no delay: the servers answer, but have no free permit or are in
-    /// quarantine.
+    /// What the current wait is blamed on. `None` if it is no delay: the servers answer, but have
+    /// no free permit or are in quarantine.
     pub(super) obstacle: Option<Obstacle>,
 }
 
@@ -57,12 +57,13 @@ impl Delay {
         self.counted = now;
     }
 
-    /// Fails if another machine may have locked the key, and that lock may have expired, during the delay.
+    /// Fails if another machine may have locked the key, and that lock may have expired, during the
+    /// delay.
     ///
-    /// Another machine keeps the key for `min_hold`. Half of that time is reserved for clock differences, so the delay
-    /// may take the other half. A slow resolver may take one tenth more, because it usually delays all machines, and
-    /// then no machine would run the job. The limit is no higher, because each second of allowed delay is one second
-    /// less for clock differences.
+    /// Another machine keeps the key for `min_hold`. Half of that time is reserved for clock
+    /// differences, so the delay may take the other half. A slow resolver may take one tenth more,
+    /// because it usually delays all machines, and then no machine would run the job. The limit is
+    /// no higher, because each second of allowed delay is one second less for clock differences.
     pub(super) fn check(&self, min_hold: Duration) -> Result<(), LockError> {
         let whole = self.by_servers + self.by_resolver;
         let reason = if self.by_servers > min_hold / 2 {

@@ -1,5 +1,5 @@
-//! The acquisition of a job, in a service and in `redlock run`. It has two separate waits: for the lock servers
-//! (`server_wait`), and for another holder of the key (`wait`).
+//! The acquisition of a job, in a service and in `redlock run`. It has two separate waits: for the
+//! lock servers (`server_wait`), and for another holder of the key (`wait`).
 
 mod delay;
 mod sightings;
@@ -23,14 +23,15 @@ use crate::quarantine::state::State;
 use crate::report::{ServerAnswer, ServerReport};
 use crate::telemetry::shown;
 
-/// How long attempts are repeated while connections open, or while machines that started together split the votes.
+/// How long attempts are repeated while connections open, or while machines that started together
+/// split the votes.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The pause between attempts during an outage, which can end at any time.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The result of attempts. An inner error may be retried. An outer error ends all waiting, for example because another
-/// machine may have run the job.
+/// The result of attempts. An inner error may be retried. An outer error ends all waiting, for
+/// example because another machine may have run the job.
 type Attempted = Result<Result<Guard, LockError>, LockError>;
 
 /// One request with `server_wait`.
@@ -65,9 +66,9 @@ impl<'r> Job<'r> {
         self.delay.check(options.min_hold)?;
         let lock = &guard.lease().0;
         lock.store_long_hold(options.min_hold).await?;
-        // Begin `min_hold` before reading `finishing_jobs`, so that a concurrent `finish_jobs` either sees this job or
-        // stops it here. Until `finish_jobs` is called, even a stopping process runs the job: other machines may have seen
-        // the key and skipped it.
+        // Begin `min_hold` before reading `finishing_jobs`, so that a concurrent `finish_jobs`
+        // either sees this job or stops it here. Until `finish_jobs` is called, even a stopping
+        // process runs the job: other machines may have seen the key and skipped it.
         lock.begin_min_hold(options.min_hold);
         let is_open = match context.finishing_jobs.initialized() {
             true => Err(self.leave_to_others()),
@@ -77,8 +78,9 @@ impl<'r> Job<'r> {
         Ok(guard)
     }
 
-    /// Returns the error by which a stopping process skips a scheduled job. It also logs that, because callers usually
-    /// ignore this error, and there may be no other instance to run the job.
+    /// Returns the error by which a stopping process skips a scheduled job. It also logs that,
+    /// because callers usually ignore this error, and there may be no other instance to run the
+    /// job.
     fn leave_to_others(&self) -> LockError {
         tracing::info!(
             name = shown(self.request.options.name),
@@ -100,7 +102,8 @@ impl<'r> Job<'r> {
             };
             report(&error, left);
             match self.wait_for_servers(&mut left, needs_operator(&error)).await? {
-                // Other machines have waited for the servers too, and may have split the votes. Try again.
+                // Other machines have waited for the servers too, and may have split the votes. Try
+                // again.
                 Err(error) if error.is_contended() => {}
                 // The outage now needs an operator. The next iteration reports its new cause.
                 Err(error) if is_outage(&error) && !left.is_zero() => {}
@@ -109,8 +112,9 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Retries until a majority of the servers votes, or no time is `left`. Also returns if the outage turns into one that
-    /// needs an operator, so that the caller can report that, unless it `is_reported` already.
+    /// Retries until a majority of the servers votes, or no time is `left`. Also returns if the
+    /// outage turns into one that needs an operator, so that the caller can report that, unless it
+    /// `is_reported` already.
     async fn wait_for_servers(&mut self, left: &mut Duration, is_reported: bool) -> Attempted {
         loop {
             let began = Instant::now();
@@ -138,8 +142,9 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. If the key is held but the
-    /// servers were too slow to name its holder, attempts go on beyond that, and use up the `server_wait` that is `left`.
+    /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. If
+    /// the key is held but the servers were too slow to name its holder, attempts go on beyond
+    /// that, and use up the `server_wait` that is `left`.
     async fn decide(&mut self, left: &mut Duration) -> Attempted {
         let (began, mut was_denied) = (Instant::now(), false);
         loop {
@@ -151,8 +156,9 @@ impl<'r> Job<'r> {
             let is_final = match error.kind() {
                 _ if error.has_unread_holder() => overtime >= Some(*left),
                 _ if overtime.is_some() => true,
-                // If machines with the same label have each locked the key on one server, they look like one holder.
-                // They release these keys immediately, so only a second denial counts.
+                // If machines with the same label have each locked the key on one server, they look
+                // like one holder. They release these keys immediately, so only a second denial
+                // counts.
                 ErrorKind::Contended => error.has_holder() && replace(&mut was_denied, true),
                 _ => !is_outage(&error) || needs_operator(&error),
             };
@@ -164,7 +170,8 @@ impl<'r> Job<'r> {
         }
     }
 
-    /// Waits for `pause` and a random time, so that machines that started together do not retry together.
+    /// Waits for `pause` and a random time, so that machines that started together do not retry
+    /// together.
     async fn pause(&self, pause: Duration) -> Result<(), LockError> {
         let apart = Duration::from_millis(fastrand::u64(20..=100));
         or_closed(&self.request.context.closing, sleep(pause + apart)).await
@@ -199,11 +206,13 @@ impl<'r> Job<'r> {
         Ok(result)
     }
 
-    /// Whether a server may have evicted the key after another machine ran the job. Locks from before the first eviction
-    /// have no copy in the server record, so no trace of that run would be left.
+    /// Whether a server may have evicted the key after another machine ran the job. Locks from
+    /// before the first eviction have no copy in the server record, so no trace of that run would
+    /// be left.
     fn may_be_evicted(&self, key: &Key) -> bool {
         let (group, _) = self.request.context.locate(key);
-        // Look back two quarantine lengths, because the fencing counters show only roughly when the last lock was granted.
+        // Look back two quarantine lengths, because the fencing counters show only roughly when the
+        // last lock was granted.
         let recent = micros(self.request.context.config.quarantine()).saturating_mul(2);
         let since = group.states().proposals().clock().saturating_sub(recent);
         group.reports().iter().flatten().any(|report| {
@@ -218,8 +227,9 @@ fn is_outage(error: &LockError) -> bool {
         && !has_majority_with(error, is_hopeless)
 }
 
-/// Whether waiting can't help: the URL or the settings of this process are wrong, or the server is no suitable Redis. Any
-/// other cause may still be fixed in time, such as an ACL user that is created just after its server starts.
+/// Whether waiting can't help: the URL or the settings of this process are wrong, or the server is
+/// no suitable Redis. Any other cause may still be fixed in time, such as an ACL user that is
+/// created just after its server starts.
 fn is_hopeless(cause: CauseKind) -> bool {
     matches!(
         cause,

@@ -1,8 +1,8 @@
 //! Finds an earlier run of a scheduled job during a quarantine.
 //!
-//! A server in quarantine rejects every attempt without saying whether it has the key. The key expires before the
-//! quarantine ends, so a machine that only waited would run the job again. The machine therefore reads the key while it
-//! waits.
+//! A server in quarantine rejects every attempt without saying whether it has the key. The key
+//! expires before the quarantine ends, so a machine that only waited would run the job again. The
+//! machine therefore reads the key while it waits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use crate::key::Key;
 use crate::lock::context::Context;
 use crate::report::{ServerAnswer, ServerReport};
 
-/// A key that stays for this long is a real lock. The failed attempts of other waiting machines leave a key only for a
-/// moment.
+/// A key that stays for this long is a real lock. The failed attempts of other waiting machines
+/// leave a key only for a moment.
 const MIN_LOCK_AGE: Duration = Duration::from_secs(1);
 
 /// A lock that was found during a quarantine.
@@ -24,8 +24,8 @@ const MIN_LOCK_AGE: Duration = Duration::from_secs(1);
 pub(super) struct Sighting {
     holder: Arc<str>,
     remaining: Duration,
-    /// Whether a majority of the servers has the key. If not, either the other servers have lost the key, or the holder
-    /// never got the lock.
+    /// Whether a majority of the servers has the key. If not, either the other servers have lost
+    /// the key, or the holder never got the lock.
     is_on_majority: bool,
 }
 
@@ -48,8 +48,8 @@ pub(super) struct Sightings {
 }
 
 impl Sightings {
-    /// Reads the key, or the key of each permit, after an `attempt` that failed because of a quarantine. Returns a lock
-    /// if all of these keys are locked.
+    /// Reads the key, or the key of each permit, after an `attempt` that failed because of a
+    /// quarantine. Returns a lock if all of these keys are locked.
     pub(super) async fn look(
         &mut self,
         keys: &[Key],
@@ -86,7 +86,8 @@ impl Sightings {
             let has_lasted = longest.saturating_sub(remaining) >= MIN_LOCK_AGE;
             let copies = held.clone().filter(|(_, other, _)| *other == holder).count();
             let is_on_majority = copies > servers.len() / 2;
-            // A key on a server in quarantine need not age first, because failed attempts set no keys there.
+            // A key on a server in quarantine need not age first, because failed attempts set no
+            // keys there.
             let is_lock = has_lasted || is_on_majority && is_quarantined(server, attempt);
             is_lock.then(|| Sighting { holder: Arc::clone(holder), remaining, is_on_majority })
         });

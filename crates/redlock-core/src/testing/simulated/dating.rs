@@ -1,7 +1,8 @@
-//! Backdating, for the simulator of this project: if a server has granted no lock since its start, its quarantine counts
-//! from that start, and so ends early.
+//! Backdating, for the simulator of this project: if a server has granted no lock since its start,
+//! its quarantine counts from that start, and so ends early.
 //!
-//! Simulated servers in the tests of users do not apply this rule, so a quarantine there always lasts one `max_ttl`.
+//! Simulated servers in the tests of users do not apply this rule, so a quarantine there always
+//! lasts one `max_ttl`.
 
 use super::server::{Accepted, Server, State};
 use crate::protocol::op::{Op, OpenReason};
@@ -12,8 +13,9 @@ use crate::quarantine::state::State as ServerState;
 #[derive(Debug, Default)]
 pub(in crate::testing) struct Dating {
     pub(in crate::testing) is_on: bool,
-    /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript). Only that connection
-    /// found the script missing, and so knows that the server has granted no lock since its start.
+    /// The connection that loaded the [`CanaryScript`](crate::node::redis::scripts::CanaryScript).
+    /// Only that connection found the script missing, and so knows that the server has granted no
+    /// lock since its start.
     canary_loaded_by: Option<i64>,
     /// The number of quarantines that ended by [`OpenReason::Fresh`].
     pub(in crate::testing) early_openings: usize,
@@ -50,8 +52,8 @@ impl State {
 }
 
 impl Server {
-    /// Returns the `Op::Backdate` that a real client sends after its handshake, if the server is in quarantine and has
-    /// granted no lock since its start.
+    /// Returns the `Op::Backdate` that a real client sends after its handshake, if the server is in
+    /// quarantine and has granted no lock since its start.
     pub(super) fn date(
         &self,
         connection: Accepted,

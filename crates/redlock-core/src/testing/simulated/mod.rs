@@ -1,8 +1,8 @@
 //! Simulated servers, and clients of them.
 //!
-//! A client uses the lanes, batches, windows and deadlines of the production code. Only the [`Link`] differs: it
-//! carries calls to a [`Dataset`] instead of bytes to a socket. All times are tokio's, so a run with paused time is
-//! reproducible.
+//! A client uses the lanes, batches, windows and deadlines of the production code. Only the
+//! [`Link`] differs: it carries calls to a [`Dataset`] instead of bytes to a socket. All times are
+//! tokio's, so a run with paused time is reproducible.
 //!
 //! [`Link`]: crate::node::lane::link::Link
 //! [`Dataset`]: crate::node::memory::dataset::Dataset

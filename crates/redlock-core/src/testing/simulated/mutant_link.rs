@@ -26,8 +26,8 @@ pub(crate) struct MutantLink {
     in_flight: usize,
     /// The replies to the last call, if another one was in flight when they arrived.
     last: Option<Vec<Reply>>,
-    /// The timer after which `Mutant::IgnoresMissingAnswer` abandons the oldest call. It fires just before the lane's
-    /// deadline, so that the lane keeps the connection.
+    /// The timer after which `Mutant::IgnoresMissingAnswer` abandons the oldest call. It fires just
+    /// before the lane's deadline, so that the lane keeps the connection.
     gives_up: Option<Pin<Box<Sleep>>>,
     patience: Duration,
 }

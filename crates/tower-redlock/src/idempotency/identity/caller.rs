@@ -13,24 +13,27 @@ use crate::key::{KeyFn, KeyRejection};
 pub(crate) enum Callers {
     /// By the name that the application returns, or by the credentials if it returns `None`.
     Named(KeyFn),
-    /// By the [credentials](super::credentials), because the application has not said whose request it is.
+    /// By the [credentials](super::credentials), because the application has not said whose request
+    /// it is.
     Credentials,
     /// All requests have the same caller.
     Shared,
-    /// Credentials are ignored: each request gets the id that it would have without any. This is the default for
-    /// webhooks.
+    /// Credentials are ignored: each request gets the id that it would have without any. This is
+    /// the default for webhooks.
     Anonymous,
 }
 
-/// The hash that identifies a caller. It includes a tag such as `b"tenant"`. Stored record ids depend on these tags, so
-/// they must not change.
+/// The hash that identifies a caller. It includes a tag such as `b"tenant"`. Stored record ids
+/// depend on these tags, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Caller([u8; 32]);
 
 impl Callers {
-    /// Returns the caller that the application has set, or `None` if the caller has to be guessed from the credentials.
+    /// Returns the caller that the application has set, or `None` if the caller has to be guessed
+    /// from the credentials.
     ///
-    /// The application's function gets the headers as sent, because it may not recognize the normalized ones.
+    /// The application's function gets the headers as sent, because it may not recognize the
+    /// normalized ones.
     pub(crate) fn known(&self, parts: &Parts) -> Result<Option<Caller>, KeyRejection> {
         Ok(match self {
             Self::Named(name) => name(parts)?.map(|name| Caller::of(b"tenant", [name.as_bytes()])),
@@ -50,7 +53,8 @@ impl Caller {
         &self.0
     }
 
-    /// The number by which [`MemoryRecords`](crate::idempotency::MemoryRecords) groups the records of a caller.
+    /// The number by which [`MemoryRecords`](crate::idempotency::MemoryRecords) groups the records
+    /// of a caller.
     pub(crate) fn group(self) -> u64 {
         let [a, b, c, d, e, f, g, h, ..] = self.0;
         u64::from_be_bytes([a, b, c, d, e, f, g, h])

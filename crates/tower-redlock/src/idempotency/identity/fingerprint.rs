@@ -8,8 +8,9 @@ use sha2::{Digest, Sha256};
 use super::multipart;
 use crate::key::normalized_path;
 
-/// A hash of the method, the path, the query, selected headers and the body of a request. The boundary of a multipart
-/// body is excluded. The layer compares fingerprints to detect a key that is reused for a different request.
+/// A hash of the method, the path, the query, selected headers and the body of a request. The
+/// boundary of a multipart body is excluded. The layer compares fingerprints to detect a key that
+/// is reused for a different request.
 ///
 /// If a response may be replayed only to requests with the [same cookies or other
 /// credentials](crate::guide::without_caller), the hash also includes those credentials.
@@ -25,13 +26,14 @@ impl Fingerprint {
         }
     }
 
-    /// Creates a fingerprint of a payload that the service has computed from the query and the body.
+    /// Creates a fingerprint of a payload that the service has computed from the query and the
+    /// body.
     pub(crate) fn of_payload(parts: &Parts, headers: &[HeaderName], payload: &[u8]) -> Self {
         Self::with(parts, headers, b"given", b"", payload)
     }
 
-    /// Hashes the request. `kind` says how `payload` was derived. Stored fingerprints depend on its values, so they
-    /// must not change.
+    /// Hashes the request. `kind` says how `payload` was derived. Stored fingerprints depend on its
+    /// values, so they must not change.
     fn with(
         parts: &Parts,
         headers: &[HeaderName],
@@ -43,7 +45,8 @@ impl Fingerprint {
         let request = [kind, parts.method.as_str().as_bytes(), path.as_bytes(), query, payload];
         let headers = headers.iter().flat_map(|name| {
             let values = parts.headers.get_all(name).iter().map(|value| match value.as_bytes() {
-                // Leave out the parameters of the content type, because a retry has a new multipart boundary.
+                // Leave out the parameters of the content type, because a retry has a new multipart
+                // boundary.
                 value if kind == b"multipart" && *name == CONTENT_TYPE => {
                     value.split(|byte| *byte == b';').next().unwrap_or_default()
                 }
@@ -54,18 +57,20 @@ impl Fingerprint {
         Self(hash(request.into_iter().chain(headers)))
     }
 
-    /// Combines the fingerprint of a payload with the credentials `owner`. Bytes 0..16 stay unchanged, and bytes 16..32
-    /// also hash the owner. So `has_payload_of` can tell another payload from another owner.
+    /// Combines the fingerprint of a payload with the credentials `owner`. Bytes 0..16 stay
+    /// unchanged, and bytes 16..32 also hash the owner. So `has_payload_of` can tell another
+    /// payload from another owner.
     ///
-    /// Versions 0.2.0 and 0.2.1 compare all 32 bytes with the payload's fingerprint, and therefore refuse the retry.
+    /// Versions 0.2.0 and 0.2.1 compare all 32 bytes with the payload's fingerprint, and therefore
+    /// refuse the retry.
     pub(crate) fn owned_by(self, owner: &[u8]) -> Self {
         let mut owned = hash([&self.0[..], owner]);
         owned[..16].copy_from_slice(&self.0[..16]);
         Self(owned)
     }
 
-    /// Returns whether both fingerprints come from the same payload. It ignores bytes 16..32, into which `owned_by`
-    /// hashes credentials.
+    /// Returns whether both fingerprints come from the same payload. It ignores bytes 16..32, into
+    /// which `owned_by` hashes credentials.
     pub(crate) fn has_payload_of(self, other: Self) -> bool {
         self.0[..16] == other.0[..16]
     }

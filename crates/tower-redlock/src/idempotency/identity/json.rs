@@ -1,7 +1,7 @@
 //! Finds single values in a JSON text without parsing it into a `serde_json::Value`.
 //!
-//! A `Value` can need a hundred times the memory of its text. It also rejects input such as `1e999` or half of a
-//! surrogate pair, which a handler accepts in the fields that it skips.
+//! A `Value` can need a hundred times the memory of its text. It also rejects input such as `1e999`
+//! or half of a surrogate pair, which a handler accepts in the fields that it skips.
 
 use std::iter;
 
@@ -33,16 +33,16 @@ impl<'t> Json<'t> {
         })
     }
 
-    /// Returns the fields of an object, and nothing for other JSON values. Skips fields whose names are not valid
-    /// Unicode.
+    /// Returns the fields of an object, and nothing for other JSON values. Skips fields whose names
+    /// are not valid Unicode.
     pub(crate) fn fields(self) -> impl Iterator<Item = (String, Self)> {
         let mut children = self.children('{');
         iter::from_fn(move || children.next().zip(children.next()))
             .filter_map(|(name, value)| Some((serde_json::from_str(name.0).ok()?, value)))
     }
 
-    /// Returns the elements of an array if `bracket` is `[`, or the alternating names and values of an object if it is
-    /// `{`.
+    /// Returns the elements of an array if `bracket` is `[`, or the alternating names and values of
+    /// an object if it is `{`.
     fn children(self, bracket: char) -> impl Iterator<Item = Self> {
         let mut rest = self.0.strip_prefix(bracket);
         iter::from_fn(move || {

@@ -16,11 +16,13 @@ use crate::key::idempotency_key::{HEADER, MAX_LEN, Named, in_header};
 
 type Find = Arc<dyn Fn(&Parts, &Bytes) -> Result<Option<String>, KeyRejection> + Send + Sync>;
 
-/// Where a request has its idempotency key. `Display` names that header or field for error messages.
+/// Where a request has its idempotency key. `Display` names that header or field for error
+/// messages.
 #[derive(Clone)]
 pub(crate) enum KeySource {
     Header(HeaderName),
-    /// A description for error messages, and a function that extracts the key from the request and its body.
+    /// A description for error messages, and a function that extracts the key from the request and
+    /// its body.
     Request(Arc<str>, Find),
 }
 
@@ -71,8 +73,8 @@ impl KeySource {
 
 /// Returns the idempotency key at this JSON pointer. `location` describes the field in errors.
 ///
-/// Invalid JSON is an error and not a missing key. The body may contain a key, and a layer with `optional` would run
-/// each of its retries.
+/// Invalid JSON is an error and not a missing key. The body may contain a key, and a layer with
+/// `optional` would run each of its retries.
 fn in_json(
     parts: &Parts,
     body: &[u8],

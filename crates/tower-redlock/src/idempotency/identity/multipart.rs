@@ -25,7 +25,8 @@ pub(crate) fn parts<'b>(headers: &HeaderMap, body: &'b [u8]) -> Option<Vec<&'b [
     (parts.len() > 1).then_some(parts)
 }
 
-/// Returns the boundary. It has 1 to 70 characters, none of which is a semicolon (RFC 2046, section 5.1.1).
+/// Returns the boundary. It has 1 to 70 characters, none of which is a semicolon (RFC 2046, section
+/// 5.1.1).
 fn boundary(content_type: &str) -> Option<&str> {
     let mut parameters = content_type.split(';').map(str::trim);
     let essence = parameters.next()?;

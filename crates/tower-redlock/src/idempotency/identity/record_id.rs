@@ -13,12 +13,12 @@ use super::caller::Caller;
 use super::fingerprint::hash;
 use crate::key::normalized_path;
 
-/// The id of a record: a hash of the [service](crate::idempotency::IdempotencyLayer::service), the caller, the method, the path and
-/// the `Idempotency-Key`.
+/// The id of a record: a hash of the [service](crate::idempotency::IdempotencyLayer::service), the
+/// caller, the method, the path and the `Idempotency-Key`.
 ///
-/// The layer inserts it into the extensions of a request. A handler can pass it on to another service, as the idempotency key
-/// and as the reference of a charge. While that service remembers the key, it does the work once, even if the handler runs
-/// twice.
+/// The layer inserts it into the extensions of a request. A handler can pass it on to another
+/// service, as the idempotency key and as the reference of a charge. While that service remembers
+/// the key, it does the work once, even if the handler runs twice.
 ///
 /// ```
 /// use axum::Extension;
@@ -32,13 +32,13 @@ use crate::key::normalized_path;
 /// }
 /// ```
 ///
-/// A running service has to keep the length and the spelling of its references. Otherwise a retry sends another key than its
-/// first attempt, and does not find the charge of that attempt.
+/// A running service has to keep the length and the spelling of its references. Otherwise a retry
+/// sends another key than its first attempt, and does not find the charge of that attempt.
 #[derive(Clone, Copy)]
 pub struct RecordId {
     hash: [u8; 32],
-    /// A hash of the caller, by which `MemoryRecords` groups its records. `Display` leaves it out, because it
-    /// identifies the caller. So it is 0 in a parsed id, and comparisons ignore it.
+    /// A hash of the caller, by which `MemoryRecords` groups its records. `Display` leaves it out,
+    /// because it identifies the caller. So it is 0 in a parsed id, and comparisons ignore it.
     caller_group: u64,
 }
 

@@ -1,13 +1,15 @@
 //! Aliases, which keep a retry with a refreshed access token from running a second time.
 //!
-//! Without `caller`, the id of a record hashes the whole access token, so such a retry has another id than its first
-//! request. That can't change, because released versions compute the same ids. So the layer stores a second entry, the
-//! alias. Its id hashes only the token's [subject](crate::idempotency::identity::credentials::subject), such as the
-//! user of a JWT, and its fingerprint field holds the id of the first request. The retry finds the alias, and is
+//! Without `caller`, the id of a record hashes the whole access token, so such a retry has another
+//! id than its first request. That can't change, because released versions compute the same ids. So
+//! the layer stores a second entry, the alias. Its id hashes only the token's
+//! [subject](crate::idempotency::identity::credentials::subject), such as the user of a JWT, and
+//! its fingerprint field holds the id of the first request. The retry finds the alias, and is
 //! refused.
 //!
-//! An alias is stored as an [`Attempt`] until the request has a response, because a store can replace only attempts. An
-//! alias that a crash leaves behind does no harm: it refuses nothing unless the entry that it points to exists.
+//! An alias is stored as an [`Attempt`] until the request has a response, because a store can
+//! replace only attempts. An alias that a crash leaves behind does no harm: it refuses nothing
+//! unless the entry that it points to exists.
 
 use http::{HeaderMap, StatusCode};
 use redlock_core::{Key, LostReason};
@@ -23,20 +25,23 @@ use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
 
-/// The `started_at` that marks an attempt as an alias: the end of the year 9999. Stores list the oldest attempts first,
-/// so aliases come last. A recovery that knows no aliases takes them for recent attempts, and skips them.
+/// The `started_at` that marks an attempt as an alias: the end of the year 9999. Stores list the
+/// oldest attempts first, so aliases come last. A recovery that knows no aliases takes them for
+/// recent attempts, and skips them.
 const ALIAS_START: u64 = 253_402_300_799;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::idempotency) struct Alias(pub(in crate::idempotency) RecordId);
 
-/// What an alias shows about a previous request that had the same user and idempotency key, but another access token.
+/// What an alias shows about a previous request that had the same user and idempotency key, but
+/// another access token.
 pub(in crate::idempotency) enum FirstRequest {
-    /// There is no such request, or it did no work. The value is the argument for [`Alias::begin`], or `None` if the
-    /// alias is already stored.
+    /// There is no such request, or it did no work. The value is the argument for [`Alias::begin`],
+    /// or `None` if the alias is already stored.
     None(Option<Existing>),
     Finished,
-    /// The first request has begun and has no stored response. The value is the record id that its handler got.
+    /// The first request has begun and has no stored response. The value is the record id that its
+    /// handler got.
     Interrupted(RecordId),
 }
 
@@ -45,7 +50,8 @@ impl Alias {
         attempt.started_at == ALIAS_START
     }
 
-    /// Returns the record id that this attempt points to if it is an alias, and `None` if it is an ordinary attempt.
+    /// Returns the record id that this attempt points to if it is an alias, and `None` if it is an
+    /// ordinary attempt.
     pub(in crate::idempotency) fn target_of(attempt: &Attempt) -> Option<RecordId> {
         Self::is(attempt).then(|| target(attempt.fingerprint))
     }
@@ -54,8 +60,8 @@ impl Alias {
         self.0.lock_key()
     }
 
-    /// Follows the alias, to learn whether the request was sent before under another id than `own`. The caller holds
-    /// the lock of the alias.
+    /// Follows the alias, to learn whether the request was sent before under another id than `own`.
+    /// The caller holds the lock of the alias.
     pub(in crate::idempotency) async fn find(
         self,
         store: &impl RecordStore,
@@ -98,8 +104,9 @@ impl Alias {
         }
     }
 
-    /// Updates the alias after the handler. If a response is stored, the alias gets the same expiry. If the request did
-    /// no work, the alias is removed. The alias of an unfinished request stays.
+    /// Updates the alias after the handler. If a response is stored, the alias gets the same
+    /// expiry. If the request did no work, the alias is removed. The alias of an unfinished request
+    /// stays.
     pub(in crate::idempotency) async fn end(
         self,
         store: &impl RecordStore,
@@ -111,8 +118,8 @@ impl Alias {
             let Some(Entry::Unfinished(alias)) = store.find(&self.0).await? else { return Ok(()) };
             match store.find(&target(alias.fingerprint)).await? {
                 Some(Entry::Unfinished(_)) => {}
-                // `Rerun` stores no attempt, so a missing entry may mean that the response is still being saved. Keep
-                // the alias.
+                // `Rerun` stores no attempt, so a missing entry may mean that the response is still
+                // being saved. Keep the alias.
                 None if policy == Unfinished::Rerun => {}
                 Some(Entry::Finished(record)) if may_have_worked(&record) => {
                     let (status, headers) = (StatusCode::NO_CONTENT, HeaderMap::new());
@@ -134,8 +141,8 @@ pub(super) fn target(alias: Fingerprint) -> RecordId {
     RecordId::from_bytes(*alias.as_bytes())
 }
 
-/// Returns `false` for a 401 or 403. The handler has then refused the access token and done no work, so a retry with a
-/// refreshed token may run.
+/// Returns `false` for a 401 or 403. The handler has then refused the access token and done no
+/// work, so a retry with a refreshed token may run.
 pub(super) fn may_have_worked(record: &Record) -> bool {
     // The gRPC codes 7 (`PERMISSION_DENIED`) and 16 (`UNAUTHENTICATED`) correspond to 403 and 401.
     let grpc = record.headers.get("grpc-status");

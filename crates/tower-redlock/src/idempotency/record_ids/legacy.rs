@@ -1,12 +1,15 @@
-//! Keeps a request from running twice while a service adds `caller`, with `previously_without_caller`.
+//! Keeps a request from running twice while a service adds `caller`, with
+//! `previously_without_caller`.
 //!
-//! The id of a record hashes its caller, so setting `caller` changes all ids. During the deployment, old instances know
-//! only a request's *legacy id*. New instances also compute its *named id*, and lock both. A retry may reach either
-//! kind of instance, so new instances follow two rules:
+//! The id of a record hashes its caller, so setting `caller` changes all ids. During the
+//! deployment, old instances know only a request's *legacy id*. New instances also compute its
+//! *named id*, and lock both. A retry may reach either kind of instance, so new instances follow
+//! two rules:
 //!
 //! - A request that began under its legacy id keeps that id.
-//! - Any other request is recorded under its named id, and a *stand-in* is stored under its legacy id for old instances
-//!   to find. The stand-in is an [`Alias`] until the request has a response, and then a copy of the record.
+//! - Any other request is recorded under its named id, and a *stand-in* is stored under its legacy
+//!   id for old instances to find. The stand-in is an [`Alias`] until the request has a response,
+//!   and then a copy of the record.
 //!
 //! For example, Alice sends a payment and repeats it three times:
 //!
@@ -20,15 +23,15 @@
 //! | A retry reaches an old instance, which replays the copy. | copy of the 201 | 201 |
 //! | A retry reaches a new instance, which replays the original. | copy of the 201 | 201 |
 //!
-//! If the new instance crashes in the handler, the alias stays, and an old instance refuses the retry because of it. If
-//! the payment had reached an old instance first, its own entry would be under the legacy id. `has_request` would then
-//! tell a new instance to use that entry.
+//! If the new instance crashes in the handler, the alias stays, and an old instance refuses the
+//! retry because of it. If the payment had reached an old instance first, its own entry would be
+//! under the legacy id. `has_request` would then tell a new instance to use that entry.
 //!
-//! Webhooks differ: an old instance treats a leftover alias as an interrupted attempt, so `on_unfinished` decides. By
-//! default it passes the delivery to the handler.
+//! Webhooks differ: an old instance treats a leftover alias as an interrupted attempt, so
+//! `on_unfinished` decides. By default it passes the delivery to the handler.
 //!
-//! A stand-in is never replayed to a named caller, because several callers can have the same legacy id, as when they
-//! differ only in their cookies.
+//! A stand-in is never replayed to a named caller, because several callers can have the same legacy
+//! id, as when they differ only in their cookies.
 
 use http::HeaderValue;
 
@@ -49,8 +52,9 @@ use crate::store_call::in_time;
 pub(in crate::idempotency) struct LegacyIds(pub(in crate::idempotency) Identities);
 
 impl LegacyIds {
-    /// Returns whether the request may have begun under a legacy id, and so has to keep that id. `named` is its id with
-    /// `caller`. If a response is stored under `named`, the result is `false`.
+    /// Returns whether the request may have begun under a legacy id, and so has to keep that id.
+    /// `named` is its id with `caller`. If a response is stored under `named`, the result is
+    /// `false`.
     pub(in crate::idempotency) async fn has_request(
         self,
         store: &impl RecordStore,
@@ -64,8 +68,8 @@ impl LegacyIds {
         if find(id).await?.is_some_and(|entry| is_original(&entry)) {
             return Ok(true);
         }
-        // The client may have refreshed its access token, which changes the legacy id. The alias then points to the
-        // first request.
+        // The client may have refreshed its access token, which changes the legacy id. The alias
+        // then points to the first request.
         let Some(Alias(alias)) = self.0.alias else { return Ok(false) };
         let first = match find(alias).await? {
             None => return Ok(false),
@@ -78,10 +82,11 @@ impl LegacyIds {
         })
     }
 
-    /// Stores an alias under the legacy id, so that instances without `caller` do not run a retry of this request.
+    /// Stores an alias under the legacy id, so that instances without `caller` do not run a retry
+    /// of this request.
     ///
-    /// Call this before the attempt is stored. In the opposite order, a crash between the two writes would leave the
-    /// legacy id free, and the request could then run once under each id.
+    /// Call this before the attempt is stored. In the opposite order, a crash between the two
+    /// writes would leave the legacy id free, and the request could then run once under each id.
     pub(in crate::idempotency) async fn store_stand_in(
         self,
         store: &impl RecordStore,
@@ -92,9 +97,9 @@ impl LegacyIds {
         let find = |id: RecordId| async move {
             in_time(store.find(&id)).await.map_err(Rejection::records_unavailable)
         };
-        // Another caller with the same legacy id may have a stand-in here. It stays while that caller's entry exists.
-        // That is enough, because any stand-in keeps an instance without `caller` from taking this request for a new
-        // one.
+        // Another caller with the same legacy id may have a stand-in here. It stays while that
+        // caller's entry exists. That is enough, because any stand-in keeps an instance without
+        // `caller` from taking this request for a new one.
         let existing = match find(id).await? {
             None => Some(Existing::Keep),
             Some(Entry::Unfinished(alias)) if Alias::is(&alias) => {
@@ -115,12 +120,12 @@ impl LegacyIds {
         Ok(())
     }
 
-    /// After the handler, replaces the alias under the legacy id with a copy of the response, for instances without
-    /// `caller` to replay. Removes the alias if the request left no entry under `named`, unless the store
-    /// `may_be_saving` one.
+    /// After the handler, replaces the alias under the legacy id with a copy of the response, for
+    /// instances without `caller` to replay. Removes the alias if the request left no entry under
+    /// `named`, unless the store `may_be_saving` one.
     ///
-    /// If the store fails, the alias stays. Those instances then refuse the retry, or treat it as interrupted if it is
-    /// a webhook.
+    /// If the store fails, the alias stays. Those instances then refuse the retry, or treat it as
+    /// interrupted if it is a webhook.
     pub(in crate::idempotency) async fn finish_stand_in(
         self,
         store: &impl RecordStore,
@@ -154,8 +159,8 @@ impl LegacyIds {
     }
 }
 
-/// Returns whether this entry under a legacy id comes from a request that ran with that id and may have done work.
-/// Stand-ins (an alias, or a copied response) and a 401 do not count.
+/// Returns whether this entry under a legacy id comes from a request that ran with that id and may
+/// have done work. Stand-ins (an alias, or a copied response) and a 401 do not count.
 fn is_original(entry: &Entry) -> bool {
     match entry {
         Entry::Finished(record) => {

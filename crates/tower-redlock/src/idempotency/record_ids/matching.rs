@@ -1,4 +1,5 @@
-//! Computes the record ids of a request, and decides whether a stored entry belongs to that request.
+//! Computes the record ids of a request, and decides whether a stored entry belongs to that
+//! request.
 
 use std::ptr;
 use std::sync::Once;
@@ -19,8 +20,9 @@ use crate::idempotency::store::record::Record;
 use crate::rejection::Rejection;
 
 impl Settings {
-    /// Returns the record ids of the request. With `previously_without_caller`, the second value has the ids that it
-    /// had before `caller` was set. Returns `None` if this layer does not record the request.
+    /// Returns the record ids of the request. With `previously_without_caller`, the second value
+    /// has the ids that it had before `caller` was set. Returns `None` if this layer does not
+    /// record the request.
     ///
     /// `body` is used only if the idempotency key comes from the body.
     pub(in crate::idempotency) fn ids(
@@ -53,8 +55,8 @@ impl Settings {
             _ => None,
         };
         let is_own = |id: &RecordId| ids.contains(id) || legacy.is_some_and(|ids| ids.contains(id));
-        // If the extensions already have one of these ids, an outer `IdempotencyLayer` records the request, and this
-        // layer must not.
+        // If the extensions already have one of these ids, an outer `IdempotencyLayer` records the
+        // request, and this layer must not.
         if !parts.extensions.get::<RecordId>().is_some_and(is_own) {
             match self.callers {
                 Callers::Credentials => self.warnings.no_caller(),
@@ -64,8 +66,8 @@ impl Settings {
             return Ok(Some((ids, legacy)));
         }
         let record = parts.extensions.get::<PendingRecord>();
-        // The same layer twice is harmless, so warn only if the settings are another object. That test does not work
-        // for gRPC, where each request has its own copy of the settings.
+        // The same layer twice is harmless, so warn only if the settings are another object. That
+        // test does not work for gRPC, where each request has its own copy of the settings.
         if !self.responder.is_grpc()
             && record.is_some_and(|record| !ptr::eq(&*record.settings, self))
         {
@@ -74,7 +76,8 @@ impl Settings {
         Ok(None)
     }
 
-    /// Returns how the layer told callers apart before `caller` was set, or `None` without `previously_without_caller`.
+    /// Returns how the layer told callers apart before `caller` was set, or `None` without
+    /// `previously_without_caller`.
     fn legacy_callers(&self) -> Option<Callers> {
         self.has_legacy_ids.then_some(match self.callers {
             Callers::Named(_) | Callers::Shared if self.is_for_webhooks => Callers::Anonymous,
@@ -82,18 +85,20 @@ impl Settings {
         })
     }
 
-    /// Returns a rejection if the entry under this request's id came from another payload or other credentials.
-    /// `stored` is the fingerprint of that entry, and `record` is its response if it has one.
+    /// Returns a rejection if the entry under this request's id came from another payload or other
+    /// credentials. `stored` is the fingerprint of that entry, and `record` is its response if it
+    /// has one.
     pub(in crate::idempotency) fn mismatch(
         &self,
         request: &Identity,
         stored: Fingerprint,
         record: Option<&Record>,
     ) -> Option<Rejection> {
-        // If the application's `caller` function returns `None`, the request gets the id that it would have without
-        // that function. `previously_without_caller` copies the responses of signed-in users to such ids, for instances
-        // that have no `caller` yet. A stranger who chose the same idempotency key could get such a copy, so it counts
-        // as another user's unless the key looks random.
+        // If the application's `caller` function returns `None`, the request gets the id that it
+        // would have without that function. `previously_without_caller` copies the responses of
+        // signed-in users to such ids, for instances that have no `caller` yet. A stranger who
+        // chose the same idempotency key could get such a copy, so it counts as another user's
+        // unless the key looks random.
         let is_of_another = matches!(self.callers, Callers::Named(_))
             && request
                 .owner
@@ -108,14 +113,15 @@ impl Settings {
         }
     }
 
-    /// Decides about a retry that has found an interrupted attempt. Returns its rejection, or `None` if the handler may
-    /// run.
+    /// Decides about a retry that has found an interrupted attempt. Returns its rejection, or
+    /// `None` if the handler may run.
     pub(in crate::idempotency) fn refusal(
         &self,
         interrupted: Attempt,
         request: &Identity,
     ) -> Option<Rejection> {
-        // If the attempt is an alias, an instance with `caller` has begun the request under the id `named`.
+        // If the attempt is an alias, an instance with `caller` has begun the request under the id
+        // `named`.
         let named = Alias::target_of(&interrupted);
         if named.is_none() || !self.compares_requests {
             let mismatch = self.mismatch(request, interrupted.fingerprint, None);

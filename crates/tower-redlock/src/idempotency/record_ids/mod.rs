@@ -26,18 +26,19 @@ use crate::lock::LockScope;
 use crate::spelling;
 use crate::store_call::in_time;
 
-/// The record ids of a request. Unlike its fingerprints, they can be computed as soon as the idempotency key is known.
+/// The record ids of a request. Unlike its fingerprints, they can be computed as soon as the
+/// idempotency key is known.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ids {
     usual: RecordId,
-    /// The id for the headers exactly as sent, such as `bearer` for `Bearer`. `None` if normalizing the headers changes
-    /// nothing.
+    /// The id for the headers exactly as sent, such as `bearer` for `Bearer`. `None` if normalizing
+    /// the headers changes nothing.
     as_sent: Option<RecordId>,
-    /// The id that stays the same when the access token is refreshed. Set only if the caller is guessed from a JWT or a
-    /// signature.
+    /// The id that stays the same when the access token is refreshed. Set only if the caller is
+    /// guessed from a JWT or a signature.
     alias: Option<Alias>,
-    /// Decides who gets a replay if the caller is guessed from the credentials. `None` if the application names the
-    /// caller.
+    /// Decides who gets a replay if the caller is guessed from the credentials. `None` if the
+    /// application names the caller.
     owner: Option<Owner>,
 }
 
@@ -65,7 +66,8 @@ impl Ids {
         })
     }
 
-    /// Returns whether the caller was guessed from the credentials, because the application has not named one.
+    /// Returns whether the caller was guessed from the credentials, because the application has not
+    /// named one.
     pub(super) fn is_guessed(&self) -> bool {
         self.owner.is_some()
     }
@@ -80,11 +82,13 @@ impl Ids {
     }
 }
 
-/// The id and the fingerprint of a request, computed either from its normalized headers or from the headers as sent.
+/// The id and the fingerprint of a request, computed either from its normalized headers or from the
+/// headers as sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) id: RecordId,
-    /// The fingerprint to store: `payload`, combined with credentials such as cookies if `owner` requires that.
+    /// The fingerprint to store: `payload`, combined with credentials such as cookies if `owner`
+    /// requires that.
     pub(super) fingerprint: Fingerprint,
     /// The fingerprint of the request's content alone, without credentials.
     pub(super) payload: Fingerprint,
@@ -92,8 +96,8 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Returns whether the entry with the fingerprint `stored` belongs to this request. `record` is the entry's
-    /// response, if it has one.
+    /// Returns whether the entry with the fingerprint `stored` belongs to this request. `record` is
+    /// the entry's response, if it has one.
     pub(super) fn fits(&self, stored: Fingerprint, record: Option<&Record>) -> bool {
         let headers = record.map(|record| &record.headers);
         self.owner.map_or(stored == self.payload, |owner| owner.fits(self.payload, stored, headers))
@@ -102,9 +106,9 @@ impl Identity {
 
 /// The identities of a request. Most requests have one.
 ///
-/// If the client uses an unusual spelling of a header, such as `bearer`, the request has a second identity for that
-/// spelling. An instance of version 0.2.0 knows only the second identity, and may run at the same time. So both
-/// identities are locked, looked up and stored.
+/// If the client uses an unusual spelling of a header, such as `bearer`, the request has a second
+/// identity for that spelling. An instance of version 0.2.0 knows only the second identity, and may
+/// run at the same time. So both identities are locked, looked up and stored.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Identities {
     usual: Identity,
@@ -124,8 +128,8 @@ impl Identities {
         Self { usual, as_sent: as_sent.filter(|as_sent| *as_sent != usual), alias: ids.alias }
     }
 
-    /// Returns the id that is computed from the normalized headers. If the application names the caller, this is the
-    /// only id.
+    /// Returns the id that is computed from the normalized headers. If the application names the
+    /// caller, this is the only id.
     pub(super) fn id(&self) -> RecordId {
         self.usual.id
     }
@@ -142,16 +146,18 @@ impl Identities {
         self.other().is_none() && self.alias.is_none()
     }
 
-    /// Returns the identity for the headers as sent, if its id differs from the id for the normalized headers.
+    /// Returns the identity for the headers as sent, if its id differs from the id for the
+    /// normalized headers.
     fn other(&self) -> Option<Identity> {
         self.as_sent.filter(|as_sent| as_sent.id != self.usual.id)
     }
 
-    /// Chooses between the identity for the normalized headers and the one for the headers as sent. If the store has an
-    /// entry for one of them, that id is kept, because the handler may have passed it on to other services.
+    /// Chooses between the identity for the normalized headers and the one for the headers as sent.
+    /// If the store has an entry for one of them, that id is kept, because the handler may have
+    /// passed it on to other services.
     ///
-    /// A new request gets the id for the headers as sent. Version 0.2.0 knows only that id, and has to find the attempt
-    /// if it gets the retry.
+    /// A new request gets the id for the headers as sent. Version 0.2.0 knows only that id, and has
+    /// to find the attempt if it gets the retry.
     pub(super) async fn stored(&self, store: &impl RecordStore) -> Result<Identity, BoxError> {
         let Some(as_sent) = self.as_sent else { return Ok(self.usual) };
         for id in [self.usual.id, as_sent.id] {
@@ -166,7 +172,8 @@ impl Identities {
         Ok(self.other().unwrap_or(self.usual))
     }
 
-    /// After the handler, copies the response to the request's second id and updates its alias, if it has either.
+    /// After the handler, copies the response to the request's second id and updates its alias, if
+    /// it has either.
     pub(super) async fn end(
         &self,
         store: &impl RecordStore,
@@ -183,8 +190,8 @@ impl Identities {
     async fn copy(&self, store: &impl RecordStore, scope: &LockScope) {
         let Some(as_sent) = self.other() else { return };
         let copied = async {
-            // Go on after a failed lookup. A full Redis fails the lookup of a missing id, but still returns the other
-            // record and stores its copy.
+            // Go on after a failed lookup. A full Redis fails the lookup of a missing id, but still
+            // returns the other record and stores its copy.
             let mut looked_up = Ok(());
             for (from, to) in [(self.usual, as_sent), (as_sent, self.usual)] {
                 match store.find(&from.id).await {

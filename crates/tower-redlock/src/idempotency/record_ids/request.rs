@@ -1,7 +1,8 @@
 //! All ids under which one request is locked and stored.
 //!
-//! Usually there is one id, and nothing here calls the store. There are more if the caller is guessed from the
-//! credentials (see [`Identities`] and [`Alias`]), and while a service adds `caller` (see [`LegacyIds`]).
+//! Usually there is one id, and nothing here calls the store. There are more if the caller is
+//! guessed from the credentials (see [`Identities`] and [`Alias`]), and while a service adds
+//! `caller` (see [`LegacyIds`]).
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -20,12 +21,13 @@ use crate::rejection::Rejection;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::idempotency) struct RecordIds {
     identities: Identities,
-    /// The ids under which instances without `caller` look for this request. Set only with `previously_without_caller`.
+    /// The ids under which instances without `caller` look for this request. Set only with
+    /// `previously_without_caller`.
     legacy: Option<LegacyIds>,
 }
 
-/// The alias that still has to be stored, if any. It is stored after the attempt, so that a retry that follows the
-/// alias finds the attempt.
+/// The alias that still has to be stored, if any. It is stored after the attempt, so that a retry
+/// that follows the alias finds the attempt.
 #[must_use]
 pub(in crate::idempotency) struct AfterAttempt(Option<(Alias, Existing)>);
 
@@ -51,8 +53,9 @@ impl RecordIds {
         keys
     }
 
-    /// Chooses the id and the fingerprint under which the request is recorded. Also returns the ids to use from now on:
-    /// only the legacy ids if the request began before `caller` was set, and otherwise `self`.
+    /// Chooses the id and the fingerprint under which the request is recorded. Also returns the ids
+    /// to use from now on: only the legacy ids if the request began before `caller` was set, and
+    /// otherwise `self`.
     pub(in crate::idempotency) async fn identify(
         self,
         store: &impl RecordStore,
@@ -66,9 +69,9 @@ impl RecordIds {
         Ok((chosen.identities.stored(store).await?, chosen))
     }
 
-    /// Runs before the attempt is stored. Refuses the request if it was already sent with another access token.
-    /// Otherwise it stores a stand-in under the legacy id, if there is one, so that instances without `caller` do not
-    /// run a retry.
+    /// Runs before the attempt is stored. Refuses the request if it was already sent with another
+    /// access token. Otherwise it stores a stand-in under the legacy id, if there is one, so that
+    /// instances without `caller` do not run a retry.
     pub(in crate::idempotency) async fn before_attempt(
         &self,
         store: &impl RecordStore,
@@ -87,8 +90,8 @@ impl RecordIds {
         Ok(AfterAttempt(alias))
     }
 
-    /// After the handler, updates the aliases and copies under the request's other ids. `may_have_worked` says that the
-    /// handler was called and that its attempt was not removed.
+    /// After the handler, updates the aliases and copies under the request's other ids.
+    /// `may_have_worked` says that the handler was called and that its attempt was not removed.
     pub(in crate::idempotency) async fn end(
         &self,
         store: &impl RecordStore,
@@ -98,7 +101,8 @@ impl RecordIds {
     ) {
         self.identities.end(store, policy, scope).await;
         if let Some(legacy) = self.legacy {
-            // `Rerun` stores no attempt, so a missing entry may mean that the response is still being saved.
+            // `Rerun` stores no attempt, so a missing entry may mean that the response is still
+            // being saved.
             let may_be_saving = may_have_worked && policy == Unfinished::Rerun;
             legacy.finish_stand_in(store, self.identities.id(), may_be_saving, policy, scope).await;
         }
@@ -117,8 +121,8 @@ impl AfterAttempt {
     }
 }
 
-/// Fails if the alias shows that the request was already sent with another access token. Otherwise returns the argument
-/// for [`Alias::begin`], or `None` if the alias is already stored.
+/// Fails if the alias shows that the request was already sent with another access token. Otherwise
+/// returns the argument for [`Alias::begin`], or `None` if the alias is already stored.
 async fn check_alias(
     alias: Alias,
     store: &impl RecordStore,
@@ -127,12 +131,12 @@ async fn check_alias(
     match alias.find(store, record.id).await.map_err(Rejection::records_unavailable)? {
         FirstRequest::None(existing) => Ok(existing),
         FirstRequest::Finished => Err(Rejection::other_credentials()),
-        // Refused even with `PassToHandler`. The new access token gives the retry another record id, with which the
-        // handler could not look up the work of the first request.
+        // Refused even with `PassToHandler`. The new access token gives the retry another record
+        // id, with which the handler could not look up the work of the first request.
         FirstRequest::Interrupted(first) => {
             record.settings.warnings.interrupted(first);
-            // The response does not reveal the id. The layer does not verify access tokens, so anybody can claim to be
-            // this user.
+            // The response does not reveal the id. The layer does not verify access tokens, so
+            // anybody can claim to be this user.
             Err(Rejection::outcome_unknown())
         }
     }

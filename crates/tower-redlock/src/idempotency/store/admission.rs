@@ -1,12 +1,13 @@
 //! Admission control: the queue in which new requests wait while the store is busy.
 //!
-//! A request calls the store three times: to look up its record, to store its attempt, and to store its response. Under
-//! overload, the lookups of new requests would crowd out the writes, and no request would finish. So concurrent lookups
-//! are limited here, and writes go straight to the store.
+//! A request calls the store three times: to look up its record, to store its attempt, and to store
+//! its response. Under overload, the lookups of new requests would crowd out the writes, and no
+//! request would finish. So concurrent lookups are limited here, and writes go straight to the
+//! store.
 //!
-//! A request is refused only after it has waited, or if the queue reaches its memory limits. A short queue would refuse
-//! bursts that the store can handle. Refusing whenever the store is slow would oscillate, because all retries come in
-//! as soon as it has caught up.
+//! A request is refused only after it has waited, or if the queue reaches its memory limits. A
+//! short queue would refuse bursts that the store can handle. Refusing whenever the store is slow
+//! would oscillate, because all retries come in as soon as it has caught up.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,16 +21,16 @@ use crate::BoxError;
 use crate::rejection::Overloaded;
 use crate::store_call::{STORE_WAIT, no_answer};
 
-/// A request waits in the queue for at most this many times [`STORE_WAIT`], which is what its three calls to the store
-/// may take together. After a longer wait, its client would be about to give up.
+/// A request waits in the queue for at most this many times [`STORE_WAIT`], which is what its three
+/// calls to the store may take together. After a longer wait, its client would be about to give up.
 const WAITS: u32 = 3;
 
-/// The target latency of a lookup, to which the concurrency limit adapts. It is well below [`STORE_WAIT`], so that the
-/// writes of admitted requests do not time out.
+/// The target latency of a lookup, to which the concurrency limit adapts. It is well below
+/// [`STORE_WAIT`], so that the writes of admitted requests do not time out.
 const TARGET: Duration = Duration::from_secs(2);
 
-/// Added to the concurrency limit that is computed from the latency. So some lookups still run if the store is slow
-/// even without load.
+/// Added to the concurrency limit that is computed from the latency. So some lookups still run if
+/// the store is slow even without load.
 const SPARE: usize = 2;
 
 /// The initial limit on concurrent lookups, before any latency was measured.
@@ -38,18 +39,20 @@ const FIRST_LIMIT: usize = 16;
 /// The maximum number of waiting requests. It only bounds the memory.
 const MAX_WAITING: usize = 100_000;
 
-/// While the bodies of all waiting requests exceed this many bytes, only requests with at most [`SMALL_BODY`] may join
-/// the queue.
+/// While the bodies of all waiting requests exceed this many bytes, only requests with at most
+/// [`SMALL_BODY`] may join the queue.
 const MAX_WAITING_BYTES: usize = 256 << 20;
 
-/// A body of up to this size is exempt from [`MAX_WAITING_BYTES`], so that large uploads can't keep ordinary payments
-/// out of the queue.
+/// A body of up to this size is exempt from [`MAX_WAITING_BYTES`], so that large uploads can't keep
+/// ordinary payments out of the queue.
 const SMALL_BODY: usize = 16 << 10;
 
-/// The queue in which new requests wait while a [`RecordStore`](crate::idempotency::RecordStore) is busy.
+/// The queue in which new requests wait while a [`RecordStore`](crate::idempotency::RecordStore) is
+/// busy.
 ///
-/// It lets an [overloaded](crate::guide::overload) store finish the requests that it has begun. `SqlRecords` and
-/// `RedisRecords` have such a queue. To give your own store one, keep an `Admission` in it, and return that from
+/// It lets an [overloaded](crate::guide::overload) store finish the requests that it has begun.
+/// `SqlRecords` and `RedisRecords` have such a queue. To give your own store one, keep an
+/// `Admission` in it, and return that from
 /// [`RecordStore::admission`](crate::idempotency::RecordStore::admission).
 pub struct Admission {
     max_lookups: usize,
@@ -67,23 +70,25 @@ struct Queue {
     /// The total size of the bodies of the waiting requests.
     waiting_bytes: usize,
     arrivals: u64,
-    /// How many of the next permits go to the newest waiter instead of the oldest. Each waiter that gives up adds one.
-    /// In strict FIFO order, a long queue would admit only requests whose clients are about to give up.
+    /// How many of the next permits go to the newest waiter instead of the oldest. Each waiter that
+    /// gives up adds one. In strict FIFO order, a long queue would admit only requests whose
+    /// clients are about to give up.
     given_up: usize,
     /// The number of lookups that have succeeded.
     answers: u64,
 }
 
 struct Waiter {
-    /// Wakes the request when it is admitted. The value is the number of running lookups, including its own.
+    /// Wakes the request when it is admitted. The value is the number of running lookups, including
+    /// its own.
     admitted: oneshot::Sender<usize>,
     body_bytes: usize,
 }
 
 impl Admission {
-    /// Creates a queue that lets up to `max_lookups` requests look up their record at the same time, and at least one.
-    /// Pass the number of calls that the store can run at once, such as the size of its pool. Fewer requests are
-    /// admitted while lookups take more than two seconds.
+    /// Creates a queue that lets up to `max_lookups` requests look up their record at the same
+    /// time, and at least one. Pass the number of calls that the store can run at once, such as the
+    /// size of its pool. Fewer requests are admitted while lookups take more than two seconds.
     #[must_use]
     pub fn new(max_lookups: usize) -> Self {
         let max_lookups = max_lookups.max(1);
@@ -91,7 +96,8 @@ impl Admission {
         Self { max_lookups, queue: Mutex::new(queue) }
     }
 
-    /// Waits until a new request may call the store. The request keeps a body of this size in memory meanwhile.
+    /// Waits until a new request may call the store. The request keeps a body of this size in
+    /// memory meanwhile.
     pub(crate) async fn acquire(&self, body_bytes: usize) -> Result<Permit<'_>, BoxError> {
         let (mut permit, mut admitted, mut answers) = {
             let mut queue = self.queue.lock();
@@ -129,8 +135,8 @@ impl fmt::Debug for Admission {
     }
 }
 
-/// A request's position in the queue, and then its permission to look up its record. Dropping it admits the next
-/// request.
+/// A request's position in the queue, and then its permission to look up its record. Dropping it
+/// admits the next request.
 pub(crate) struct Permit<'a> {
     admission: &'a Admission,
     stage: Stage,
@@ -140,10 +146,11 @@ pub(crate) struct Permit<'a> {
 
 #[derive(Clone, Copy)]
 enum Stage {
-    /// The value is the request's key in `Queue::waiting`. If that key is gone, the request was admitted and has not
-    /// been polled since.
+    /// The value is the request's key in `Queue::waiting`. If that key is gone, the request was
+    /// admitted and has not been polled since.
     Waiting(u64),
-    /// The value is the number of lookups that were running when this request was admitted, including its own.
+    /// The value is the number of lookups that were running when this request was admitted,
+    /// including its own.
     Running(usize),
 }
 
@@ -152,8 +159,8 @@ impl<'a> Permit<'a> {
         Self { admission, stage, since: Instant::now(), is_answered: false }
     }
 
-    /// Restarts the latency measurement. A request may need several lookups, and the concurrency limit adapts to the
-    /// duration of a single one.
+    /// Restarts the latency measurement. A request may need several lookups, and the concurrency
+    /// limit adapts to the duration of a single one.
     pub(crate) fn begin_last_lookup(&mut self) {
         self.since = Instant::now();
     }
@@ -181,9 +188,9 @@ impl Drop for Permit<'_> {
                     queue.answers += 1;
                     queue.limit = self.admission.max_lookups.min(queue.limit + 1);
                 }
-                // Lower the limit to the concurrency at which a lookup would take `TARGET`: if 40 concurrent lookups
-                // took twice that long, 20 fit. A fixed limit such as the pool's size would be too high when other
-                // instances load the database too.
+                // Lower the limit to the concurrency at which a lookup would take `TARGET`: if 40
+                // concurrent lookups took twice that long, 20 fit. A fixed limit such as the pool's
+                // size would be too high when other instances load the database too.
                 let fit = running as f64 * TARGET.div_duration_f64(took);
                 queue.limit = queue.limit.min((fit as usize).saturating_add(SPARE));
             }
@@ -209,7 +216,8 @@ impl Queue {
             self.waiting_bytes -= next.body_bytes;
             self.given_up = self.given_up.saturating_sub(1);
             self.running += 1;
-            // The send fails if the request is being dropped. The drop of its `Permit` then admits the next request.
+            // The send fails if the request is being dropped. The drop of its `Permit` then admits
+            // the next request.
             let _may_be_gone = next.admitted.send(self.running);
         }
         if self.waiting.is_empty() {

@@ -1,4 +1,5 @@
-//! The schedule on which a store deletes its expired records: once a minute, while it gets requests.
+//! The schedule on which a store deletes its expired records: once a minute, while it gets
+//! requests.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::BoxError;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The schedule and the task of a periodic cleanup, which the clones of a store share. Dropping it aborts the task.
+/// The schedule and the task of a periodic cleanup, which the clones of a store share. Dropping it
+/// aborts the task.
 #[derive(Debug, Default)]
 pub(crate) struct Cleanup {
     pub(crate) next: Option<Instant>,
@@ -18,8 +20,8 @@ pub(crate) struct Cleanup {
 }
 
 impl Cleanup {
-    /// Runs `delete` in a task, unless the last cleanup began less than a minute ago or is still running. The first
-    /// cleanup is due a minute after the first call.
+    /// Runs `delete` in a task, unless the last cleanup began less than a minute ago or is still
+    /// running. The first cleanup is due a minute after the first call.
     pub(crate) fn start_if_due<F>(&mut self, delete: impl FnOnce() -> F)
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,

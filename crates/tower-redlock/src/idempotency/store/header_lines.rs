@@ -1,4 +1,5 @@
-//! The stored form of headers and trailers: one line `name: value\r\n` for each value, as in HTTP/1.1.
+//! The stored form of headers and trailers: one line `name: value\r\n` for each value, as in
+//! HTTP/1.1.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 

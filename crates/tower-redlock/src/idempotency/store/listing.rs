@@ -20,8 +20,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Returns the attempts, or an error if any record is damaged, because that record may be an unfinished request
-    /// too.
+    /// Returns the attempts, or an error if any record is damaged, because that record may be an
+    /// unfinished request too.
     pub(super) fn complete(self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         let Self { attempts, damaged } = self;
         let records = damaged.len();

@@ -16,19 +16,22 @@ use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::idempotency::identity::record_id::RecordId;
 
-/// A store in the memory of this process, for tests. A new process has no records, so it handles the retries of earlier
-/// requests again. In production, use `SqlRecords` or `RedisRecords`, even for a single instance.
+/// A store in the memory of this process, for tests. A new process has no records, so it handles
+/// the retries of earlier requests again. In production, use `SqlRecords` or `RedisRecords`, even
+/// for a single instance.
 ///
 /// | limit | default |
 /// |---|---|
 /// | [`max_records`](Self::max_records) | 10,000 records |
 /// | [`max_bytes`](Self::max_bytes) | 64 MiB of headers and bodies |
 ///
-/// If a limit is exceeded, expired records are evicted first, and then the oldest record of the caller that uses the
-/// most space. So one caller with many records does not push out the records of callers that use less space. After an
-/// eviction, a repeated request is handled again. The first eviction is logged as a warning.
+/// If a limit is exceeded, expired records are evicted first, and then the oldest record of the
+/// caller that uses the most space. So one caller with many records does not push out the records
+/// of callers that use less space. After an eviction, a repeated request is handled again. The
+/// first eviction is logged as a warning.
 ///
-/// A caller is a [user](crate::idempotency::IdempotencyLayer::caller), or all requests with the same credentials.
+/// A caller is a [user](crate::idempotency::IdempotencyLayer::caller), or all requests with the
+/// same credentials.
 ///
 /// Clones share their records, so several layers can use one store.
 ///
@@ -51,8 +54,8 @@ pub struct MemoryRecords {
 struct Records {
     by_id: HashMap<RecordId, StoredEntry>,
     callers: HashMap<u64, Share>,
-    /// Pairs of a caller's total cost and its key in `callers`. Eviction begins with the caller that uses the most
-    /// memory.
+    /// Pairs of a caller's total cost and its key in `callers`. Eviction begins with the caller
+    /// that uses the most memory.
     by_cost: BTreeSet<(usize, u64)>,
     by_expiry: BTreeSet<(u64, RecordId)>,
     cost: usize,
@@ -63,8 +66,8 @@ struct Records {
 struct StoredEntry {
     entry: Entry,
     token: Option<FencingToken>,
-    /// The `caller_group` of the id that created this entry. Later writes keep it, because an id that was parsed from a
-    /// string has lost its group.
+    /// The `caller_group` of the id that created this entry. Later writes keep it, because an id
+    /// that was parsed from a string has lost its group.
     caller: u64,
     /// The sequence number of the write, by which eviction finds the oldest entry.
     number: u64,
@@ -82,8 +85,8 @@ struct Share {
 const OVERHEAD: usize = 512;
 
 impl MemoryRecords {
-    /// Warns once if `T` is `MemoryRecords`. Call it if the locks are on real servers, which suggests production with
-    /// several instances.
+    /// Warns once if `T` is `MemoryRecords`. Call it if the locks are on real servers, which
+    /// suggests production with several instances.
     pub(crate) fn warn_if_they_are<T: 'static>() {
         static WARNED: Once = Once::new();
         if [TypeId::of::<Self>(), TypeId::of::<Arc<Self>>()].contains(&TypeId::of::<T>()) {
@@ -108,18 +111,19 @@ impl MemoryRecords {
         Self { max_records: records.max(1), ..self }
     }
 
-    /// Limits the total size of the records in bytes, counting 512 bytes of overhead for each record. A response that
-    /// is larger than the whole limit is stored without its body, and duplicates get a 410, or the stored status if they
-    /// are HTTP webhooks. The minimum is 512.
+    /// Limits the total size of the records in bytes, counting 512 bytes of overhead for each
+    /// record. A response that is larger than the whole limit is stored without its body, and
+    /// duplicates get a 410, or the stored status if they are HTTP webhooks. The minimum is 512.
     /// Default: 64 MiB.
     #[must_use]
     pub fn max_bytes(self, bytes: usize) -> Self {
-        // The upper bound keeps the sum of the records' sizes from overflowing, even after they are rounded up.
+        // The upper bound keeps the sum of the records' sizes from overflowing, even after they are
+        // rounded up.
         Self { max_bytes: bytes.clamp(OVERHEAD, usize::MAX / 4), ..self }
     }
 
-    /// The minimum number of bytes that a record counts as: about `max_bytes / max_records`. So one limit on the total
-    /// enforces both `max_bytes` and `max_records`.
+    /// The minimum number of bytes that a record counts as: about `max_bytes / max_records`. So one
+    /// limit on the total enforces both `max_bytes` and `max_records`.
     fn min_cost(&self) -> usize {
         self.max_bytes.div_ceil(self.reachable_records())
     }
@@ -209,8 +213,9 @@ impl RecordStore for MemoryRecords {
 }
 
 impl MemoryRecords {
-    /// Writes an entry, or returns the existing one if that must stay. A response always stays. An attempt is replaced
-    /// only if `attempts` is `Replace` and its fencing token is not larger than `token`.
+    /// Writes an entry, or returns the existing one if that must stay. A response always stays. An
+    /// attempt is replaced only if `attempts` is `Replace` and its fencing token is not larger than
+    /// `token`.
     fn write(
         &self,
         id: &RecordId,
@@ -298,8 +303,8 @@ impl Records {
         }
     }
 
-    /// Evicts the oldest records of the callers that use the most memory, until the total is within `max_cost`. Never
-    /// evicts `saved`. Returns whether it has evicted anything.
+    /// Evicts the oldest records of the callers that use the most memory, until the total is within
+    /// `max_cost`. Never evicts `saved`. Returns whether it has evicted anything.
     fn evict(&mut self, max_cost: usize, saved: &RecordId) -> bool {
         let before = self.by_id.len();
         while self.cost > max_cost {

@@ -31,28 +31,30 @@ use super::identity::record_id::RecordId;
 use crate::BoxError;
 
 /// The minimum time for which an attempt without a response is stored. It is longer than the usual
-/// `keep_for`, because a client may retry after a weekend, and an operator needs time to find out the
-/// outcome.
+/// `keep_for`, because a client may retry after a weekend, and an operator needs time to find out
+/// the outcome.
 pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The storage in which an [`IdempotencyLayer`](super::IdempotencyLayer) keeps its records.
 ///
-/// This crate has three stores: `SqlRecords` with the feature `sqlite` or `postgres`, `RedisRecords` with the feature
-/// `bb8-redis`, and [`MemoryRecords`](super::MemoryRecords) for tests. Implement this trait for any other database.
+/// This crate has three stores: `SqlRecords` with the feature `sqlite` or `postgres`,
+/// `RedisRecords` with the feature `bb8-redis`, and [`MemoryRecords`](super::MemoryRecords) for
+/// tests. Implement this trait for any other database.
 ///
-/// A store has at most one [`Entry`] for each id: an [`Attempt`] while the request is unfinished, and then the [`Record`] of its
-/// response. Each write carries the fencing token of the request's lock, a number that is larger for each later lock. The store
-/// keeps the token with the `Entry`. [`begin`](Self::begin) and [`save`](Self::save) may replace an existing one in two
-/// cases:
+/// A store has at most one [`Entry`] for each id: an [`Attempt`] while the request is unfinished,
+/// and then the [`Record`] of its response. Each write carries the fencing token of the request's
+/// lock, a number that is larger for each later lock. The store keeps the token with the `Entry`.
+/// [`begin`](Self::begin) and [`save`](Self::save) may replace an existing one in two cases:
 ///
 /// - It has expired.
-/// - It is an attempt, and its token is not larger than the token of the write. `begin` replaces such an attempt
-///   only if it is called with [`Existing::Replace`].
+/// - It is an attempt, and its token is not larger than the token of the write. `begin` replaces
+///   such an attempt only if it is called with [`Existing::Replace`].
 ///
-/// Otherwise the store changes nothing and returns [`WriteResult::Superseded`]. A request that lost its lock therefore
-/// can't replace what a later request has stored, and no response is replaced before it expires. The comparison and the
-/// write must be atomic. With [`Safety::Plain`](redlock_core::Safety::Plain) locks have no token. Treat a missing token
-/// as zero.
+/// Otherwise the store changes nothing and returns [`WriteResult::Superseded`]. A request that lost
+/// its lock therefore can't replace what a later request has stored, and no response is replaced
+/// before it expires. The comparison and the write must be atomic. With
+/// [`Safety::Plain`](redlock_core::Safety::Plain) locks have no token. Treat a missing token as
+/// zero.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't store the responses of an `IdempotencyLayer`",
     label = "not a `RecordStore`",
@@ -73,11 +75,13 @@ pub trait RecordStore: Send + Sync + 'static {
         id: &RecordId,
     ) -> impl Future<Output = Result<Option<Entry>, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Looks for an `Entry` before the request has its lock. The default calls [`find`](Self::find).
+    /// Looks for an `Entry` before the request has its lock. The default calls
+    /// [`find`](Self::find).
     ///
-    /// The layer replays a record that this call returns. It runs no handler without another lookup under the lock. So a
-    /// store may override this call with a cheaper one, which leaves out the checks that only a new request needs. A store
-    /// that wraps another store is faster if it forwards this call.
+    /// The layer replays a record that this call returns. It runs no handler without another lookup
+    /// under the lock. So a store may override this call with a cheaper one, which leaves out the
+    /// checks that only a new request needs. A store that wraps another store is faster if it
+    /// forwards this call.
     ///
     /// # Errors
     ///
@@ -93,15 +97,18 @@ pub trait RecordStore: Send + Sync + 'static {
         self.find(id)
     }
 
-    /// Stores that a request begins. The layer calls this under the lock, before the handler runs. If the store already
-    /// has an attempt with this id that has not expired, `existing` says whether to keep or replace that attempt.
+    /// Stores that a request begins. The layer calls this under the lock, before the handler runs.
+    /// If the store already has an attempt with this id that has not expired, `existing` says
+    /// whether to keep or replace that attempt.
     ///
-    /// Store [`Attempt::started_at`] unchanged. Its largest value is 253,402,300,799, the end of the year 9999.
+    /// Store [`Attempt::started_at`] unchanged. Its largest value is 253,402,300,799, the end of
+    /// the year 9999.
     ///
-    /// Store [`Attempt::latest_at`] too, and replace it with each write, also by `None`. Without it, the store is still
-    /// safe, but [`Recovery::run`](super::Recovery::run) has to estimate that time from the expiry. Under
-    /// [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) with a `keep_for` above 30 days, it then aborts
-    /// a request that much later, and with `Duration::MAX` never.
+    /// Store [`Attempt::latest_at`] too, and replace it with each write, also by `None`. Without
+    /// it, the store is still safe, but [`Recovery::run`](super::Recovery::run) has to estimate
+    /// that time from the expiry. Under
+    /// [`Unfinished::PassToHandler`](super::Unfinished::PassToHandler) with a `keep_for` above 30
+    /// days, it then aborts a request that much later, and with `Duration::MAX` never.
     ///
     /// # Errors
     ///
@@ -118,11 +125,12 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Stores that a request begins, unless the store has an `Entry` with this id that has not expired. Returns that `Entry`
-    /// then, and changes nothing.
+    /// Stores that a request begins, unless the store has an `Entry` with this id that has not
+    /// expired. Returns that `Entry` then, and changes nothing.
     ///
-    /// The default calls [`find`](Self::find), and then [`begin`](Self::begin) with [`Existing::Keep`]. Override it if
-    /// the database can do both in one atomic step, which saves a round trip for each new request.
+    /// The default calls [`find`](Self::find), and then [`begin`](Self::begin) with
+    /// [`Existing::Keep`]. Override it if the database can do both in one atomic step, which saves
+    /// a round trip for each new request.
     ///
     /// # Errors
     ///
@@ -149,8 +157,8 @@ pub trait RecordStore: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// An error of the store. The layer may try again for up to two minutes. The response is sent meanwhile,
-    /// because the request was handled.
+    /// An error of the store. The layer may try again for up to two minutes. The response is sent
+    /// meanwhile, because the request was handled.
     ///
     /// # Cancel safety
     ///
@@ -162,13 +170,14 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Removes the attempt with exactly this token, because no work was done. A repeated request is handled
-    /// again. Returns [`WriteResult::Superseded`] if the `Entry` is a record, has another token or is missing.
+    /// Removes the attempt with exactly this token, because no work was done. A repeated request is
+    /// handled again. Returns [`WriteResult::Superseded`] if the `Entry` is a record, has another
+    /// token or is missing.
     ///
     /// # Errors
     ///
-    /// An error of the store. If the lock has a token, the layer tries again for up to two minutes. While the attempt
-    /// is stored, the request counts as interrupted.
+    /// An error of the store. If the lock has a token, the layer tries again for up to two minutes.
+    /// While the attempt is stored, the request counts as interrupted.
     ///
     /// # Cancel safety
     ///
@@ -179,12 +188,13 @@ pub trait RecordStore: Send + Sync + 'static {
         token: Option<FencingToken>,
     ) -> impl Future<Output = Result<WriteResult, Box<dyn Error + Send + Sync>>> + Send;
 
-    /// Returns up to `limit` attempts that have not expired, the oldest first. This includes the attempts of requests
-    /// that are still running.
+    /// Returns up to `limit` attempts that have not expired, the oldest first. This includes the
+    /// attempts of requests that are still running.
     ///
-    /// An attempt whose start is in the year 9999 is not a request. It is a [second
-    /// record](crate::guide::without_caller#what-is-stored) by which a retry finds its first request. Return it like any
-    /// other attempt; [`Recovery`](super::Recovery) filters it out.
+    /// An attempt whose start is in the year 9999 is not a request. It is a
+    /// [second record](crate::guide::without_caller#what-is-stored) by which a retry finds its
+    /// first request. Return it like any other attempt; [`Recovery`](super::Recovery) filters it
+    /// out.
     ///
     /// # Errors
     ///
@@ -200,12 +210,13 @@ pub trait RecordStore: Send + Sync + 'static {
 
     /// Receives the key prefix of the locks from each new layer. By default, it does nothing.
     ///
-    /// **A store that wraps another store has to forward this call.** Otherwise `RedisRecords` may get no prefix, and then
-    /// shares its records with other services on the same server.
+    /// **A store that wraps another store has to forward this call.** Otherwise `RedisRecords` may
+    /// get no prefix, and then shares its records with other services on the same server.
     fn inherit_key_prefix(&self, _prefix: &[u8]) {}
 
-    /// Returns the queue in which new requests wait while the store is busy. By default there is none, so the store gets
-    /// the lookups of all requests at once, and may finish none of them under [overload](crate::guide::overload).
+    /// Returns the queue in which new requests wait while the store is busy. By default there is
+    /// none, so the store gets the lookups of all requests at once, and may finish none of them
+    /// under [overload](crate::guide::overload).
     ///
     /// A store that wraps another store should forward this call.
     fn admission(&self) -> Option<&Admission> {
@@ -244,12 +255,13 @@ impl Entry {
 pub struct Attempt {
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// The time at which the request began, in seconds since the Unix epoch. If the request was repeated,
-    /// this is the time of the first attempt whose outcome is unknown.
+    /// The time at which the request began, in seconds since the Unix epoch. If the request was
+    /// repeated, this is the time of the first attempt whose outcome is unknown.
     pub started_at: u64,
-    /// The time at which the latest attempt began, in seconds since the Unix epoch. It is `None` if the process or the
-    /// store that wrote the attempt does not keep this time. [`Recovery::lock`](super::Recovery::lock) then stores the
-    /// latest time at which the attempt can have begun.
+    /// The time at which the latest attempt began, in seconds since the Unix epoch. It is `None` if
+    /// the process or the store that wrote the attempt does not keep this time.
+    /// [`Recovery::lock`](super::Recovery::lock) then stores the latest time at which the attempt
+    /// can have begun.
     pub latest_at: Option<u64>,
     /// The expiry in seconds since the Unix epoch.
     pub expires_at: u64,
@@ -268,8 +280,9 @@ impl Attempt {
         Self { latest_at, ..self }
     }
 
-    /// Returns the time since the latest attempt began, in whole seconds. Without [`latest_at`](Self::latest_at), it
-    /// returns the shortest time that is possible, which may be zero.
+    /// Returns the time since the latest attempt began, in whole seconds. Without
+    /// [`latest_at`](Self::latest_at), it returns the shortest time that is possible, which may be
+    /// zero.
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -286,10 +299,11 @@ impl Attempt {
         Duration::from_secs(unix_seconds(Duration::ZERO).saturating_sub(self.idle_since()))
     }
 
-    /// Returns the Unix time at which the latest attempt began, or an upper bound for it if `latest_at` is not stored.
+    /// Returns the Unix time at which the latest attempt began, or an upper bound for it if
+    /// `latest_at` is not stored.
     pub(super) fn idle_since(&self) -> u64 {
-        // All versions set the expiry at least `KEEP_UNFINISHED` after the start of an attempt, so no attempt began
-        // later than this.
+        // All versions set the expiry at least `KEEP_UNFINISHED` after the start of an attempt, so
+        // no attempt began later than this.
         let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
         let bound = by_expiry.min(unix_seconds(Duration::ZERO));
         self.latest_at.unwrap_or(bound).max(self.started_at)
@@ -306,14 +320,17 @@ impl fmt::Debug for Attempt {
     }
 }
 
-/// What [`RecordStore::begin`] does if the store already has an attempt with the same id that has not expired.
+/// What [`RecordStore::begin`] does if the store already has an attempt with the same id that has
+/// not expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Existing {
-    /// Keep the stored attempt. The new request found no attempt a moment ago, so a second holder of the same lock has
-    /// just stored this attempt. That can happen after a failover with [`Safety::Plain`](redlock_core::Safety::Plain).
+    /// Keep the stored attempt. The new request found no attempt a moment ago, so a second holder
+    /// of the same lock has just stored this attempt. That can happen after a failover with
+    /// [`Safety::Plain`](redlock_core::Safety::Plain).
     Keep,
-    /// Replace the stored attempt, unless its token is larger. The new request is a retry of that attempt.
+    /// Replace the stored attempt, unless its token is larger. The new request is a retry of that
+    /// attempt.
     Replace,
 }
 
@@ -323,8 +340,8 @@ pub enum Existing {
 pub enum WriteResult {
     /// The store has changed or removed the `Entry`.
     Stored,
-    /// The store has changed nothing, because another request with this id has finished, has a later lock, or holds the
-    /// same lock at the same time.
+    /// The store has changed nothing, because another request with this id has finished, has a
+    /// later lock, or holds the same lock at the same time.
     Superseded,
 }
 
@@ -336,7 +353,8 @@ pub enum Begun {
     Stored,
     /// The store has this `Entry`, and has changed nothing.
     Found(Entry),
-    /// The store has changed nothing, because another request has written an `Entry` during this call.
+    /// The store has changed nothing, because another request has written an `Entry` during this
+    /// call.
     Superseded,
 }
 

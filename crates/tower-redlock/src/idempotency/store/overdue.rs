@@ -16,15 +16,15 @@ use crate::idempotency::identity::record_id::RecordId;
 use crate::metric::emit;
 use crate::store_call::in_time;
 
-/// The age at which an unfinished request counts as overdue. By then, its handler has usually ended and its client has
-/// retried.
+/// The age at which an unfinished request counts as overdue. By then, its handler has usually ended
+/// and its client has retried.
 const MIN_AGE: Duration = Duration::from_secs(15 * 60);
 
 /// The maximum number of unfinished requests that one count reads from a store, oldest first.
 const LIMIT: usize = 10_000;
 
-/// The overdue requests of each store in this process. It keeps their ids, so that a request is counted once even if
-/// two stores use the same table.
+/// The overdue requests of each store in this process. It keeps their ids, so that a request is
+/// counted once even if two stores use the same table.
 static BY_STORE: Mutex<BTreeMap<u64, Vec<RecordId>>> = Mutex::new(BTreeMap::new());
 
 /// Periodically counts the overdue requests of a store. The clones of the store share it.

@@ -21,8 +21,8 @@ pub(crate) struct Damage {
 }
 
 impl Readable {
-    /// Converts the result of `RecordStore::unfinished`. Its error for a damaged record carries the rest of the list, so this
-    /// also works through a store that wraps another one.
+    /// Converts the result of `RecordStore::unfinished`. Its error for a damaged record carries the
+    /// rest of the list, so this also works through a store that wraps another one.
     pub(crate) fn of(listed: Result<Vec<(RecordId, Attempt)>, BoxError>) -> Result<Self, BoxError> {
         #[cfg(any(feature = "bb8-redis", feature = "sql"))]
         if let Err(error) = &listed
@@ -33,7 +33,8 @@ impl Readable {
         listed.map(|attempts| Self { attempts, damage: None })
     }
 
-    /// Returns whether the store may have more requests than this list, in which damaged records count for the limit too.
+    /// Returns whether the store may have more requests than this list, in which damaged records
+    /// count for the limit too.
     pub(crate) fn has_reached(&self, limit: usize) -> bool {
         self.attempts.len() + self.damage.as_ref().map_or(0, |damage| damage.records) >= limit
     }

@@ -10,7 +10,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use crate::idempotency::identity::fingerprint::Fingerprint;
 
-/// Headers that describe one message or connection (RFC 9110, section 7.6.1), and would be wrong in a replay.
+/// Headers that describe one message or connection (RFC 9110, section 7.6.1), and would be wrong in
+/// a replay.
 const NOT_REPLAYED: [HeaderName; 7] =
     [CONNECTION, CONTENT_LENGTH, DATE, PROXY_AUTHENTICATE, TE, TRANSFER_ENCODING, UPGRADE];
 
@@ -24,8 +25,8 @@ pub struct Record {
     pub status: StatusCode,
     /// The headers of the response, except credentials and headers that belong to a connection.
     pub headers: HeaderMap,
-    /// The body of the response. `None` if the body was too large, too slow or failed. Duplicates then get a 410, or
-    /// the status with an empty body if they are HTTP webhooks.
+    /// The body of the response. `None` if the body was too large, too slow or failed. Duplicates
+    /// then get a 410, or the status with an empty body if they are HTTP webhooks.
     pub body: Option<Bytes>,
     /// The trailers of the response.
     pub trailers: HeaderMap,
@@ -59,14 +60,15 @@ impl Record {
         self.expires_at <= unix_seconds(Duration::ZERO)
     }
 
-    /// Returns whether the response is a 5xx, or has a gRPC status other than OK in its headers or trailers.
+    /// Returns whether the response is a 5xx, or has a gRPC status other than OK in its headers or
+    /// trailers.
     pub(crate) fn is_error(&self) -> bool {
         let grpc = [&self.headers, &self.trailers].map(|fields| fields.get("grpc-status"));
         self.status.is_server_error() || grpc.into_iter().flatten().any(|status| status != "0")
     }
 
-    /// Returns whether this record, as read from a store, equals `other`. Expiries are capped at `i64::MAX` first, as a
-    /// SQL store caps them.
+    /// Returns whether this record, as read from a store, equals `other`. Expiries are capped at
+    /// `i64::MAX` first, as a SQL store caps them.
     pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         let expires_at = |record: &Self| i64::try_from(record.expires_at).unwrap_or(i64::MAX);
         self.fingerprint == other.fingerprint
@@ -101,7 +103,8 @@ impl fmt::Debug for Record {
     }
 }
 
-/// Sets the header with the number of seconds until the record expires. A record that never expires reports a century.
+/// Sets the header with the number of seconds until the record expires. A record that never expires
+/// reports a century.
 pub(crate) fn publish_expiry(expires_at: u64, headers: &mut HeaderMap) {
     const CENTURY: u64 = 100 * 365 * 24 * 3_600;
     let left = expires_at.saturating_sub(unix_seconds(Duration::ZERO));

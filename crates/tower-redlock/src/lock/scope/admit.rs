@@ -1,7 +1,7 @@
 //! Decides which requests may still acquire locks during a graceful shutdown.
 //!
-//! A handler that holds a lock finishes, and may lock further keys. A request that only waits for a lock is refused,
-//! because another instance of the service can handle it.
+//! A handler that holds a lock finishes, and may lock further keys. A request that only waits for a
+//! lock is refused, because another instance of the service can handle it.
 
 use std::future::pending;
 use std::time::Duration;
@@ -27,8 +27,8 @@ impl LockScope {
         }
         let settings = self.settings();
         let Shutdown { handlers, closing, .. } = &settings.state.registry.shutdown;
-        // Register the request before `closing` is read, so that a concurrent shutdown either waits for it or refuses
-        // it.
+        // Register the request before `closing` is read, so that a concurrent shutdown either waits
+        // for it or refuses it.
         let counted = handlers.token();
         let has_locks = self.and_outer().any(|scope| scope.held().has_begun());
         if closing.initialized() && !has_locks {

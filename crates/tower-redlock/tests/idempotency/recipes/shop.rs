@@ -1,4 +1,5 @@
-//! The provider and the table of payments that the recipes leave to their reader. Each test has its own, on its thread.
+//! The provider and the table of payments that the recipes leave to their reader. Each test has its
+//! own, on its thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

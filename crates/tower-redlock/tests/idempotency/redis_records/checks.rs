@@ -1,4 +1,5 @@
-//! A store that has accepted its server reads the settings only once a second. What changes meanwhile?
+//! A store that has accepted its server reads the settings only once a second. What changes
+//! meanwhile?
 
 use std::time::Duration;
 
@@ -64,7 +65,8 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
     assert_eq!(evicts.keys().await, Vec::<String>::new());
 }
 
-/// A server that has become full or a read-only replica is noticed at once. A replica that accepts writes takes up to a second.
+/// A server that has become full or a read-only replica is noticed at once. A replica that accepts
+/// writes takes up to a second.
 #[tokio::test]
 async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
     let (server, other) = tokio::join!(RedisServer::start(), RedisServer::start());

@@ -1,4 +1,5 @@
-//! The replacement of the store's connection. A proxy stands for an address that leads to another server after a failover.
+//! The replacement of the store's connection. A proxy stands for an address that leads to another
+//! server after a failover.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -21,7 +22,8 @@ const MAX_AGE: Duration = Duration::from_secs(3);
 /// The same for a connection to the address in a URL.
 const MAX_AGE_BY_URL: Duration = Duration::from_secs(15);
 
-/// The host name moves while the old primary still accepts writes. After three seconds, no request uses the old primary.
+/// The host name moves while the old primary still accepts writes. After three seconds, no request
+/// uses the old primary.
 #[tokio::test]
 async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_primary() {
     for has_pool in [true, false] {
@@ -92,7 +94,8 @@ async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let is_on_old = async || records.find(&id(1)).await.unwrap().is_some();
 
-    // New connections hang. A call that starts the replacement in time does not wait for its failure.
+    // New connections hang. A call that starts the replacement in time does not wait for its
+    // failure.
     new.pause();
     name.lead_new_connections_to(&[&new]);
     skip(Duration::from_secs(2)).await;

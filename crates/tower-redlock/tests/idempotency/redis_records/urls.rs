@@ -16,7 +16,8 @@ use super::clusters::replicate;
 use super::{attempt, begin, id, layer, pay, records};
 use crate::Work;
 
-/// Two instances of a service, one with each constructor. Their locks and their records have the same URL.
+/// Two instances of a service, one with each constructor. Their locks and their records have the
+/// same URL.
 struct Service {
     url: String,
     work: Work,

@@ -9,10 +9,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::yield_now;
 
-/// The relays between a service and its servers. They need the single thread of the service's runtime.
+/// The relays between a service and its servers. They need the single thread of the service's
+/// runtime.
 #[derive(Default)]
 pub(super) struct Network {
-    /// While round trips are counted, a reply waits for the end of the round in which it has arrived.
+    /// While round trips are counted, a reply waits for the end of the round in which it has
+    /// arrived.
     round: watch::Sender<Option<usize>>,
     unanswered: AtomicUsize,
     held: AtomicUsize,
@@ -40,7 +42,8 @@ impl Network {
         port
     }
 
-    /// Returns the number of round trips in a row that the request waits for. Unrelated traffic can only raise it.
+    /// Returns the number of round trips in a row that the request waits for. Unrelated traffic can
+    /// only raise it.
     pub(super) async fn round_trips(&self, request: impl Future<Output = ()>) -> usize {
         let (mut request, mut rounds) = (pin!(request), 0);
         loop {
@@ -64,7 +67,8 @@ impl Network {
         }
     }
 
-    /// Closes a connection in place of the reply to this call with a record id. The next call has the number 1.
+    /// Closes a connection in place of the reply to this call with a record id. The next call has
+    /// the number 1.
     pub(super) fn lose_reply_to(&self, call: usize) {
         self.calls_until_loss.store(call, SeqCst);
     }

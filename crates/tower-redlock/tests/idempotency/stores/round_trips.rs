@@ -52,8 +52,8 @@ async fn pay(app: &Router, key: &str, is_replay: bool) {
     assert!(response.headers().contains_key(EXPIRES_IN), "{key} is stored");
 }
 
-/// Returns the round trips of a first request and of its replay. Each is the least of several, because new connections
-/// need more.
+/// Returns the round trips of a first request and of its replay. Each is the least of several,
+/// because new connections need more.
 async fn round_trips(network: &Network, app: &Router) -> [usize; 2] {
     let mut least = [usize::MAX; 2];
     for _ in 0..20 {
@@ -92,7 +92,8 @@ async fn a_request_takes_four_round_trips_and_a_replay_one_with_records_in_postg
     }
 }
 
-/// Loses the reply to the lookup, to the attempt and to the response, each after the server has done its part.
+/// Loses the reply to the lookup, to the attempt and to the response, each after the server has
+/// done its part.
 async fn check_lost_replies(network: &Network, records: impl RecordStore + Clone) {
     let work = Work::ungated();
     let app = app(&work, &Redlock::in_memory(), records.clone());

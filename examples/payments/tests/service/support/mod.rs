@@ -101,7 +101,8 @@ impl Provider {
         self.answer.send_replace(Some(status.try_into().unwrap()));
     }
 
-    /// Waits until the provider has received this number of requests, and returns their payment ids.
+    /// Waits until the provider has received this number of requests, and returns their payment
+    /// ids.
     pub async fn requests(&self, count: usize) -> Vec<String> {
         eventually(HANG, "the provider has received the requests", async || {
             Some(self.payment_ids.lock().unwrap().clone()).filter(|ids| ids.len() >= count)
@@ -110,7 +111,8 @@ impl Provider {
     }
 }
 
-/// Returns the command of the service on a free port. Its environment has only what the service needs.
+/// Returns the command of the service on a free port. Its environment has only what the service
+/// needs.
 pub fn command(database: &Database) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_payments"));
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
@@ -148,7 +150,8 @@ impl Service {
         let locks = if name == "payments" { lines.next().unwrap() } else { String::new() };
         // The process would fail to print if this end of the pipe were closed.
         std::thread::spawn(move || lines.count());
-        // The service closes a connection whose request is too large, and the next request would fail.
+        // The service closes a connection whose request is too large, and the next request would
+        // fail.
         let client = Client::builder().no_proxy().pool_max_idle_per_host(0).build().unwrap();
         Self { process: process.into(), url: url.into(), locks, client }
     }

@@ -1,7 +1,8 @@
 //! Clients that pay, and the comparison of their answers with the provider's charges.
 //!
-//! A client repeats its request until it gets a replay, so it learns the stored answer. Some clients give up before, and
-//! leave their requests to the recovery. They return after the run, when the provider has forgotten its keys.
+//! A client repeats its request until it gets a replay, so it learns the stored answer. Some
+//! clients give up before, and leave their requests to the recovery. They return after the run,
+//! when the provider has forgotten its keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ const RETURNING: usize = 8;
 /// The time limit for a payment, including all repetitions.
 const SETTLED: Duration = Duration::from_secs(60);
 
-/// The time limit for the recovery to end a request. It has a pass each minute, and a fault may spoil one.
+/// The time limit for the recovery to end a request. It has a pass each minute, and a fault may
+/// spoil one.
 const RECOVERED: Duration = Duration::from_secs(5 * 60);
 
 /// The clients of all services.
@@ -142,7 +144,8 @@ impl Paying {
     async fn visit(&self, order: Order) {
         match fastrand::u8(..10) {
             0 => {
-                // The first attempt is old enough for the recovery while the search can't find the latest one.
+                // The first attempt is old enough for the recovery while the search can't find the
+                // latest one.
                 self.pay(order, 1, || Some(Mishap::CallLost)).await;
                 sleep(MIN_AGE).await;
                 self.pay(order, 1, || Some(Mishap::AnswerLost)).await;

@@ -1,4 +1,5 @@
-//! The payment provider. It remembers idempotency keys for a while, and its search lags behind its charges.
+//! The payment provider. It remembers idempotency keys for a while, and its search lags behind its
+//! charges.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -44,7 +45,8 @@ impl Provider {
         SqlRecords::from_pool(self.0.clone())
     }
 
-    /// Charges the card, unless `reference` is remembered as a key. The card of every fifth order is declined.
+    /// Charges the card, unless `reference` is remembered as a key. The card of every fifth order
+    /// is declined.
     pub(super) async fn charge(
         &self,
         reference: &str,

@@ -116,7 +116,8 @@ async fn pay(
 }
 
 async fn recover(app: App, recovery: Recovery<SqlRecords>, id: RecordId) -> Result<(), BoxError> {
-    // Faults are so frequent that each pass meets one, and would fail for all its remaining requests.
+    // Faults are so frequent that each pass meets one, and would fail for all its remaining
+    // requests.
     let request = loop {
         match recovery.lock(&id).await {
             Ok(Some(request)) => break request,

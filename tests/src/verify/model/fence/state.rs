@@ -21,8 +21,8 @@ pub struct State<const N: usize> {
     pub(super) fault: Option<&'static str>,
 }
 
-/// A server with its links to attempts and openers. The links are part of the server, so that states that
-/// differ only in the order of the servers are equal.
+/// A server with its links to attempts and openers. The links are part of the server, so that
+/// states that differ only in the order of the servers are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Server {
     pub(super) data: Data,
@@ -108,7 +108,8 @@ impl From<Read> for ServerState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Attempt {
     pub(super) phase: Phase,
-    /// The numbers that were sent and may still have an effect, the current one last. 0 stands for none.
+    /// The numbers that were sent and may still have an effect, the current one last. 0 stands for
+    /// none.
     pub(super) numbers: [u8; TRIES],
     pub(super) tries: u8,
     /// The token, after the attempt has returned.
@@ -117,8 +118,8 @@ pub(super) struct Attempt {
     pub(super) floor: u8,
     /// Whether the token reports that only clocks order it after earlier ones.
     pub(super) by_clock: bool,
-    /// The attempts after whose loss by a majority this client received a token with `by_clock`. It was
-    /// this token or an earlier one.
+    /// The attempts after whose loss by a majority this client received a token with `by_clock`. It
+    /// was this token or an earlier one.
     pub(super) warned: Set,
     /// The attempts that had returned when this one began. Its token has to be larger than theirs.
     pub(super) after: Set,
@@ -150,8 +151,8 @@ pub enum Memory {
     Nothing,
     /// The same, unless an earlier token of the client had the same floor.
     Floor,
-    /// The same, unless the client has had a token from each incarnation with a floor that raised its
-    /// counter.
+    /// The same, unless the client has had a token from each incarnation with a floor that raised
+    /// its counter.
     Incarnations,
 }
 
@@ -197,8 +198,8 @@ impl<const N: usize> State<N> {
         }
     }
 
-    /// The state after the first attempt returned with `token` from a majority, and one of these servers
-    /// then lost its data.
+    /// The state after the first attempt returned with `token` from a majority, and one of these
+    /// servers then lost its data.
     pub(super) fn returned(mut self, token: u8) -> Self {
         self.attempts[0] = Attempt { phase: Phase::Returned, token, ..Attempt::default() };
         for (index, server) in self.servers.iter_mut().enumerate() {
@@ -278,8 +279,8 @@ impl<const N: usize> State<N> {
         self.check(attempt);
     }
 
-    /// Compares the token of an attempt that returns with all earlier ones. A token may be out of order
-    /// only if a majority lacked its data in between, and if its client was warned.
+    /// Compares the token of an attempt that returns with all earlier ones. A token may be out of
+    /// order only if a majority lacked its data in between, and if its client was warned.
     fn check(&mut self, attempt: usize) {
         let mine = self.attempts[attempt];
         for (index, other) in self.attempts.iter().enumerate() {

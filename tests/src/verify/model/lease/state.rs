@@ -45,7 +45,8 @@ pub(super) struct Link {
     pub(super) repair: Option<u8>,
     /// A release is in flight.
     pub(super) release: bool,
-    /// The present validity of the lease relies on this server. Recorded only if extensions reclaim keys.
+    /// The present validity of the lease relies on this server. Recorded only if extensions reclaim
+    /// keys.
     pub(super) has_confirmed: bool,
 }
 

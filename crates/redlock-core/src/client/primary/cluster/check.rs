@@ -1,8 +1,10 @@
-//! Keeps checking which cluster node owns the slot of the locks. All connections of a configuration share one check.
+//! Keeps checking which cluster node owns the slot of the locks. All connections of a configuration
+//! share one check.
 //!
-//! The check has one connection to each primary, and runs on its own thread. The lock connections that depend on it belong
-//! to different runtimes, and a handler that blocks one runtime must not stop the renewals of the standby. The thread starts
-//! with the first lock connection, and ends a few seconds after the last one has closed.
+//! The check has one connection to each primary, and runs on its own thread. The lock connections
+//! that depend on it belong to different runtimes, and a handler that blocks one runtime must not
+//! stop the renewals of the standby. The thread starts with the first lock connection, and ends a
+//! few seconds after the last one has closed.
 
 use std::collections::{HashMap, HashSet};
 use std::process;
@@ -28,11 +30,12 @@ use crate::clock::{Moment, system_now};
 use crate::config::CheckedServer;
 use crate::tasks::{reporter, run_on_thread};
 
-/// A new connection relies on answers to `CLUSTER NODES` up to this age. It is also the minimum interval between two queries
-/// to the same address.
+/// A new connection relies on answers to `CLUSTER NODES` up to this age. It is also the minimum
+/// interval between two queries to the same address.
 const MAX_ANSWER_AGE: Duration = Duration::from_millis(100);
 
-/// How long the thread goes on without a connection that needs it. It covers the pause between two attempts to connect.
+/// How long the thread goes on without a connection that needs it. It covers the pause between two
+/// attempts to connect.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The checks that are in use, each with the identity of its cluster and its slot.
@@ -45,7 +48,8 @@ type Registered = (Arc<()>, u16, Weak<SharedCheck>);
 pub(super) struct Status {
     /// The error is the reason why no owner has a majority.
     pub(super) confirmation: Result<Confirmation, Cause>,
-    /// Every node that the check wants to hear was asked at this moment or later, and has answered or failed.
+    /// Every node that the check wants to hear was asked at this moment or later, and has answered
+    /// or failed.
     pub(super) complete_since: Option<Moment>,
 }
 
@@ -57,11 +61,11 @@ pub(in crate::client) struct SharedCheck {
     /// Nodes that were last asked before this moment are asked again.
     due: Mutex<Moment>,
     is_due: Notify,
-    /// The id of the process that started the thread, and a `Weak` that is alive while the thread runs. The id reveals a
-    /// fork, after which the child has to start its own thread.
+    /// The id of the process that started the thread, and a `Weak` that is alive while the thread
+    /// runs. The id reveals a fork, after which the child has to start its own thread.
     thread: Mutex<(u32, Weak<()>)>,
-    /// The members of the cluster at the last confirmation. They are asked when no owner has a majority, because the seed
-    /// nodes from the URL may be gone by then.
+    /// The members of the cluster at the last confirmation. They are asked when no owner has a
+    /// majority, because the seed nodes from the URL may be gone by then.
     members: Mutex<Vec<Member>>,
     has_warned: AtomicBool,
 }
@@ -107,8 +111,8 @@ impl SharedCheck {
         }
     }
 
-    /// Makes the thread ask all nodes whose answers are not recent. Returns the moment since which answers count as
-    /// recent, and a receiver that keeps the thread running.
+    /// Makes the thread ask all nodes whose answers are not recent. Returns the moment since which
+    /// answers count as recent, and a receiver that keeps the thread running.
     pub(super) fn subscribe(
         self: &Arc<Self>,
         cluster: &CheckedServer,
@@ -134,7 +138,8 @@ impl SharedCheck {
         *due = moment.max(*due);
     }
 
-    /// Asks each node independently of the others, so that a node that is down delays no confirmation.
+    /// Asks each node independently of the others, so that a node that is down delays no
+    /// confirmation.
     async fn run(&self, cluster: &CheckedServer, running: Arc<()>) {
         let mut survey = Survey {
             check: self,
@@ -146,15 +151,15 @@ impl SharedCheck {
         let mut targets = survey.publish();
         let mut idle: HashMap<Target, Connection> = HashMap::new();
         let (mut asked, mut queries) = (HashSet::new(), FuturesUnordered::new());
-        // The earliest time of the next query to each target. It is not derived from `survey.answers`, which forgets a
-        // target that is dropped and then wanted again.
+        // The earliest time of the next query to each target. It is not derived from
+        // `survey.answers`, which forgets a target that is dropped and then wanted again.
         let mut paused_until: HashMap<Target, Instant> = HashMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut needed_at = system_now();
         loop {
-            // Close the connections that are no longer needed. While searching for the owner, also close those to seeds: a
-            // new connection may reach a node that knows more.
+            // Close the connections that are no longer needed. While searching for the owner, also
+            // close those to seeds: a new connection may reach a node that knows more.
             idle.retain(|one, _| {
                 targets.contains(one) && (one.id.is_some() || !survey.is_searching)
             });
@@ -188,8 +193,8 @@ impl SharedCheck {
                 }
                 () = self.is_due.notified() => needed_at = system_now(),
                 _ = ticks.tick() => {
-                    // Decide about exiting under the mutex that `subscribe` takes, so that a new connection either keeps
-                    // this thread alive or starts another.
+                    // Decide about exiting under the mutex that `subscribe` takes, so that a new
+                    // connection either keeps this thread alive or starts another.
                     let _thread = self.thread.lock();
                     let now = system_now();
                     if self.status.receiver_count() > 0 {
@@ -216,15 +221,16 @@ struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    /// Counts the answers, and tells the connections. Returns the nodes to ask from now on, and forgets the answers of
-    /// the others.
+    /// Counts the answers, and tells the connections. Returns the nodes to ask from now on, and
+    /// forgets the answers of the others.
     fn publish(&mut self) -> HashSet<Target> {
         let tally = Tally::of(&self.answers);
         let confirmation = tally.confirmation(self.cluster.slot);
         let mut targets = tally.voters();
         match &confirmation {
             Ok(confirmed) => self.remember(tally.members(&confirmed.owner)),
-            // No owner has a majority, so ask all remembered members. Any of them may know the current primaries.
+            // No owner has a majority, so ask all remembered members. Any of them may know the
+            // current primaries.
             Err(_) => {
                 let members = self.check.members.lock();
                 targets.extend(members.iter().flat_map(|member| tally.routes.targets_of(member)));
@@ -246,8 +252,8 @@ impl Survey<'_> {
         targets
     }
 
-    /// Stores the members of the cluster, and warns if none of them was known before. That is not an error, because a
-    /// cluster that was rebuilt at the same addresses has only new node ids.
+    /// Stores the members of the cluster, and warns if none of them was known before. That is not
+    /// an error, because a cluster that was rebuilt at the same addresses has only new node ids.
     fn remember(&self, members: Vec<Member>) {
         let mut known = self.check.members.lock();
         let is_known = |member: &Member| known.iter().any(|one| one.id == member.id);

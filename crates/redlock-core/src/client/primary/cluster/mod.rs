@@ -1,21 +1,23 @@
 //! A Redis Cluster as one server: the node that owns the slot of the key prefix.
 //!
-//! Following `MOVED` is not enough, because a primary that is cut off accepts writes for many seconds after its replica
-//! has taken over. So the rules of [Sentinels](super::sentinel) apply, with the primaries of the cluster in their place:
+//! Following `MOVED` is not enough, because a primary that is cut off accepts writes for many
+//! seconds after its replica has taken over. So the rules of [Sentinels](super::sentinel) apply,
+//! with the primaries of the cluster in their place:
 //!
-//! 1. A connection is used only while a majority of the primaries has named its node as the owner within
-//!    [`LEAVING_TIME`](crate::config::LEAVING_TIME). The quarantine is longer by that time, because the previous owner may
-//!    grant locks for that long (`model --mutant M62`).
-//! 2. The config epoch of the owner is the epoch of the failover, so each new epoch begins a quarantine. Nothing else shows
-//!    that a node that gets the slot back lacks the locks granted in between (`model --mutant M63`).
+//! 1. A connection is used only while a majority of the primaries has named its node as the owner
+//!    within [`LEAVING_TIME`](crate::config::LEAVING_TIME). The quarantine is longer by that time,
+//!    because the previous owner may grant locks for that long (`model --mutant M62`).
+//! 2. The config epoch of the owner is the epoch of the failover, so each new epoch begins a
+//!    quarantine. Nothing else shows that a node that gets the slot back lacks the locks granted in
+//!    between (`model --mutant M63`).
 //! 3. The uptime of a node never shortens its quarantine, because another node had the slot before
 //!    (`model --mutant M64`). This holds for every connection that has the epoch of a failover.
 //!
-//! No connection sends `ASKING` (`model --mutant M65`). While the slot migrates, the source answers a new key with
-//! `ASK` and the target with `MOVED`, so nobody gets a lock.
+//! No connection sends `ASKING` (`model --mutant M65`). While the slot migrates, the source answers
+//! a new key with `ASK` and the target with `MOVED`, so nobody gets a lock.
 //!
-//! [`check`] sends a [`query`] to each primary once a second. Each answer is a [`view`], and [`tally`] counts them.
-//! [`routes`] finds the address of each node.
+//! [`check`] sends a [`query`] to each primary once a second. Each answer is a [`view`], and
+//! [`tally`] counts them. [`routes`] finds the address of each node.
 
 mod check;
 mod query;
@@ -40,7 +42,8 @@ use crate::client::connection::Connection;
 use crate::client::lookup::blame_resolver;
 use crate::config::{CheckedServer, NodeAddress};
 
-/// The longest wait of a new connection for the owner. It covers a seed and a primary that do not answer.
+/// The longest wait of a new connection for the owner. It covers a seed and a primary that do not
+/// answer.
 const DEADLINE: Duration = Duration::from_secs(4);
 
 /// The warning about a cluster whose only primary is its own majority.
@@ -84,8 +87,8 @@ pub(in crate::client) async fn locate(
     let (renewed, server) = (Arc::clone(&confirmed), cluster.address().to_owned());
     let watching = follow(status, owner, move |confirmation| {
         renewed.renew(confirmation.at);
-        // Check at every confirmation, because a cluster of one shard can get a replica at any time, and only then needs the
-        // warning.
+        // Check at every confirmation, because a cluster of one shard can get a replica at any
+        // time, and only then needs the warning.
         check.warn_once(&server, confirmation);
     });
     Ok((PrimaryCheck::new(Source::Cluster(primary), confirmed, watching), node))
@@ -98,8 +101,8 @@ pub(in crate::client) struct OwnerNode(Target);
 impl OwnerNode {
     /// Fails unless `connection` has reached the owner of the slot, judged by its node id.
     ///
-    /// One address may connect to several nodes. A previous owner that is cut off would still grant locks, and the
-    /// confirmations of the new owner would keep that connection open.
+    /// One address may connect to several nodes. A previous owner that is cut off would still grant
+    /// locks, and the confirmations of the new owner would keep that connection open.
     pub(in crate::client) async fn check(
         &self,
         node: &CheckedServer,
@@ -115,8 +118,9 @@ impl OwnerNode {
     }
 }
 
-/// Passes confirmations on to one connection until a majority names another owner, and returns that as the reason to end
-/// the connection. Each status wakes the connection, so that it also notices when confirmations are missing.
+/// Passes confirmations on to one connection until a majority names another owner, and returns that
+/// as the reason to end the connection. Each status wakes the connection, so that it also notices
+/// when confirmations are missing.
 async fn follow(
     mut status: watch::Receiver<Status>,
     owner: Owner,
@@ -172,7 +176,8 @@ impl SharedCheck {
     }
 }
 
-/// Counts these replies to `CLUSTER NODES`, each with whether it came from a seed. Returns the id of the confirmed owner.
+/// Counts these replies to `CLUSTER NODES`, each with whether it came from a seed. Returns the id
+/// of the confirmed owner.
 #[cfg(feature = "__verify")]
 pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) -> Option<String> {
     let answers = (1..=u16::MAX).zip(replies).map(|(port, (is_seed, text))| {

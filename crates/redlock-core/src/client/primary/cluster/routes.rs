@@ -1,8 +1,9 @@
 //! The addresses at which to ask a node, and the address for connections to it. It has no I/O.
 //!
-//! A node is known by its id. Its address is uncertain: after a restart at another IP address, its own line in its
-//! `CLUSTER NODES` keeps the previous address, and behind a forwarded port no line has the address that this process needs.
-//! So the addresses are tried in turn, and the one at which the node answers is kept for as long as it answers there.
+//! A node is known by its id. Its address is uncertain: after a restart at another IP address, its
+//! own line in its `CLUSTER NODES` keeps the previous address, and behind a forwarded port no line
+//! has the address that this process needs. So the addresses are tried in turn, and the one at
+//! which the node answers is kept for as long as it answers there.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -36,8 +37,8 @@ pub(super) type Answers = BTreeMap<Target, Answer>;
 /// What the last answers show about the addresses of the nodes.
 pub(super) struct Routes<'a> {
     answers: &'a Answers,
-    /// The address at which each node has answered, by its id. A seed does not count, because its next connection may reach
-    /// another node.
+    /// The address at which each node has answered, by its id. A seed does not count, because its
+    /// next connection may reach another node.
     reached: HashMap<&'a str, &'a Target>,
 }
 
@@ -50,8 +51,8 @@ impl<'a> Routes<'a> {
 
     /// Where to send the next queries for `member`: the address at which it has answered, if any.
     ///
-    /// Otherwise its candidate addresses up to the first untried one, so that each failure adds one candidate, and the seeds
-    /// at which it has answered.
+    /// Otherwise its candidate addresses up to the first untried one, so that each failure adds one
+    /// candidate, and the seeds at which it has answered.
     pub(super) fn targets_of(&self, member: &Member) -> Vec<Target> {
         if let Some(&reached) = self.reached.get(&*member.id) {
             return vec![reached.clone()];
@@ -63,7 +64,8 @@ impl<'a> Routes<'a> {
         targets
     }
 
-    /// The address for connections to a member, or the reason why it has none. A seed is the last resort.
+    /// The address for connections to a member, or the reason why it has none. A seed is the last
+    /// resort.
     pub(super) fn address_of(&self, member: &Member) -> Result<NodeAddress, Cause> {
         if let Some(reached) = self.reached.get(&*member.id) {
             return Ok(reached.address.clone());
@@ -91,7 +93,8 @@ impl<'a> Routes<'a> {
         Err(failures.unwrap_or_else(|| Cause::other("it announces no address")))
     }
 
-    /// The first address that a member announces, if it has failed and no other announced one works.
+    /// The first address that a member announces, if it has failed and no other announced one
+    /// works.
     pub(super) fn unreached(&self, member: &Member) -> Option<NodeAddress> {
         let target =
             Target { address: member.addresses.first()?.clone(), id: Some(member.id.clone()) };
@@ -108,8 +111,8 @@ impl<'a> Routes<'a> {
         member
     }
 
-    /// The addresses that a member may have, the most likely one first: those that other nodes name, its own ones, and its
-    /// port on the host of a seed.
+    /// The addresses that a member may have, the most likely one first: those that other nodes
+    /// name, its own ones, and its port on the host of a seed.
     fn to_try(&self, member: &Member) -> Vec<Target> {
         let lines = |is_own: bool| {
             let views =
@@ -132,11 +135,11 @@ impl<'a> Routes<'a> {
         targets
     }
 
-    /// The seeds that look like published ports, as with Docker: the node announces the seed's port on another host, but has
-    /// answered only at the seed's address.
+    /// The seeds that look like published ports, as with Docker: the node announces the seed's port
+    /// on another host, but has answered only at the seed's address.
     ///
-    /// Only on such a host are the ports of other nodes tried. On any other host, those ports may belong to a stranger, who
-    /// must not get our credentials.
+    /// Only on such a host are the ports of other nodes tried. On any other host, those ports may
+    /// belong to a stranger, who must not get our credentials.
     fn seeds_with_another_host(&self) -> impl Iterator<Item = &'a NodeAddress> {
         self.seeds().filter_map(|(Target { address: seed, .. }, view)| {
             let own = &view.member(&view.myself)?.addresses;

@@ -1,5 +1,5 @@
-//! Counts the last answers of the nodes: the owner that a majority of the primaries names, and the nodes to ask next.
-//! It has no I/O, and reads no clock.
+//! Counts the last answers of the nodes: the owner that a majority of the primaries names, and the
+//! nodes to ask next. It has no I/O, and reads no clock.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -14,8 +14,8 @@ use crate::config::NodeAddress;
 /// The maximum number of node answers that are listed in the error about a missing majority.
 const MAX_REASONS: usize = 4;
 
-/// The owner of the slot. The same node with another epoch is another owner, because it may have lost the slot in
-/// between.
+/// The owner of the slot. The same node with another epoch is another owner, because it may have
+/// lost the slot in between.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Owner {
     pub(super) id: String,
@@ -38,8 +38,8 @@ pub(super) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Whether the cluster has a single shard, with a replica. The only primary then confirms itself as the owner, and would
-    /// keep doing so if it were cut off and its replica took over.
+    /// Whether the cluster has a single shard, with a replica. The only primary then confirms
+    /// itself as the owner, and would keep doing so if it were cut off and its replica took over.
     pub(super) fn is_unprotected(&self) -> bool {
         self.shards == 1 && self.bare_shards == 0
     }
@@ -71,8 +71,9 @@ impl<'a> Tally<'a> {
             if authority(view) > authority(candidate.view) {
                 (candidate.owner, candidate.view) = (owner, view);
             }
-            // A primary that has marked the owner as failed does not confirm it. It may already have voted for a replica,
-            // and may learn the result much later. Until then, it and the replaced owner could form a majority.
+            // A primary that has marked the owner as failed does not confirm it. It may already
+            // have voted for a replica, and may learn the result much later. Until then, it and the
+            // replaced owner could form a majority.
             if view.is_of_primary && !owner.has_failed {
                 let vote = candidate.votes.entry(&view.myself).or_insert(answer.sent_at);
                 *vote = answer.sent_at.max(*vote);
@@ -85,8 +86,8 @@ impl<'a> Tally<'a> {
         }
     }
 
-    /// Returns the owner, or the reason why there is none. If each side of a partition has a majority by its own list
-    /// of primaries, the larger epoch wins, as it does in the cluster.
+    /// Returns the owner, or the reason why there is none. If each side of a partition has a
+    /// majority by its own list of primaries, the larger epoch wins, as it does in the cluster.
     pub(super) fn confirmation(&self, slot: u16) -> Result<Confirmation, Cause> {
         if self.has_several_clusters() {
             return Err(Cause::other(
@@ -106,8 +107,8 @@ impl<'a> Tally<'a> {
         })
     }
 
-    /// The nodes to keep asking: the primaries of each view that names an owner. In a cluster of one shard also the
-    /// replicas, because nobody else knows that one of them has taken over.
+    /// The nodes to keep asking: the primaries of each view that names an owner. In a cluster of
+    /// one shard also the replicas, because nobody else knows that one of them has taken over.
     pub(super) fn voters(&self) -> HashSet<Target> {
         let members = self.candidates.iter().flat_map(|Candidate { view, .. }| {
             let has_one_shard = view.primaries().count() == 1;
@@ -144,8 +145,8 @@ impl<'a> Tally<'a> {
             };
             reasons.push((answer.view.is_ok(), reason));
         }
-        // List failures first. A stable order also keeps the message the same, so that the outage log does not take it for a
-        // new cause.
+        // List failures first. A stable order also keeps the message the same, so that the outage
+        // log does not take it for a new cause.
         reasons.sort_unstable();
         reasons.dedup();
         let more = if reasons.len() > MAX_REASONS { "; and more" } else { "" };
@@ -165,13 +166,13 @@ impl<'a> Tally<'a> {
             ),
         };
         let failures = self.answers.values().filter_map(|answer| answer.view.as_ref().err());
-        // Report a permanent failure only if all failures are permanent. A node that is merely down may come back, and one
-        // working seed is enough to find the primaries.
+        // Report a permanent failure only if all failures are permanent. A node that is merely down
+        // may come back, and one working seed is enough to find the primaries.
         let may_pass = failures.clone().any(|failure| !failure.kind.is_permanent());
         let failures = failures.filter(|failure| !(may_pass && failure.kind.is_permanent()));
         let kind = kind_without_majority(failures, self.answers.len(), kind);
-        // Suggest more seeds only if none has answered and the failure may pass. A wrong login, for example, would fail on
-        // every seed.
+        // Suggest more seeds only if none has answered and the failure may pass. A wrong login, for
+        // example, would fail on every seed.
         let needs_seeds =
             !kind.is_permanent() && reasons.iter().all(|(has_answered, _)| !has_answered);
         let fact = if needs_seeds { fact + "; list several nodes in the URL" } else { fact };
@@ -181,8 +182,8 @@ impl<'a> Tally<'a> {
 }
 
 impl Candidate<'_> {
-    /// The latest moment since which a majority of the primaries has named this candidate as the owner. `None` without a
-    /// majority.
+    /// The latest moment since which a majority of the primaries has named this candidate as the
+    /// owner. `None` without a majority.
     fn confirmed_at(&self) -> Option<Moment> {
         let votes = self.view.primaries().filter_map(|primary| self.votes.get(&*primary.id));
         let mut votes: Vec<Moment> = votes.copied().collect();
@@ -191,8 +192,9 @@ impl Candidate<'_> {
     }
 }
 
-/// Ranks the views that name the same owner, to choose whose list of primaries defines the majority. It prefers the view of
-/// a primary, then the view that demands the largest majority, then the view that knows the most failovers.
+/// Ranks the views that name the same owner, to choose whose list of primaries defines the
+/// majority. It prefers the view of a primary, then the view that demands the largest majority,
+/// then the view that knows the most failovers.
 fn authority(view: &View) -> (bool, usize, u128) {
     let epochs = view.primaries().map(|primary| u128::from(primary.epoch)).sum();
     (view.is_of_primary, view.primaries().count(), epochs)
@@ -214,7 +216,8 @@ mod tests {
     use super::super::routes::Answer;
     use super::*;
 
-    /// Lists of primaries. The first one owns slot 0, and has the epoch after the colon. `!` marks a failed node.
+    /// Lists of primaries. The first one owns slot 0, and has the epoch after the colon. `!` marks
+    /// a failed node.
     const BEFORE: &str = "a:1 b c";
     const AFTER: &str = "d:4 b c";
 

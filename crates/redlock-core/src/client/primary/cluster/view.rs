@@ -22,7 +22,8 @@ pub(super) struct View {
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) id: String,
-    /// The addresses that it announces, in the order in which to try them. The only node of a cluster may have none.
+    /// The addresses that it announces, in the order in which to try them. The only node of a
+    /// cluster may have none.
     pub(super) addresses: Vec<NodeAddress>,
     /// It is a primary that serves a slot. Only these vote in the elections of the cluster.
     pub(super) is_primary: bool,
@@ -95,8 +96,9 @@ fn range(slots: &str) -> Option<(u16, u16)> {
     Some((from.parse().ok()?, to.parse().ok()?))
 }
 
-/// Reads `ip:port@bus-port[,host name[,field=value…]]`. With TLS the host name is first, because certificates usually
-/// have names. Without TLS the IP address is first, as in the redirections of a cluster by default.
+/// Reads `ip:port@bus-port[,host name[,field=value…]]`. With TLS the host name is first, because
+/// certificates usually have names. Without TLS the IP address is first, as in the redirections of
+/// a cluster by default.
 fn announced(text: &str, has_tls: bool) -> Option<Vec<NodeAddress>> {
     let mut parts = text.split(',');
     let (ip, port) = parts.next()?.split('@').next()?.rsplit_once(':')?;

@@ -31,14 +31,15 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 /// The offset of the last byte that `GETRANGE` reads of a value. Longer values can't be tokens.
 const END_OF_TOKEN: usize = 128;
 
-/// The bit that marks a cursor of `scan` as a page number. On a server with entries, `scan` first reads those page by page
-/// from the server record, and then continues with the cursors of `SCAN`.
+/// The bit that marks a cursor of `scan` as a page number. On a server with entries, `scan` first
+/// reads those page by page from the server record, and then continues with the cursors of `SCAN`.
 const PAGE_CURSOR: u64 = 1 << 63;
 const FIELDS_OF_PAGE: u16 = 1_024;
 const PAGES: u16 = 64;
 
-/// A connection that only reads, for `redlock ls`, `redlock release --force` and `redlock doctor`. It is hidden and may
-/// change in any release, which is why `redlock-cli` requires this crate with `=`.
+/// A connection that only reads, for `redlock ls`, `redlock release --force` and `redlock doctor`.
+/// It is hidden and may change in any release, which is why `redlock-cli` requires this crate with
+/// `=`.
 ///
 /// It uses the login and the certificates of the configuration. Unlike the connections of a
 /// [`Redlock`](crate::Redlock), it does not check the server and writes no server record to it.
@@ -49,7 +50,8 @@ const PAGES: u16 = 64;
 #[derive(Debug)]
 pub struct KeyReader {
     pub(super) server: CheckedServer,
-    /// `None` after a call failed or was cancelled, because its late replies would be mistaken for those of the next call.
+    /// `None` after a call failed or was cancelled, because its late replies would be mistaken for
+    /// those of the next call.
     pub(super) connection: Option<PrimaryConnection>,
     pub(super) cluster_facts: Option<ClusterFacts>,
     /// The key of the server record, if it has entries (copies of locks whose keys may be evicted).
@@ -57,8 +59,9 @@ pub struct KeyReader {
 }
 
 impl KeyReader {
-    /// Connects to all servers. Returns the results of each group, in the order of the configuration. During a
-    /// resharding, groups that only the previous configuration has are the last ones.
+    /// Connects to all servers. Returns the results of each group, in the order of the
+    /// configuration. During a resharding, groups that only the previous configuration has are the
+    /// last ones.
     ///
     /// # Cancel safety
     ///
@@ -69,8 +72,8 @@ impl KeyReader {
         join_all(groups.map(|group| join_all(group.servers().iter().map(open)))).await
     }
 
-    /// Returns some keys of type string whose names match `pattern`, and the cursor of the next call. It is 0
-    /// at the end. Names and the pattern include the configured prefix.
+    /// Returns some keys of type string whose names match `pattern`, and the cursor of the next
+    /// call. It is 0 at the end. Names and the pattern include the configured prefix.
     ///
     /// # Errors
     ///
@@ -129,7 +132,8 @@ impl KeyReader {
         self.call(scan).await
     }
 
-    /// Returns for each of `names` whether it is held. The answer has a label if this library holds it.
+    /// Returns for each of `names` whether it is held. The answer has a label if this library holds
+    /// it.
     ///
     /// # Errors
     ///
@@ -174,8 +178,8 @@ impl KeyReader {
         self.call(holders).await
     }
 
-    /// Returns the token under a name, if there is one. It takes the permission for `GET`, which every user of
-    /// locks has.
+    /// Returns the token under a name, if there is one. It takes the permission for `GET`, which
+    /// every user of locks has.
     ///
     /// # Errors
     ///

@@ -21,7 +21,8 @@ use crate::quarantine::report::Reason;
 use crate::quarantine::state::SAME_MAX_TTL;
 use crate::report::ServerReport;
 
-/// What a server reports about itself, except what the user may not read. Like [`KeyReader`], it is only for `redlock-cli`.
+/// What a server reports about itself, except what the user may not read. Like [`KeyReader`], it is
+/// only for `redlock-cli`.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ServerFacts {
@@ -147,7 +148,8 @@ impl KeyReader {
         .await
     }
 
-    /// Returns the [named](ServerFacts::named) facts of [`describe`](Self::describe), for earlier versions of `redlock-cli`.
+    /// Returns the [named](ServerFacts::named) facts of [`describe`](Self::describe), for earlier
+    /// versions of `redlock-cli`.
     ///
     /// # Errors
     ///
@@ -293,8 +295,8 @@ async fn add_idempotency_records(
 ) -> Result<(), Cause> {
     let [all, unfinished] = ["records:expiry", "records:unfinished"]
         .map(|name| Key::internal(config.key_prefix(), name));
-    // Look for records with `ZREVRANGE` first. An ACL user for locks alone lacks `ZCARD`, and each denial adds to the
-    // `ACL LOG`.
+    // Look for records with `ZREVRANGE` first. An ACL user for locks alone lacks `ZCARD`, and each
+    // denial adds to the `ACL LOG`.
     connection.requests().command(4).arg("ZREVRANGE").arg(all.as_bytes()).arg("0").arg("0");
     let Frame::Array(mut last) = connection.reply().await? else { return Ok(()) };
     facts.has_records = last.next().is_some();
@@ -337,7 +339,8 @@ async fn lengths(
     }))
 }
 
-/// The warning if the quarantine script can't tell a backup from a failover, as in its `role_changes`.
+/// The warning if the quarantine script can't tell a backup from a failover, as in its
+/// `role_changes`.
 async fn backups(
     connection: &mut PrimaryConnection,
     info: &ServerInfo,

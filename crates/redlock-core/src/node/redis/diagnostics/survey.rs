@@ -1,5 +1,5 @@
-//! Queries of the program `redlock`: the key prefixes on a server, whether it accepts writes, and the servers behind its
-//! address.
+//! Queries of the program `redlock`: the key prefixes on a server, whether it accepts writes, and
+//! the servers behind its address.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,8 +21,8 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 /// The most shards of a cluster that are searched.
 const MAX_SHARDS: usize = 16;
 
-/// How often an address is probed, with two connections each. A load balancer that picks one of two servers at random then
-/// stays unnoticed once in 2^19 times.
+/// How often an address is probed, with two connections each. A load balancer that picks one of two
+/// servers at random then stays unnoticed once in 2^19 times.
 const PROBES: usize = 10;
 
 impl KeyReader {
@@ -47,8 +47,9 @@ impl KeyReader {
         .await
     }
 
-    /// Returns the key prefixes that processes in the default mode have used on this server, or on any shard of its cluster.
-    /// The search ends after `limit` and needs the permission for `SCAN`, so it may miss some.
+    /// Returns the key prefixes that processes in the default mode have used on this server, or on
+    /// any shard of its cluster. The search ends after `limit` and needs the permission for `SCAN`,
+    /// so it may miss some.
     ///
     /// # Cancel safety
     ///
@@ -75,7 +76,8 @@ impl KeyReader {
     ///
     /// Dropping the future closes the new connections.
     pub async fn has_several_servers(&self) -> bool {
-        // With a cluster or Sentinels, each connection looks up the primary and checks it by itself.
+        // With a cluster or Sentinels, each connection looks up the primary and checks it by
+        // itself.
         if self.server.is_cluster() || !self.server.sentinels.is_empty() {
             return false;
         }
@@ -100,7 +102,8 @@ impl KeyReader {
     ///
     /// # Errors
     ///
-    /// The reason why the server refuses writes, such as a full memory, or the reason of the connection.
+    /// The reason why the server refuses writes, such as a full memory, or the reason of the
+    /// connection.
     ///
     /// # Cancel safety
     ///

@@ -1,8 +1,8 @@
 //! Guesses the caller of a request from its credentials, if the application has not set `caller`.
 //!
-//! Do not change the lists of headers, claims and parameters in this module. Stored ids and fingerprints depend on
-//! them, so after a change a retry would run again or be refused. If a guess is wrong for an application, it sets
-//! `caller`. `guide/without_caller.md` describes the guesses.
+//! Do not change the lists of headers, claims and parameters in this module. Stored ids and
+//! fingerprints depend on them, so after a change a retry would run again or be refused. If a guess
+//! is wrong for an application, it sets `caller`. `guide/without_caller.md` describes the guesses.
 
 mod owner;
 mod random_key;
@@ -28,14 +28,15 @@ impl Caller {
         if !headers.contains_key(API_KEY) {
             return Self::of(b"credentials", values(AUTHORIZATION));
         }
-        // The API keys are hashed into one field, so that moving a value between `X-Api-Key` and `Authorization`
-        // changes the caller.
+        // The API keys are hashed into one field, so that moving a value between `X-Api-Key` and
+        // `Authorization` changes the caller.
         let api_keys = hash(values(API_KEY));
         Self::of(b"API key", iter::once(&api_keys[..]).chain(values(AUTHORIZATION)))
     }
 
-    /// Like `with_credentials`, but hashes only the user that a JWT or a signature names, so that a refreshed token
-    /// gives the same caller. Returns `None` if the request has neither. `headers` must be normalized.
+    /// Like `with_credentials`, but hashes only the user that a JWT or a signature names, so that a
+    /// refreshed token gives the same caller. Returns `None` if the request has neither. `headers`
+    /// must be normalized.
     pub(crate) fn with_subject(headers: &HeaderMap) -> Option<Self> {
         let (mut credentials, mut changes) = (Vec::new(), false);
         for name in &CALLER_HEADERS {

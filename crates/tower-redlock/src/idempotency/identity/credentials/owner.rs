@@ -1,12 +1,15 @@
 //! Decides who gets a replay if the application has not set `caller`.
 //!
-//! The record id then includes only the credentials in `Authorization` and `X-Api-Key`. Two users who sign in with
-//! cookies and choose the same idempotency key have the same id, and must not get each other's responses.
+//! The record id then includes only the credentials in `Authorization` and `X-Api-Key`. Two users
+//! who sign in with cookies and choose the same idempotency key have the same id, and must not get
+//! each other's responses.
 //!
-//! So all other credentials are hashed into the fingerprint, and a request with different ones is refused. They can't
-//! be part of the id: cookies may change before a retry, which would then get a new id and run again.
+//! So all other credentials are hashed into the fingerprint, and a request with different ones is
+//! refused. They can't be part of the id: cookies may change before a retry, which would then get a
+//! new id and run again.
 //!
-//! They are not compared if the idempotency key is random, because no other user can know such a key.
+//! They are not compared if the idempotency key is random, because no other user can know such a
+//! key.
 
 use std::collections::BTreeSet;
 
@@ -42,15 +45,16 @@ const CREDENTIALS: [&str; 17] = [
 const NOT_CREDENTIALS: [&str; 7] =
     ["captcha", "csrf", "fencing", "idempotency", "sec-fetch", "user-agent", "xsrf"];
 
-/// The stored header in which the layer labels a record as [`OF_GUEST`] or [`COPY`], because stores have no field for
-/// that. It is removed before a replay, except by versions up to 0.2.2. Its name and its values must not change.
+/// The stored header in which the layer labels a record as [`OF_GUEST`] or [`COPY`], because stores
+/// have no field for that. It is removed before a replay, except by versions up to 0.2.2. Its name
+/// and its values must not change.
 pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 
-/// The value of [`NOTE`] if the request had no credentials at all. It keeps the response from being replayed to a user
-/// with cookies.
+/// The value of [`NOTE`] if the request had no credentials at all. It keeps the response from being
+/// replayed to a user with cookies.
 ///
-/// The fingerprint can't show that. A guest's fingerprint covers only the payload, and version 0.2.1 stored such
-/// fingerprints for users with cookies too, whose retries still have to match.
+/// The fingerprint can't show that. A guest's fingerprint covers only the payload, and version
+/// 0.2.1 stored such fingerprints for users with cookies too, whose retries still have to match.
 const OF_GUEST: &str = "guest";
 
 /// The value of [`NOTE`] in the copy of a response that is stored under its [legacy
@@ -61,21 +65,24 @@ pub(crate) fn has_note(record: &HeaderMap, note: &str) -> bool {
     record.get(NOTE).is_some_and(|stored| stored == note)
 }
 
-/// The facts about a request's credentials that decide whether it may get the response that is stored under its id.
+/// The facts about a request's credentials that decide whether it may get the response that is
+/// stored under its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
-    /// The hash of the credentials that are not part of the record id, such as cookies. `None` if the request has none.
+    /// The hash of the credentials that are not part of the record id, such as cookies. `None` if
+    /// the request has none.
     others: Option<[u8; 32]>,
     /// Whether the request has `Authorization` or `X-Api-Key`, which are hashed into the record id.
     is_in_id: bool,
-    /// Whether the idempotency key looks random. Only the sender of the first request knows such a key, so cookies and
-    /// similar credentials need not match.
+    /// Whether the idempotency key looks random. Only the sender of the first request knows such a
+    /// key, so cookies and similar credentials need not match.
     has_random_key: bool,
 }
 
 impl Owner {
     pub(crate) fn of(headers: &HeaderMap, source: &KeySource, key: &str) -> Self {
-        // Sorted, because HTTP/2 splits the cookies into several headers, and their order has no meaning.
+        // Sorted, because HTTP/2 splits the cookies into several headers, and their order has no
+        // meaning.
         let mut credentials = BTreeSet::new();
         for (name, value) in headers {
             let has = |texts: &[&str]| texts.iter().any(|text| name.as_str().contains(text));
@@ -91,8 +98,8 @@ impl Owner {
         Self {
             others: (!credentials.is_empty()).then(|| hash(credentials.into_iter().flatten())),
             is_in_id,
-            // A key such as `buy-<uuid>` may be guessable, because the UUID may name a product. So it counts as random
-            // only if credentials in the record id separate the users as well.
+            // A key such as `buy-<uuid>` may be guessable, because the UUID may name a product. So
+            // it counts as random only if credentials in the record id separate the users as well.
             has_random_key: is_random(key, is_in_id),
         }
     }
@@ -101,14 +108,15 @@ impl Owner {
         self.others.filter(|_| !self.has_random_key)
     }
 
-    /// Returns the fingerprint to store. It combines `payload` with credentials such as cookies, unless the idempotency
-    /// key is random.
+    /// Returns the fingerprint to store. It combines `payload` with credentials such as cookies,
+    /// unless the idempotency key is random.
     pub(crate) fn fingerprint(self, payload: Fingerprint) -> Fingerprint {
         self.bound_to().map_or(payload, |credentials| payload.owned_by(&credentials))
     }
 
-    /// Returns whether a request with this owner and `payload` is a retry of the entry whose fingerprint is `stored`.
-    /// `record` has the headers of the stored response, and is `None` for an attempt.
+    /// Returns whether a request with this owner and `payload` is a retry of the entry whose
+    /// fingerprint is `stored`. `record` has the headers of the stored response, and is `None` for
+    /// an attempt.
     pub(crate) fn fits(
         self,
         payload: Fingerprint,
@@ -116,29 +124,31 @@ impl Owner {
         record: Option<&HeaderMap>,
     ) -> bool {
         if self.has_random_key {
-            // Compare only the payload. Version 0.2.2 recognized fewer keys as random, so it may have hashed
-            // credentials into `stored`.
+            // Compare only the payload. Version 0.2.2 recognized fewer keys as random, so it may
+            // have hashed credentials into `stored`.
             return stored.has_payload_of(payload);
         }
         let is_of_guest = record.is_some_and(|record| has_note(record, OF_GUEST));
         stored == self.fingerprint(payload) || (stored == payload && !is_of_guest)
     }
 
-    /// Returns whether a replay could leak a signed-in user's response. That is so if `record` has the headers of a
-    /// [`COPY`], and the idempotency key is not random, so that another user may have chosen it too.
+    /// Returns whether a replay could leak a signed-in user's response. That is so if `record` has
+    /// the headers of a [`COPY`], and the idempotency key is not random, so that another user may
+    /// have chosen it too.
     pub(crate) fn may_not_be_caller_of(self, record: &HeaderMap) -> bool {
         has_note(record, COPY) && !self.has_random_key
     }
 
-    /// Returns the value of the header [`NOTE`] to store with the response: [`OF_GUEST`] if the request has neither
-    /// credentials nor a random key.
+    /// Returns the value of the header [`NOTE`] to store with the response: [`OF_GUEST`] if the
+    /// request has neither credentials nor a random key.
     pub(crate) fn note(self) -> Option<HeaderValue> {
         let is_guest = self.others.is_none() && !self.is_in_id && !self.has_random_key;
         is_guest.then(|| HeaderValue::from_static(OF_GUEST))
     }
 
-    /// Returns whether the response is a 401, and signing in may leave the record id unchanged, as with cookies. Such a
-    /// response is not stored, because it would block the retry after the user has signed in.
+    /// Returns whether the response is a 401, and signing in may leave the record id unchanged, as
+    /// with cookies. Such a response is not stored, because it would block the retry after the user
+    /// has signed in.
     pub(crate) fn has_to_sign_in(self, status: StatusCode, headers: &HeaderMap) -> bool {
         (self.others.is_some() || !self.is_in_id) && is_unauthenticated(status, headers)
     }

@@ -1,13 +1,13 @@
-//! Recognizes random idempotency keys by their format. Length alone proves nothing: two users can send the same long
-//! key, such as the hash of a cart or the name of a product.
+//! Recognizes random idempotency keys by their format. Length alone proves nothing: two users can
+//! send the same long key, such as the hash of a cart or the name of a product.
 
 use std::collections::BTreeSet;
 
-/// Returns whether the key is a UUID of version 4 or 7, 32 hexadecimal digits or a ULID. Base64 does not count, because
-/// it may as well encode a hash.
+/// Returns whether the key is a UUID of version 4 or 7, 32 hexadecimal digits or a ULID. Base64
+/// does not count, because it may as well encode a hash.
 ///
-/// With `may_have_more`, it is enough that the key contains such a value. That is weaker evidence: in `buy-<uuid>`, the
-/// UUID may name a product.
+/// With `may_have_more`, it is enough that the key contains such a value. That is weaker evidence:
+/// in `buy-<uuid>`, the UUID may name a product.
 pub(crate) fn is_random(key: &str, may_have_more: bool) -> bool {
     let lowercase = key.to_ascii_lowercase();
     let words: Vec<_> = lowercase.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
@@ -35,8 +35,8 @@ fn is_hex(text: &str) -> bool {
     text.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
-/// Returns whether the number has a letter and at least 8 different digits. This rules out most padded counters and
-/// timestamps.
+/// Returns whether the number has a letter and at least 8 different digits. This rules out most
+/// padded counters and timestamps.
 fn is_varied(number: &str) -> bool {
     let digits: BTreeSet<u8> = number.bytes().collect();
     digits.len() >= 8 && digits.iter().any(u8::is_ascii_lowercase)

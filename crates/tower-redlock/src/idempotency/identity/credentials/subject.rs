@@ -1,19 +1,20 @@
-//! Finds the subject, which is the user that a JWT or a request signature names. It stays the same when a retry has a
-//! new token or signature.
+//! Finds the subject, which is the user that a JWT or a request signature names. It stays the same
+//! when a retry has a new token or signature.
 //!
-//! The layer verifies neither, so a client can claim any subject. A matching subject is therefore used only to refuse a
-//! request, and never to replay a response.
+//! The layer verifies neither, so a client can claim any subject. A matching subject is therefore
+//! used only to refuse a request, and never to replay a response.
 
 use crate::idempotency::identity::fingerprint::hash;
 use crate::idempotency::identity::json::Json;
 
-// Do not change the lists in this file. Stored ids depend on them, so retries would no longer find their first
-// requests.
+// Do not change the lists in this file. Stored ids depend on them, so retries would no longer find
+// their first requests.
 
 /// The claims of a JWT that name its user.
 const USER: [&str; 4] = ["sub", "uid", "userId", "user_id"];
 
-/// The claims of a JWT that name the issuer or tenant. A user's name is unique only together with them.
+/// The claims of a JWT that name the issuer or tenant. A user's name is unique only together with
+/// them.
 const REALM: [&str; 4] = ["iss", "org_id", "tenant", "tenant_id"];
 
 /// The claims that describe one token or session, and not its user.
@@ -28,8 +29,8 @@ const SIGNERS: [(&str, &[&str]); 4] = [
     ("OAuth", &["oauth_consumer_key", "oauth_token"]),
 ];
 
-/// Returns a hash of the user that a JWT or a signature names, or `None` for other credentials. `credentials` is a
-/// normalized header value.
+/// Returns a hash of the user that a JWT or a signature names, or `None` for other credentials.
+/// `credentials` is a normalized header value.
 pub(crate) fn of(credentials: &[u8]) -> Option<[u8; 32]> {
     let credentials = std::str::from_utf8(credentials).ok()?;
     let (scheme, rest) = credentials.split_once(' ').unwrap_or(("", credentials));
@@ -44,15 +45,16 @@ pub(crate) fn of(credentials: &[u8]) -> Option<[u8; 32]> {
 fn signer(parameters: &str, names: &[&str]) -> Option<Vec<(String, String)>> {
     let parameters = parameters.split(',').filter_map(|parameter| parameter.trim().split_once('='));
     let signer = parameters.filter(|(name, _)| names.contains(name)).map(|(name, value)| {
-        // AWS sends `Credential=ACCESS_KEY/DATE/...`. Keep only the access key, because the date changes.
+        // AWS sends `Credential=ACCESS_KEY/DATE/...`. Keep only the access key, because the date
+        // changes.
         let access_key = value.split_once('/').filter(|_| name == "Credential");
         (name.to_owned(), access_key.map_or(value, |(key, _)| key).to_owned())
     });
     Some(signer.collect::<Vec<_>>()).filter(|signer| !signer.is_empty())
 }
 
-/// Returns the claims that identify the user of a JWT: those in [`USER`] and [`REALM`]. If it has no claim from `USER`,
-/// returns all claims except those in [`OF_TOKEN`].
+/// Returns the claims that identify the user of a JWT: those in [`USER`] and [`REALM`]. If it has
+/// no claim from `USER`, returns all claims except those in [`OF_TOKEN`].
 fn user(token: &str) -> Option<Vec<(String, String)>> {
     let [_header, claims, _signature] = token.split('.').collect::<Vec<_>>()[..] else {
         return None;

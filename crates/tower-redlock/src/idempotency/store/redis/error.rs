@@ -19,11 +19,11 @@ pub(super) struct Failure {
 pub(super) enum Kind {
     /// Nothing was written.
     Refused,
-    /// Nothing was written, because the built-in Redis client does not support this server. A `bb8-redis` pool may
-    /// work.
+    /// Nothing was written, because the built-in Redis client does not support this server. A
+    /// `bb8-redis` pool may work.
     Unsuitable,
-    /// Nothing was written, because this server is not the primary for the records. A new connection may reach the
-    /// right one.
+    /// Nothing was written, because this server is not the primary for the records. A new
+    /// connection may reach the right one.
     WrongServer,
     /// The connection is broken, so the call may or may not have run.
     Disconnected,
@@ -50,7 +50,8 @@ impl Failure {
         }
     }
 
-    /// Converts an error reply of Redis. The code `EVICTS` comes from `records.lua`, and all others are Redis's own.
+    /// Converts an error reply of Redis. The code `EVICTS` comes from `records.lua`, and all others
+    /// are Redis's own.
     fn of_server(code: &str, cause: &str, has_pool: bool) -> Self {
         let refused = |message: &str| Self::new(Kind::Refused, message);
         match code {
@@ -82,7 +83,8 @@ impl Failure {
             | "NOREPLICAS" => {
                 refused(&format!("Redis has refused a command of the store of records: {cause}"))
             }
-            // This may be a missing permission: inside a script, Redis reports that with a generic error code.
+            // This may be a missing permission: inside a script, Redis reports that with a generic
+            // error code.
             _ => Self::new(
                 Kind::Unknown,
                 format!(

@@ -1,4 +1,5 @@
-//! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records) describes them.
+//! The names of the keys and the fields of an entry. The [guide](crate::guide::redis_records)
+//! describes them.
 
 use std::fmt::Write;
 use std::mem::take;
@@ -37,8 +38,8 @@ impl Fields {
         self.0.iter_mut().find(|field| field.0 == name.as_bytes()).map(|field| take(&mut field.1))
     }
 
-    /// Returns `self`, or no fields if the entry is missing or has expired. This must agree with `live_entry` in
-    /// `records.lua`.
+    /// Returns `self`, or no fields if the entry is missing or has expired. This must agree with
+    /// `live_entry` in `records.lua`.
     pub(super) fn if_live(self) -> Self {
         let exists = ["version", "state", "expires_at"].iter().any(|name| self.get(name).is_some());
         let expires_at = self.get("expires_at").and_then(parse::<u64>);
@@ -52,8 +53,9 @@ impl Fields {
 pub(super) struct Keys(Arc<str>);
 
 impl Keys {
-    /// Appends `{redlock}:records:` to the prefix. Unless the prefix has its own hash tag, `{redlock}` keeps all
-    /// records in one cluster slot. Lock keys may not contain `{redlock}`, so they never collide with records.
+    /// Appends `{redlock}:records:` to the prefix. Unless the prefix has its own hash tag,
+    /// `{redlock}` keeps all records in one cluster slot. Lock keys may not contain `{redlock}`, so
+    /// they never collide with records.
     pub(super) fn new(prefix: &str) -> Self {
         Self(format!("{prefix}{{redlock}}:records:").into())
     }
@@ -70,7 +72,8 @@ impl Keys {
         key
     }
 
-    /// Returns the keys that the script expects: the two indexes, and then the hashes of these entries.
+    /// Returns the keys that the script expects: the two indexes, and then the hashes of these
+    /// entries.
     pub(super) fn of(&self, ids: &[RecordId]) -> Vec<String> {
         let indexes = [self.expiry(), [&self.0, "unfinished"].concat()];
         indexes.into_iter().chain(ids.iter().map(|id| self.entry(id))).collect()
@@ -85,8 +88,8 @@ pub(super) fn has_token(fields: &Fields, expected: Option<FencingToken>) -> bool
     fields.get("token").is_some_and(|stored| *stored == *token(expected))
 }
 
-/// Returns the arguments for `HSET`: alternating names and values. Unused fields are written as empty, so that one
-/// `HSET` replaces the whole entry. `records.lua` relies on the order.
+/// Returns the arguments for `HSET`: alternating names and values. Unused fields are written as
+/// empty, so that one `HSET` replaces the whole entry. `records.lua` relies on the order.
 pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<Bytes> {
     let (state, fingerprint, started_at, record) = match entry {
         Entry::Unfinished(attempt) => {
@@ -98,8 +101,9 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         }
     };
     let of_record = |field: fn(&Record) -> Bytes| record.map(field).unwrap_or_default();
-    // An attempt stores `latest_at` in the field `body`. Versions that do not know `latest_at` clear `body` with each
-    // new attempt, whereas they would leave a stale time in a separate field.
+    // An attempt stores `latest_at` in the field `body`. Versions that do not know `latest_at`
+    // clear `body` with each new attempt, whereas they would leave a stale time in a separate
+    // field.
     let body = match entry {
         Entry::Unfinished(attempt) => attempt.latest_at.map(|time| time.to_string().into()),
         Entry::Finished(record) => record.body.clone(),
@@ -119,8 +123,8 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
     fields.into_iter().flat_map(|(name, value)| [name.into(), value]).collect()
 }
 
-/// Decodes the entry in a Redis hash. A damaged hash is an error: if it counted as missing, its request would be
-/// handled again.
+/// Decodes the entry in a Redis hash. A damaged hash is an error: if it counted as missing, its
+/// request would be handled again.
 pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, DamagedRecord> {
     if fields.is_empty() {
         return Ok(None);

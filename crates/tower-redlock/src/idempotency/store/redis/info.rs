@@ -20,16 +20,18 @@ impl Info {
         self.field("cluster_enabled") == Some("1")
     }
 
-    /// Returns the lines of `INFO` to pass to `records.lua`, on servers that forbid `INFO` in scripts. The result is
-    /// never empty, because an empty argument tells the script to run `INFO` itself.
+    /// Returns the lines of `INFO` to pass to `records.lua`, on servers that forbid `INFO` in
+    /// scripts. The result is never empty, because an empty argument tells the script to run `INFO`
+    /// itself.
     pub(super) fn for_script(&self) -> Bytes {
         let is_read = |line: &&str| SCRIPT_FIELDS.iter().any(|field| line.starts_with(field));
         let lines: Vec<&str> = self.0.lines().filter(is_read).collect();
         format!("\n{}", lines.join("\r\n")).into()
     }
 
-    /// Fails if the server is a replica or may evict records. This repeats the check of `records.lua` for `connect`,
-    /// which can't run the script because the key prefix is still unknown.
+    /// Fails if the server is a replica or may evict records. This repeats the check of
+    /// `records.lua` for `connect`, which can't run the script because the key prefix is still
+    /// unknown.
     pub(super) fn check(&self) -> Result<(), Failure> {
         // A replica in a cluster is a good seed, because it redirects to its primary.
         if self.field("role") == Some("slave") && !self.is_cluster() {
@@ -52,7 +54,8 @@ impl Info {
         }
     }
 
-    /// Returns the server's problems for the report of `redlock doctor`, as pairs of a short name and a message.
+    /// Returns the server's problems for the report of `redlock doctor`, as pairs of a short name
+    /// and a message.
     pub(super) fn diagnose(&self) -> Vec<(&'static str, String)> {
         let refusal = self.check().err().map(|failure| {
             let is_replica = failure.kind == Kind::WrongServer;

@@ -23,15 +23,15 @@ const SCRIPT: &str = include_str!("records.lua");
 static SCRIPT_SHA: LazyLock<String> =
     LazyLock::new(|| Sha1::digest(SCRIPT).iter().map(|byte| format!("{byte:02x}")).collect());
 
-/// For how long a successful check of the server's role and eviction policy is cached. The check runs `INFO`, which
-/// costs more than the rest of a call.
+/// For how long a successful check of the server's role and eviction policy is cached. The check
+/// runs `INFO`, which costs more than the rest of a call.
 const CHECK_AGE: Duration = Duration::from_secs(1);
 
 /// The key prefix of locks in a cluster, unless another one is set.
 const CLUSTER_PREFIX: &str = "{locks}:";
 
-/// The time limits for the `SCAN` in `other_prefixes`: the first if the store's own prefix has no records, and the
-/// second if it has some.
+/// The time limits for the `SCAN` in `other_prefixes`: the first if the store's own prefix has no
+/// records, and the second if it has some.
 const SEARCH_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_millis(200)];
 
 type Answer = Result<Option<(LineId, Reply)>, CallError>;
@@ -41,12 +41,13 @@ pub(super) struct Call {
     pub(super) operation: &'static str,
     pub(super) keys: Vec<String>,
     pub(super) arguments: Vec<Bytes>,
-    /// Whether a handler may run as a result of this call. If so, the script first checks that the server is a primary
-    /// and does not evict records.
+    /// Whether a handler may run as a result of this call. If so, the script first checks that the
+    /// server is a primary and does not evict records.
     pub(super) admits: bool,
 }
 
-/// A successful check of the server's role and eviction policy: on which connection it ran, and when it was sent.
+/// A successful check of the server's role and eviction policy: on which connection it ran, and
+/// when it was sent.
 #[derive(Clone, Copy, Debug)]
 struct Passed {
     line: LineId,
@@ -68,14 +69,15 @@ pub(super) struct Keyspace {
     pub(super) origin: Origin,
     pub(super) keys: Keys,
     connection: SharedConnection,
-    /// A connection to database 0, if the URL selects another database with `?db=`. Version 0.2.2 ignored that
-    /// parameter, and may have left records there.
+    /// A connection to database 0, if the URL selects another database with `?db=`. Version 0.2.2
+    /// ignored that parameter, and may have left records there.
     pub(super) database_0: Option<Arc<SharedConnection>>,
-    /// The latest successful check of the server's role and eviction policy. Any failed call clears it.
+    /// The latest successful check of the server's role and eviction policy. Any failed call clears
+    /// it.
     passed: Mutex<Option<Passed>>,
     is_inspected: AtomicBool,
-    /// Limits the warnings about the server's settings to one time. All keyspaces of a store share it, because they use
-    /// the same server.
+    /// Limits the warnings about the server's settings to one time. All keyspaces of a store share
+    /// it, because they use the same server.
     warned_about_server: Arc<Once>,
 }
 
@@ -101,8 +103,8 @@ impl Keyspace {
         Self { warned_about_server, database_0, ..Self::new(&self.connection, prefix, origin) }
     }
 
-    /// Runs an operation of the script, and does not repeat it after a failure. The first success also logs any
-    /// warnings about the server and the key prefix.
+    /// Runs an operation of the script, and does not repeat it after a failure. The first success
+    /// also logs any warnings about the server and the key prefix.
     pub(super) async fn run(&self, call: &Call) -> Result<Reply, Failure> {
         // Boxed, because the future is large, and the futures of requests contain it.
         Box::pin(async {
@@ -115,7 +117,8 @@ impl Keyspace {
         .await
     }
 
-    /// Runs a call that changes no entry. Repeats it once if the connection was closed or has reached the wrong server.
+    /// Runs a call that changes no entry. Repeats it once if the connection was closed or has
+    /// reached the wrong server.
     pub(super) async fn read(&self, call: &Call) -> Result<Reply, Failure> {
         match self.run(call).await {
             Err(Failure { kind: Kind::Disconnected | Kind::WrongServer, .. }) => {
@@ -125,11 +128,12 @@ impl Keyspace {
         }
     }
 
-    /// Reads an entry with a plain `HGETALL`, which is cheaper than the script but does not check the server's
-    /// settings.
+    /// Reads an entry with a plain `HGETALL`, which is cheaper than the script but does not check
+    /// the server's settings.
     ///
-    /// Returns `None` if the server has not passed that check yet, or a call has failed since. The caller then uses the
-    /// script, so that an unsafe server refuses the request before it takes a lock.
+    /// Returns `None` if the server has not passed that check yet, or a call has failed since. The
+    /// caller then uses the script, so that an unsafe server refuses the request before it takes a
+    /// lock.
     pub(super) async fn read_unchecked(&self, id: &RecordId) -> Option<Reply> {
         self.passed.lock().as_ref()?;
         let key = self.keys.entry(id);
@@ -142,8 +146,9 @@ impl Keyspace {
         *self.passed.lock() = None;
     }
 
-    /// Fails if database 0 has a live entry with this id. Version 0.2.2 ignored `?db=` and stored its records there, so
-    /// the request may have run already. The entry is not replayed, because database 0 may belong to another service.
+    /// Fails if database 0 has a live entry with this id. Version 0.2.2 ignored `?db=` and stored
+    /// its records there, so the request may have run already. The entry is not replayed, because
+    /// database 0 may belong to another service.
     pub(super) async fn check_database_0(&self, id: &RecordId) -> Result<(), Failure> {
         let Some(database_0) = &self.database_0 else { return Ok(()) };
         let key = self.keys.entry(id);
@@ -158,8 +163,8 @@ impl Keyspace {
         }
     }
 
-    /// Runs the script. It skips its check of the server's settings if that check has passed on the same connection
-    /// within [`CHECK_AGE`].
+    /// Runs the script. It skips its check of the server's settings if that check has passed on the
+    /// same connection within [`CHECK_AGE`].
     async fn check_and_evaluate(&self, call: &Call) -> Result<Reply, Failure> {
         let (sent_at, passed) = (Instant::now(), *self.passed.lock());
         if let Some(Passed { line, .. }) =
@@ -179,7 +184,8 @@ impl Keyspace {
         self.note_check(call, sent_at, answer)
     }
 
-    /// Runs `INFO` and passes the result to the script, for servers that forbid `INFO` inside scripts.
+    /// Runs `INFO` and passes the result to the script, for servers that forbid `INFO` inside
+    /// scripts.
     async fn evaluate_with_info(&self, call: &Call) -> Result<Reply, Failure> {
         let sent_at = Instant::now();
         let (line, info) = self.read_info_and_line().await?;
@@ -187,13 +193,13 @@ impl Keyspace {
         self.note_check(call, sent_at, answer)
     }
 
-    /// Returns the script's reply. If the reply proves that the server has passed the check of its settings, caches
-    /// that in `passed`.
+    /// Returns the script's reply. If the reply proves that the server has passed the check of its
+    /// settings, caches that in `passed`.
     fn note_check(&self, call: &Call, sent_at: Instant, answer: Answer) -> Result<Reply, Failure> {
         let answer = answer.map_err(|error| self.failure(error))?;
         let (line, reply) = answer.ok_or_else(Failure::replaced)?;
-        // Only "no entry" (an empty list) and "stored" (1) prove that the settings were checked. The script skips the
-        // check if it finds a response.
+        // Only "no entry" (an empty list) and "stored" (1) prove that the settings were checked.
+        // The script skips the check if it finds a response.
         let is_new = matches!(&reply, Reply::List(fields) if fields.is_empty());
         if call.admits && (is_new || reply == Reply::Integer(1)) {
             *self.passed.lock() = Some(Passed { line, sent_at });
@@ -235,8 +241,8 @@ impl Keyspace {
                 (Some(line), Info(String::from_utf8_lossy(&text).into()))
             }
             Ok(_) => (None, Info::default()),
-            // Servers and proxies use many error codes for a forbidden command. So any error but a temporary one means
-            // that `INFO` is not available.
+            // Servers and proxies use many error codes for a forbidden command. So any error but a
+            // temporary one means that `INFO` is not available.
             Err(CallError::Server { code, .. }) if !matches!(&*code, "BUSY" | "LOADING") => {
                 (None, Info::default())
             }
@@ -246,8 +252,8 @@ impl Keyspace {
         Ok((line, info))
     }
 
-    /// Warns if the server may lose records, if the store has no key prefix, or if there are records under the prefix
-    /// that the service probably had before.
+    /// Warns if the server may lose records, if the store has no key prefix, or if there are
+    /// records under the prefix that the service probably had before.
     async fn inspect(&self) -> Result<(), Failure> {
         let info = self.read_info().await?;
         match (self.origin, self.previous_prefix()) {
@@ -257,12 +263,14 @@ impl Keyspace {
                     "`RedisRecords` has no key prefix, so it shares its records with other services on this Redis: call `key_prefix`, with \"\" to keep the records so far"
                 );
             }
-            // Skipped in a cluster, where the previous prefix hashes to another slot, which this node may not own.
+            // Skipped in a cluster, where the previous prefix hashes to another slot, which this
+            // node may not own.
             (Origin::Locks, Some(previous)) if !info.is_cluster() => {
                 let (index, now) =
                     (Keys::new(&previous).expiry(), format!("({}", unix_seconds(Duration::ZERO)));
                 let live = ["ZRANGEBYSCORE", &index, &now, "+inf", "LIMIT", "0", "1"];
-                // Errors are ignored, because the Redis user may lack the permission for keys with that prefix.
+                // Errors are ignored, because the Redis user may lack the permission for keys with
+                // that prefix.
                 let live = self.connection.call(live.map(Vec::from).into()).await;
                 if matches!(live, Ok(Reply::List(ids)) if !ids.is_empty()) {
                     tracing::warn!(
@@ -279,8 +287,9 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Returns the other prefixes under which a short search finds records. In a cluster, it searches only the node of this
-    /// prefix. An error ends the search, because the user may lack the permission for `SCAN`.
+    /// Returns the other prefixes under which a short search finds records. In a cluster, it
+    /// searches only the node of this prefix. An error ends the search, because the user may lack
+    /// the permission for `SCAN`.
     pub(super) async fn other_prefixes(&self) -> BTreeSet<String> {
         let call = async |words: &[&str]| {
             self.connection.call(words.iter().map(|word| Vec::from(*word)).collect()).await.ok()
@@ -312,8 +321,8 @@ impl Keyspace {
         found
     }
 
-    /// Guesses the key prefix from before a move to or from Redis Cluster. Such a move adds or removes a hash tag, as
-    /// from `app:` to `{app}:`.
+    /// Guesses the key prefix from before a move to or from Redis Cluster. Such a move adds or
+    /// removes a hash tag, as from `app:` to `{app}:`.
     fn previous_prefix(&self) -> Option<String> {
         match &*self.prefix {
             "" => Some(CLUSTER_PREFIX.into()),

@@ -1,7 +1,8 @@
 //! The store in Redis or Valkey.
 //!
-//! `records.lua` has the operations, and `keyspace` runs them through the client of the core. `format` has the stored format,
-//! `reply` and `info` read the answers of the server, and `error` has the messages.
+//! `records.lua` has the operations, and `keyspace` runs them through the client of the core.
+//! `format` has the stored format, `reply` and `info` read the answers of the server, and `error`
+//! has the messages.
 
 mod error;
 mod format;
@@ -36,20 +37,21 @@ use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::idempotency::identity::record_id::RecordId;
 
-/// The maximum number of entries that one script call reads or deletes, because a script blocks Redis while it runs.
+/// The maximum number of entries that one script call reads or deletes, because a script blocks
+/// Redis while it runs.
 const PAGE: usize = 250;
 
 /// The pause after each page of a cleanup, as a multiple of the time that the page took.
 const PAUSE_FACTOR: u32 = 3;
 
-/// The maximum number of concurrent lookups of new requests. The connection allows twice as many calls, which leaves
-/// room for writes.
+/// The maximum number of concurrent lookups of new requests. The connection allows twice as many
+/// calls, which leaves room for writes.
 const MAX_LOOKUPS: usize = 512;
 
 /// A store of records in Redis or Valkey. It needs the feature `bb8-redis`.
 ///
-/// **Records are only as durable as this Redis:** if it loses a record in a restart or a failover, a retry of that
-/// request is handled again.
+/// **Records are only as durable as this Redis:** if it loses a record in a restart or a failover,
+/// a retry of that request is handled again.
 ///
 /// ```no_run
 /// # fn layer() -> Result<(), Box<dyn std::error::Error>> {
@@ -62,14 +64,15 @@ const MAX_LOOKUPS: usize = 512;
 /// # Ok(()) }
 /// ```
 ///
-/// The guide to [records in Redis](crate::guide::redis_records) has what the server needs, the permissions, the behavior in
-/// failovers and clusters, and the stored format.
+/// The guide to [records in Redis](crate::guide::redis_records) has what the server needs, the
+/// permissions, the behavior in failovers and clusters, and the stored format.
 #[derive(Clone, Debug)]
 pub struct RedisRecords {
     /// The keyspace without a key prefix, which is used until `prefixed` is set.
     unprefixed: Arc<Keyspace>,
-    /// The keyspace with the key prefix. It is set by `from_redlock` or `key_prefix`, or else by the first layer that
-    /// gets this store. Clones share it, so that they find the records of that layer.
+    /// The keyspace with the key prefix. It is set by `from_redlock` or `key_prefix`, or else by
+    /// the first layer that gets this store. Clones share it, so that they find the records of that
+    /// layer.
     prefixed: Arc<OnceLock<Keyspace>>,
     /// `None` if the store keeps expired records.
     cleanup: Option<Arc<Mutex<Cleanup>>>,
@@ -78,16 +81,19 @@ pub struct RedisRecords {
 }
 
 impl RedisRecords {
-    /// Creates a store on the server of the locks, with their login, their TLS setup and their key prefix.
+    /// Creates a store on the server of the locks, with their login, their TLS setup and their key
+    /// prefix.
     ///
     /// The store opens its own connection when it can. Until then, requests get a 503.
     ///
-    /// If the locks get another server, database or prefix, this store begins there without its records. Before such a
-    /// change, [give the records their own address](crate::guide::redis_records#when-the-locks-move).
+    /// If the locks get another server, database or prefix, this store begins there without its
+    /// records. Before such a change,
+    /// [give the records their own address](crate::guide::redis_records#when-the-locks-move).
     ///
     /// # Errors
     ///
-    /// The locks are in memory or on several servers. Use [`connect`](Self::connect) to choose the server of the records.
+    /// The locks are in memory or on several servers. Use [`connect`](Self::connect) to choose the
+    /// server of the records.
     pub fn from_redlock(redlock: &Redlock) -> Result<Self, ConfigError> {
         let fix = "idempotency records need exactly one server or cluster: pass its URL to `RedisRecords::connect`";
         let records = Self::on(&SharedConnection::to_server_of(redlock.config(), fix)?);
@@ -98,12 +104,13 @@ impl RedisRecords {
     /// Creates a store on the server of a pool of `bb8-redis` 0.26. For any other client, use
     /// [`connect`](Self::connect).
     ///
-    /// At its first request, the store opens one connection with the settings of the pool: the address, the login, the
-    /// database and TLS. All requests share this connection, which is [replaced](crate::guide::redis_records#failovers) every few seconds. The pool
-    /// does not count it, so the store and the handlers never wait for each other.
+    /// At its first request, the store opens one connection with the settings of the pool: the
+    /// address, the login, the database and TLS. All requests share this connection, which is
+    /// [replaced](crate::guide::redis_records#failovers) every few seconds. The pool does not count
+    /// it, so the store and the handlers never wait for each other.
     ///
-    /// The crate `redis` leaves `TCP_NODELAY` off by default, which can delay concurrent requests. Turn it on with
-    /// `ConnectionInfo::set_tcp_settings`, or use `connect`, which does that.
+    /// The crate `redis` leaves `TCP_NODELAY` off by default, which can delay concurrent requests.
+    /// Turn it on with `ConnectionInfo::set_tcp_settings`, or use `connect`, which does that.
     #[must_use]
     pub fn new<M>(pool: Pool<M>) -> Self
     where
@@ -113,9 +120,10 @@ impl RedisRecords {
         Self::on(&SharedConnection::through(pool))
     }
 
-    /// Connects to a server, and checks its settings. The URL is any that [locks take](redlock_core::Server), such as
-    /// `rediss://user:password@host:6379/0`, or the URL of Sentinels or of a cluster. Other URLs of the crate `redis`
-    /// work [with a warning](crate::guide::redis_records#other-urls).
+    /// Connects to a server, and checks its settings. The URL is any that
+    /// [locks take](redlock_core::Server), such as `rediss://user:password@host:6379/0`, or the URL
+    /// of Sentinels or of a cluster. Other URLs of the crate `redis` work
+    /// [with a warning](crate::guide::redis_records#other-urls).
     ///
     /// # Errors
     ///
@@ -130,7 +138,8 @@ impl RedisRecords {
         url::connect(url).await.map(Self::at)
     }
 
-    /// For the program `redlock`: creates a store on the lock server with this address, with the key prefix of the locks.
+    /// For the program `redlock`: creates a store on the lock server with this address, with the
+    /// key prefix of the locks.
     #[doc(hidden)]
     #[must_use]
     pub fn on_lock_server(config: &Config, address: &str) -> Option<Self> {
@@ -139,20 +148,22 @@ impl RedisRecords {
         Some(records)
     }
 
-    /// For `redlock doctor`: returns why the store refuses its server or warns of it, each after a name. It is empty if the
-    /// server does not answer.
+    /// For `redlock doctor`: returns why the store refuses its server or warns of it, each after a
+    /// name. It is empty if the server does not answer.
     #[doc(hidden)]
     pub async fn diagnose(&self) -> Vec<(&'static str, String)> {
         self.keyspace().read_info().await.map(|info| info.diagnose()).unwrap_or_default()
     }
 
-    /// For `redlock records`: returns the other key prefixes under which a search of at most 2 seconds finds records.
+    /// For `redlock records`: returns the other key prefixes under which a search of at most 2
+    /// seconds finds records.
     #[doc(hidden)]
     pub async fn other_key_prefixes(&self) -> BTreeSet<String> {
         self.keyspace().other_prefixes().await
     }
 
-    /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which counts for the limit.
+    /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which
+    /// counts for the limit.
     #[doc(hidden)]
     pub async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
         let Listing { mut attempts, mut damaged } = Listing::default();
@@ -212,16 +223,17 @@ impl RedisRecords {
 
     /// Puts this string before the name of each key.
     ///
-    /// Default: the [key prefix of the locks](crate::guide::redis_records#the-key-prefix). A program that uses the store
-    /// without a layer and without [`from_redlock`](Self::from_redlock) has to set the same prefix here.
+    /// Default: the [key prefix of the locks](crate::guide::redis_records#the-key-prefix). A
+    /// program that uses the store without a layer and without [`from_redlock`](Self::from_redlock)
+    /// has to set the same prefix here.
     ///
-    /// After a change of the prefix, the store does not find earlier records, so retries of their requests are handled
-    /// again. The prefix does not choose the server or the database; see
+    /// After a change of the prefix, the store does not find earlier records, so retries of their
+    /// requests are handled again. The prefix does not choose the server or the database; see
     /// [when the locks move](crate::guide::redis_records#when-the-locks-move).
     #[must_use]
     pub fn key_prefix(self, prefix: impl AsRef<str>) -> Self {
-        // Do not share the keyspace and the cleanup with the clones of `self`. Another prefix has other records, which
-        // in a cluster may be on another node.
+        // Do not share the keyspace and the cleanup with the clones of `self`. Another prefix has
+        // other records, which in a cluster may be on another node.
         let prefixed = Arc::new(OnceLock::from(
             self.unprefixed.with_prefix(prefix.as_ref(), Origin::Application),
         ));
@@ -229,15 +241,16 @@ impl RedisRecords {
         Self { prefixed, cleanup, overdue: Arc::default(), ..self }
     }
 
-    /// Leaves expired records in Redis, for example for an audit, until [`delete_expired`](Self::delete_expired) is
-    /// called. Set this in all instances. By default, the store deletes them.
+    /// Leaves expired records in Redis, for example for an audit, until
+    /// [`delete_expired`](Self::delete_expired) is called. Set this in all instances. By default,
+    /// the store deletes them.
     #[must_use]
     pub fn keep_expired(self) -> Self {
         Self { cleanup: None, ..self }
     }
 
-    /// Deletes the expired records now, and returns their number. A record is deleted only if it has expired by the
-    /// clocks of both this process and the server.
+    /// Deletes the expired records now, and returns their number. A record is deleted only if it
+    /// has expired by the clocks of both this process and the server.
     ///
     /// # Errors
     ///
@@ -275,7 +288,8 @@ impl RedisRecords {
         Ok(Some(reply::number(&self.keyspace().run(&delete).await?)?))
     }
 
-    /// Reads ids from an index. Their entries need a second call, because a script has to declare its keys.
+    /// Reads ids from an index. Their entries need a second call, because a script has to declare
+    /// its keys.
     async fn ids(&self, call: &Call) -> Result<Vec<RecordId>, BoxError> {
         let ids = reply::strings(self.keyspace().read(call).await?)?;
         Ok(ids.iter().map(|id| String::from_utf8_lossy(id).parse()).collect::<Result<_, _>>()?)
@@ -307,12 +321,13 @@ impl RedisRecords {
         Call { admits: matches!(entry, Entry::Unfinished(_)), ..write }
     }
 
-    /// Starts the deletion of expired records and the count of overdue requests, if they are due. Call this before a
-    /// lookup: on a full server the lookup fails, and only the deletion may free memory.
+    /// Starts the deletion of expired records and the count of overdue requests, if they are due.
+    /// Call this before a lookup: on a full server the lookup fails, and only the deletion may free
+    /// memory.
     fn start_due_tasks(&self) {
         if let Some(cleanup) = &self.cleanup {
-            // `cleanup` owns the task, so the task gets a clone of the store without `cleanup`. That avoids a reference
-            // cycle.
+            // `cleanup` owns the task, so the task gets a clone of the store without `cleanup`.
+            // That avoids a reference cycle.
             cleanup.lock().start_if_due(|| self.clone().keep_expired().delete_slowly());
         }
         self.overdue.count_if_due(self);
@@ -367,9 +382,9 @@ impl RecordStore for RedisRecords {
         let run = async || self.keyspace().run(&begin).await;
         let (reply, is_repeated) = match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => (run().await?, false),
-            // The first try may have stored the attempt before the connection broke. Repeat it only with a fencing
-            // token, by which we recognize our own attempt. If the second try fails too, return the first error, which
-            // says that the outcome is unknown.
+            // The first try may have stored the attempt before the connection broke. Repeat it only
+            // with a fencing token, by which we recognize our own attempt. If the second try fails
+            // too, return the first error, which says that the outcome is unknown.
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) if token.is_some() => {
                 (run().await.map_err(|_| lost)?, true)
             }
@@ -391,13 +406,14 @@ impl RecordStore for RedisRecords {
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
         let save = self.write_call(id, &Entry::Finished(record), "replace", token);
-        // Try a second time if the connection was closed while the handler ran. The layer's own retries do not cover
-        // every response.
+        // Try a second time if the connection was closed while the handler ran. The layer's own
+        // retries do not cover every response.
         let run = async || reply::write_result(&self.keyspace().run(&save).await?);
         Ok(match run().await {
             Err(Failure { kind: Kind::WrongServer, .. }) => run().await?,
             Err(lost @ Failure { kind: Kind::Disconnected, .. }) => match run().await? {
-                // The record in the way may be our own from the first try, so report the outcome as unknown.
+                // The record in the way may be our own from the first try, so report the outcome as
+                // unknown.
                 WriteResult::Superseded => return Err(lost.into()),
                 stored => stored,
             },

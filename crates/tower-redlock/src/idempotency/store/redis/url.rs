@@ -1,5 +1,6 @@
-//! Connects `RedisRecords` to a URL. The URL is parsed like that of a lock server. If that does not work, the store
-//! falls back to the parser of the crate `redis`, so that URLs from version 0.2.2 keep working.
+//! Connects `RedisRecords` to a URL. The URL is parsed like that of a lock server. If that does not
+//! work, the store falls back to the parser of the crate `redis`, so that URLs from version 0.2.2
+//! keep working.
 
 use std::io;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use crate::store_call::{STORE_WAIT, no_answer};
 pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
     let url = url.trim().trim_matches(['"', '\'']);
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
-    // An `@` after the `?` suggests a password with an unescaped `?`. The parsed address may then contain part of the
-    // password, so errors must not quote it.
+    // An `@` after the `?` suggests a password with an unescaped `?`. The parsed address may then
+    // contain part of the password, so errors must not quote it.
     let may_cut_password = query.contains('@');
     // Drop the parameter `protocol`, because the client chooses the RESP version itself.
     let is_kept = |one: &&str| !one.starts_with("protocol=") || one.contains('@');
@@ -53,8 +54,9 @@ pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
         Err(error) => {
             let error =
                 format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
-            // Version 0.2.2 ignored the parameters of a TCP URL, so try the URL without parameters. The built-in client
-            // comes before a pool, because it follows the redirects of a cluster.
+            // Version 0.2.2 ignored the parameters of a TCP URL, so try the URL without parameters.
+            // The built-in client comes before a pool, because it follows the redirects of a
+            // cluster.
             let host = format!("{}://host", scheme.trim_end_matches("+cluster"));
             let same = (host.into_connection_info().is_ok() && !url.contains('#'))
                 .then(|| SharedConnection::to(&address.into()).ok());
@@ -76,8 +78,9 @@ pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
     Err(objection)
 }
 
-/// Parses the URL with the crate `redis`, as version 0.2.2 did. Returns `None` if that fails, or if the host is not
-/// valid for a lock server. A mistyped host such as `17000` would resolve to a stranger's IP address.
+/// Parses the URL with the crate `redis`, as version 0.2.2 did. Returns `None` if that fails, or if
+/// the host is not valid for a lock server. A mistyped host such as `17000` would resolve to a
+/// stranger's IP address.
 fn meaning_in_0_2_2(url: &str) -> Option<ConnectionInfo> {
     let server = url.into_connection_info().ok()?;
     if let ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } = server.addr() {
@@ -93,8 +96,8 @@ fn pool(url: &str) -> Option<SharedConnection> {
 }
 
 async fn checked(server: &SharedConnection) -> io::Result<Keyspace> {
-    // This connection is only for the check. The key prefix may still change, and in a cluster it decides which node to
-    // connect to.
+    // This connection is only for the check. The key prefix may still change, and in a cluster it
+    // decides which node to connect to.
     let keyspace = Keyspace::new(server, "", Origin::Missing);
     let info = timeout(STORE_WAIT, keyspace.read_info()).await;
     let info = info.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, no_answer(STORE_WAIT)))?;

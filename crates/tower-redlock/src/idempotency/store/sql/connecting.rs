@@ -1,8 +1,8 @@
 //! Installs the drivers of SQLx, and finds out why PostgreSQL refuses connections.
 //!
-//! A SQLx pool silently retries until its timeout if the server is at its connection limit, is starting or stopping, or
-//! does not listen. So while a statement waits for the pool, the store probes with a connection of its own, and reports
-//! the error.
+//! A SQLx pool silently retries until its timeout if the server is at its connection limit, is
+//! starting or stopping, or does not listen. So while a statement waits for the pool, the store
+//! probes with a connection of its own, and reports the error.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;
@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::BoxError;
 use crate::store_call::STORE_WAIT;
 
-/// How long a statement waits for the pool before the store opens a probe connection to find out why.
+/// How long a statement waits for the pool before the store opens a probe connection to find out
+/// why.
 const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 
 /// The minimum time between two probe connections of a store, and the timeout of each.
@@ -28,14 +29,15 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// For how long the error of a probe connection is reported as the reason for slow reads.
 const VALID_FOR: Duration = Duration::from_secs(10);
 
-/// After this time, a read fails with the reason why PostgreSQL refuses connections, if one is known. That is just
-/// before the layer's own timeout, whose error names no reason.
+/// After this time, a read fails with the reason why PostgreSQL refuses connections, if one is
+/// known. That is just before the layer's own timeout, whose error names no reason.
 const READ_WAIT: Duration = STORE_WAIT.saturating_sub(Duration::from_millis(500));
 
 /// Installs the default drivers of SQLx, unless the application has installed its own.
 ///
-/// SQLx panics if other drivers are installed, and offers no way to check first, so the panic is caught. It has to be
-/// the default list: after any other, the application's own call of `install_default_drivers` would panic.
+/// SQLx panics if other drivers are installed, and offers no way to check first, so the panic is
+/// caught. It has to be the default list: after any other, the application's own call of
+/// `install_default_drivers` would panic.
 pub(super) fn install_drivers() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| _ = catch_unwind(sqlx::any::install_default_drivers));
@@ -69,7 +71,8 @@ impl Refusals {
         Self { is_postgres, ..Self::default() }
     }
 
-    /// Waits for a connection of a pool with these options, and logs the reason if PostgreSQL refuses it meanwhile.
+    /// Waits for a connection of a pool with these options, and logs the reason if PostgreSQL
+    /// refuses it meanwhile.
     pub(super) async fn wait_for<T>(
         &self,
         options: &impl ConnectOptions<Connection: Sized>,
@@ -84,8 +87,8 @@ impl Refusals {
         }
     }
 
-    /// Runs `read`. If it takes longer than [`READ_WAIT`] while PostgreSQL is known to refuse connections, fails with
-    /// the reason for that.
+    /// Runs `read`. If it takes longer than [`READ_WAIT`] while PostgreSQL is known to refuse
+    /// connections, fails with the reason for that.
     pub(super) async fn read<T>(
         &self,
         read: impl Future<Output = Result<T, BoxError>>,
@@ -147,8 +150,8 @@ impl Refusals {
     }
 }
 
-/// Explains a connection error that a SQLx pool hides by retrying. Returns `None` for other errors, which the pool
-/// reports itself.
+/// Explains a connection error that a SQLx pool hides by retrying. Returns `None` for other errors,
+/// which the pool reports itself.
 fn hidden_reason(error: &sqlx::Error) -> Option<String> {
     let explanation = match error {
         sqlx::Error::Io(error) if error.kind() == ErrorKind::ConnectionRefused => {

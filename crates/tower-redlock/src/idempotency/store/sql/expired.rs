@@ -10,11 +10,13 @@ use super::row;
 use super::run::State;
 use crate::BoxError;
 
-/// The minimum and maximum number of records that one statement deletes. With SQLite, requests and the cleanup share
-/// one connection. Large batches would delay requests, and with only small ones the cleanup would fall behind.
+/// The minimum and maximum number of records that one statement deletes. With SQLite, requests and
+/// the cleanup share one connection. Large batches would delay requests, and with only small ones
+/// the cleanup would fall behind.
 const BATCH_SIZES: (i64, i64) = (100, 3_200);
 
-/// The batch size doubles after a `DELETE` that was faster than this, and halves after a slower one.
+/// The batch size doubles after a `DELETE` that was faster than this, and halves after a slower
+/// one.
 const TARGET_DURATION: Duration = Duration::from_secs(1);
 
 /// The time limit for one statement.
@@ -28,7 +30,8 @@ pub(super) fn delete_sometimes(pool: &Pool, state: &Arc<State>) {
     state.cleanup.lock().start_if_due(|| delete(pool.clone(), Arc::downgrade(state)));
 }
 
-/// Deletes the expired records in batches, with pauses that leave most of the database's time to requests.
+/// Deletes the expired records in batches, with pauses that leave most of the database's time to
+/// requests.
 async fn delete(pool: Pool, state: Weak<State>) -> Result<(), BoxError> {
     let now = row::now()?;
     let (smallest, largest) = BATCH_SIZES;

@@ -31,14 +31,15 @@ use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;
 use crate::idempotency::identity::record_id::RecordId;
 
-/// The time after which an idle connection to PostgreSQL is closed. Some firewalls forget it after four minutes.
+/// The time after which an idle connection to PostgreSQL is closed. Some firewalls forget it after
+/// four minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates the table and its indexes in PostgreSQL, unless the last index already exists. Without that check,
-/// `CREATE INDEX IF NOT EXISTS` would block all writers at each start.
+/// Creates the table and its indexes in PostgreSQL, unless the last index already exists. Without
+/// that check, `CREATE INDEX IF NOT EXISTS` would block all writers at each start.
 ///
-/// Concurrent `CREATE TABLE IF NOT EXISTS` statements can fail, so an advisory lock serializes them. Its number is
-/// `redlock` in ASCII.
+/// Concurrent `CREATE TABLE IF NOT EXISTS` statements can fail, so an advisory lock serializes
+/// them. Its number is `redlock` in ASCII.
 const CREATE: &str = concat!(
     "SET LOCAL lock_timeout = '10s'; DO $$ BEGIN \
      IF to_regclass('idempotency_records_unfinished') IS NULL THEN \
@@ -47,8 +48,9 @@ const CREATE: &str = concat!(
     "END IF; END $$"
 );
 
-/// Returns the schema of the table and the current schema, if PostgreSQL's `search_path` finds the table outside of the current
-/// schema. It only calls functions, because a role may lack the permission to read catalog tables such as `pg_class`.
+/// Returns the schema of the table and the current schema, if PostgreSQL's `search_path` finds the
+/// table outside of the current schema. It only calls functions, because a role may lack the
+/// permission to read catalog tables such as `pg_class`.
 const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text \
     FROM unnest(current_schemas(false)) AS searched WHERE searched <> current_schema() \
     AND to_regclass(quote_ident(searched) || '.idempotency_records') = to_regclass('idempotency_records')";
@@ -73,32 +75,34 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text \
 /// [`create_table`](Self::create_table). The database must not lose commits; see the
 /// [limits](crate::idempotency#limits).
 ///
-/// The store deletes expired records once a minute while it gets requests, beginning a minute after the first request.
-/// [`keep_expired`](Self::keep_expired) turns that off.
+/// The store deletes expired records once a minute while it gets requests, beginning a minute after
+/// the first request. [`keep_expired`](Self::keep_expired) turns that off.
 ///
-/// Under [overload](crate::guide::overload), new requests wait in a queue that the clones of a store share. So create one
-/// store for each pool, and clone it for further layers.
+/// Under [overload](crate::guide::overload), new requests wait in a queue that the clones of a
+/// store share. So create one store for each pool, and clone it for further layers.
 ///
 /// # Failovers, isolation levels and poolers
 ///
-/// - If PostgreSQL has closed a connection, the store repeats its statement on another one, so it needs no ping before a
-///   statement. A repeated write recognizes its own row by the fencing token. Writes without a token and deletions are not
-///   repeated, and ping first.
-/// - A firewall may drop idle connections without telling either side. If a statement gets no answer for four seconds, the
-///   store closes the idle connections of the pool, so that a retry gets a new one. [`connect`](Self::connect) also closes
-///   connections that have been idle for a minute; set `idle_timeout` for that on your own pool.
-/// - After a failover, pooled connections may lead to a server that has become read-only. The store closes these
-///   connections and repeats its statement on a new connection. While the whole database is read-only, which some
-///   providers enforce when its disk is full, stored responses are still replayed, and other requests get a 503.
-/// - While PostgreSQL is at its connection limit, is starting or does not listen, requests get a 503. The log has the
-///   reason. A pool hides that reason, so the store opens one extra connection to learn it after a statement has waited
-///   for a second.
-/// - The store repeats statements that PostgreSQL refuses because of a deadlock or of the isolation level
-///   `serializable`.
-/// - Some poolers lose prepared statements, such as PgBouncer before 1.21 with `pool_mode = transaction`. The store
-///   detects this, logs a warning, and works without them. It then needs four round trips for each statement. To avoid
-///   that, update PgBouncer and set `max_prepared_statements`, use `pool_mode = session`, or connect to PostgreSQL
-///   directly.
+/// - If PostgreSQL has closed a connection, the store repeats its statement on another one, so it
+///   needs no ping before a statement. A repeated write recognizes its own row by the fencing
+///   token. Writes without a token and deletions are not repeated, and ping first.
+/// - A firewall may drop idle connections without telling either side. If a statement gets no
+///   answer for four seconds, the store closes the idle connections of the pool, so that a retry
+///   gets a new one. [`connect`](Self::connect) also closes connections that have been idle for a
+///   minute; set `idle_timeout` for that on your own pool.
+/// - After a failover, pooled connections may lead to a server that has become read-only. The store
+///   closes these connections and repeats its statement on a new connection. While the whole
+///   database is read-only, which some providers enforce when its disk is full, stored responses
+///   are still replayed, and other requests get a 503.
+/// - While PostgreSQL is at its connection limit, is starting or does not listen, requests get
+///   a 503. The log has the reason. A pool hides that reason, so the store opens one extra
+///   connection to learn it after a statement has waited for a second.
+/// - The store repeats statements that PostgreSQL refuses because of a deadlock or of the isolation
+///   level `serializable`.
+/// - Some poolers lose prepared statements, such as PgBouncer before 1.21 with
+///   `pool_mode = transaction`. The store detects this, logs a warning, and works without them. It
+///   then needs four round trips for each statement. To avoid that, update PgBouncer and set
+///   `max_prepared_statements`, use `pool_mode = session`, or connect to PostgreSQL directly.
 #[derive(Clone, Debug)]
 pub struct SqlRecords {
     pool: Pool,
@@ -114,8 +118,8 @@ impl SqlRecords {
     /// The statements that create the table in PostgreSQL.
     pub const POSTGRES: &str = include_str!("../../../../migrations/postgres.sql");
 
-    /// Creates a store on a pool of the application: an `AnyPool`, a `PgPool` with the feature `postgres`, or a
-    /// `SqlitePool` with the feature `sqlite`.
+    /// Creates a store on a pool of the application: an `AnyPool`, a `PgPool` with the feature
+    /// `postgres`, or a `SqlitePool` with the feature `sqlite`.
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
     /// # #[tokio::main(flavor = "current_thread")]
@@ -130,16 +134,18 @@ impl SqlRecords {
     /// # Ok(()) }
     /// ```
     ///
-    /// By default, a pool of SQLx pings a connection before each statement, which adds three round trips to a new request
-    /// and one to a replay. The store does not need the ping, and [`connect`](Self::connect) turns it off. Set
-    /// `test_before_acquire(false)` on your pool, unless your own statements rely on the ping.
+    /// By default, a pool of SQLx pings a connection before each statement, which adds three round
+    /// trips to a new request and one to a replay. The store does not need the ping, and
+    /// [`connect`](Self::connect) turns it off. Set `test_before_acquire(false)` on your pool,
+    /// unless your own statements rely on the ping.
     ///
-    /// With PostgreSQL 14 or later, run `SET client_connection_check_interval = '5s'` on each new connection, as
-    /// [`connect`](Self::connect) does. Otherwise PostgreSQL does not notice when a request has timed out. While the
-    /// table is locked, the statements of such requests keep waiting, and can use up the server's connections.
+    /// With PostgreSQL 14 or later, run `SET client_connection_check_interval = '5s'` on each new
+    /// connection, as [`connect`](Self::connect) does. Otherwise PostgreSQL does not notice when a
+    /// request has timed out. While the table is locked, the statements of such requests keep
+    /// waiting, and can use up the server's connections.
     ///
-    /// With an `AnyPool` for SQLite in memory, each connection has a separate database. Use [`connect`](Self::connect)
-    /// for tests, or a pool with one connection that is never closed.
+    /// With an `AnyPool` for SQLite in memory, each connection has a separate database. Use
+    /// [`connect`](Self::connect) for tests, or a pool with one connection that is never closed.
     #[must_use]
     pub fn from_pool(pool: impl RecordPool) -> Self {
         let pool = pool.into_pool();
@@ -148,14 +154,15 @@ impl SqlRecords {
         Self { pool, state, admission, keeps_expired: false }
     }
 
-    /// Creates a store on an `AnyPool`. [`from_pool`](Self::from_pool) also accepts a `PgPool` or a `SqlitePool`.
+    /// Creates a store on an `AnyPool`. [`from_pool`](Self::from_pool) also accepts a `PgPool` or a
+    /// `SqlitePool`.
     #[must_use]
     pub fn new(pool: AnyPool) -> Self {
         Self::from_pool(pool)
     }
 
-    /// Creates a store in the database with this URL. The store opens up to ten connections to PostgreSQL, or one
-    /// connection to SQLite.
+    /// Creates a store in the database with this URL. The store opens up to ten connections to
+    /// PostgreSQL, or one connection to SQLite.
     ///
     /// | URL | database |
     /// |---|---|
@@ -164,23 +171,24 @@ impl SqlRecords {
     /// | `sqlite:///var/lib/app/records.db?mode=rw` | an existing file |
     /// | `sqlite::memory:` | the memory of the process; dropped with the last clone |
     ///
-    /// While a SQLite file is being backed up, requests have to wait. To avoid that, run `PRAGMA journal_mode = WAL` on
-    /// the file once.
+    /// While a SQLite file is being backed up, requests have to wait. To avoid that, run
+    /// `PRAGMA journal_mode = WAL` on the file once.
     ///
-    /// This function installs the default drivers of `sqlx::any`. If the application has already called
-    /// `install_drivers`, SQLx panics. This function catches that panic and uses the drivers of the application, but
-    /// the panic message is printed once. A program that installs its own drivers and has `panic = "abort"` must use
-    /// [`from_pool`](Self::from_pool).
+    /// This function installs the default drivers of `sqlx::any`. If the application has already
+    /// called `install_drivers`, SQLx panics. This function catches that panic and uses the drivers
+    /// of the application, but the panic message is printed once. A program that installs its own
+    /// drivers and has `panic = "abort"` must use [`from_pool`](Self::from_pool).
     ///
     /// # Errors
     ///
-    /// - An error of the database. If the URL looks mistyped, as with one slash after `postgres:`, the server's message may
-    ///   quote the password. The error is then an `Error::Configuration` that names only the reason.
+    /// - An error of the database. If the URL looks mistyped, as with one slash after `postgres:`,
+    ///   the server's message may quote the password. The error is then an `Error::Configuration`
+    ///   that names only the reason.
     /// - A timeout, if PostgreSQL accepts no connection for 30 seconds. The log has the reason.
-    /// - A missing driver, if the feature `sqlite` or `postgres` is not enabled, or the application has installed other
-    ///   drivers.
-    /// - A pooler that refuses a parameter of the connection. The error names the setting of the pooler that allows
-    ///   this parameter.
+    /// - A missing driver, if the feature `sqlite` or `postgres` is not enabled, or the application
+    ///   has installed other drivers.
+    /// - A pooler that refuses a parameter of the connection. The error names the setting of the
+    ///   pooler that allows this parameter.
     ///
     /// # Cancel safety
     ///
@@ -189,12 +197,13 @@ impl SqlRecords {
         connecting::install_drivers();
         let options = AnyPoolOptions::new();
         let pool = if is_sqlite_in_memory(url) {
-            // An in-memory database is lost when its connection closes, so the pool must keep that connection open.
+            // An in-memory database is lost when its connection closes, so the pool must keep that
+            // connection open.
             let one = options.max_connections(1).min_connections(1);
             one.idle_timeout(None).max_lifetime(None).connect("sqlite::memory:").await
         } else if url.starts_with("sqlite:") {
-            // Use one connection, because the pool's queue is fair. Several connections would compete for SQLite's file
-            // lock, which is not.
+            // Use one connection, because the pool's queue is fair. Several connections would
+            // compete for SQLite's file lock, which is not.
             options.max_connections(1).connect(&created_if_missing(url)).await
         } else {
             let options =
@@ -208,8 +217,8 @@ impl SqlRecords {
         Ok(Self::new(pool.map_err(connecting::explained)?))
     }
 
-    /// Leaves expired records in the table, for example for an audit, until [`delete_expired`](Self::delete_expired) is
-    /// called. Set this in all instances.
+    /// Leaves expired records in the table, for example for an audit, until
+    /// [`delete_expired`](Self::delete_expired) is called. Set this in all instances.
     #[must_use]
     pub fn keep_expired(self) -> Self {
         Self { keeps_expired: true, ..self }
@@ -217,13 +226,15 @@ impl SqlRecords {
 
     /// Creates the table unless it exists. Several instances may call this at the same time.
     ///
-    /// PostgreSQL looks for the table in all schemas of its `search_path`. If it finds the table outside of the current schema,
-    /// such as in `public` with the path `billing, public`, the store uses that table and logs a warning. A second table would
-    /// hide the existing records, and their requests would be handled again.
+    /// PostgreSQL looks for the table in all schemas of its `search_path`. If it finds the table
+    /// outside of the current schema, such as in `public` with the path `billing, public`, the
+    /// store uses that table and logs a warning. A second table would hide the existing records,
+    /// and their requests would be handled again.
     ///
-    /// The warning matters if another service uses the same table: a webhook that one service has handled then counts as a
-    /// duplicate in the other. To give a service a table of its own, stop it, run [`POSTGRES`](Self::POSTGRES) in its schema, and copy its
-    /// records there. If the table is where you want it, put its schema first in the path, or do not call this function.
+    /// The warning matters if another service uses the same table: a webhook that one service has
+    /// handled then counts as a duplicate in the other. To give a service a table of its own, stop
+    /// it, run [`POSTGRES`](Self::POSTGRES) in its schema, and copy its records there. If the table
+    /// is where you want it, put its schema first in the path, or do not call this function.
     ///
     /// # Errors
     ///
@@ -255,9 +266,10 @@ impl SqlRecords {
         self.run(Statement::script(CREATE).on_sqlite(Self::SQLITE)).await.map(drop)
     }
 
-    /// Returns whether a pooler between this process and PostgreSQL loses prepared statements, such as PgBouncer before
-    /// 1.21 with `pool_mode = transaction`. The store works with such a pooler. But the application's own statements
-    /// fail at random, unless they are in a transaction and have `persistent(false)`.
+    /// Returns whether a pooler between this process and PostgreSQL loses prepared statements, such
+    /// as PgBouncer before 1.21 with `pool_mode = transaction`. The store works with such a pooler.
+    /// But the application's own statements fail at random, unless they are in a transaction and
+    /// have `persistent(false)`.
     ///
     /// # Errors
     ///
@@ -272,8 +284,8 @@ impl SqlRecords {
         Ok(self.state.loses_statements())
     }
 
-    /// Deletes the expired records and returns their number. By default, the store also deletes them in the background
-    /// while it gets requests.
+    /// Deletes the expired records and returns their number. By default, the store also deletes
+    /// them in the background while it gets requests.
     ///
     /// # Errors
     ///
@@ -292,7 +304,8 @@ impl SqlRecords {
         }
     }
 
-    /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which counts for the limit.
+    /// For the program `redlock`: like `unfinished`, but goes on after a damaged record, which
+    /// counts for the limit.
     #[doc(hidden)]
     pub async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
         let (rows, mut listing) =
@@ -339,7 +352,8 @@ impl RecordStore for SqlRecords {
         self.write(row::write(id, Entry::Unfinished(attempt), existing, token)?).await
     }
 
-    /// Writes first, because the layer calls this for ids that had no entry a moment ago. Only a duplicate needs the read.
+    /// Writes first, because the layer calls this for ids that had no entry a moment ago. Only a
+    /// duplicate needs the read.
     async fn find_or_begin(
         &self,
         id: &RecordId,
@@ -351,7 +365,8 @@ impl RecordStore for SqlRecords {
             Ok(WriteResult::Superseded) => {
                 Ok(self.find(id).await?.map_or(Begun::Superseded, Begun::Found))
             }
-            // The write was refused, as by a read-only database. A stored response can still be read and replayed.
+            // The write was refused, as by a read-only database. A stored response can still be
+            // read and replayed.
             Err(error) if is_refused(&error) => match self.find(id).await {
                 Ok(Some(entry)) => Ok(Begun::Found(entry)),
                 _ => Err(error),
@@ -386,9 +401,9 @@ impl RecordStore for SqlRecords {
     }
 }
 
-/// Tells PostgreSQL to cancel a statement soon after its client has disconnected. Otherwise abandoned statements that
-/// wait for a locked table would use up the server's connections. PostgreSQL before 14 rejects the setting, and that
-/// error is ignored.
+/// Tells PostgreSQL to cancel a statement soon after its client has disconnected. Otherwise
+/// abandoned statements that wait for a locked table would use up the server's connections.
+/// PostgreSQL before 14 rejects the setting, and that error is ignored.
 async fn notice_closed(connection: &mut AnyConnection) -> Result<(), sqlx::Error> {
     let setting = connection.execute("SET client_connection_check_interval = '5s'").await;
     match setting {

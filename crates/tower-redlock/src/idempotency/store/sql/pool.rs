@@ -10,8 +10,8 @@ use super::run::{State, run};
 use super::statement::{Statement, StatementResult};
 use super::url::{is_postgres, is_sqlite_in_memory};
 
-/// The pools that [`SqlRecords::from_pool`](super::SqlRecords::from_pool) accepts: an `AnyPool`, a `PgPool` with the feature
-/// `postgres`, and a `SqlitePool` with the feature `sqlite`.
+/// The pools that [`SqlRecords::from_pool`](super::SqlRecords::from_pool) accepts: an `AnyPool`, a
+/// `PgPool` with the feature `postgres`, and a `SqlitePool` with the feature `sqlite`.
 ///
 /// The trait is sealed. The pool must come from `sqlx` 0.9.
 #[diagnostic::on_unimplemented(
@@ -54,8 +54,9 @@ impl Pool {
         }
     }
 
-    /// Returns whether the pool has several connections that each open their own in-memory SQLite database. That
-    /// happens only with an `AnyPool`, because the connections of a `SqlitePool` share one.
+    /// Returns whether the pool has several connections that each open their own in-memory SQLite
+    /// database. That happens only with an `AnyPool`, because the connections of a `SqlitePool`
+    /// share one.
     pub(super) fn has_databases_in_memory(&self) -> bool {
         match self {
             Self::Any(pool) => {

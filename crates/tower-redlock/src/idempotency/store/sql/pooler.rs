@@ -1,8 +1,9 @@
 //! Finds out whether a pooler between the store and PostgreSQL loses prepared statements.
 //!
-//! A pooler such as PgBouncer with `pool_mode = transaction` gives a connection another process of PostgreSQL after
-//! each transaction. Before PgBouncer 1.21, that process does not know the statements that the connection has prepared.
-//! It may even have prepared another statement under the same name, and run that one.
+//! A pooler such as PgBouncer with `pool_mode = transaction` gives a connection another process of
+//! PostgreSQL after each transaction. Before PgBouncer 1.21, that process does not know the
+//! statements that the connection has prepared. It may even have prepared another statement under
+//! the same name, and run that one.
 
 use std::time::Duration;
 
@@ -11,21 +12,23 @@ use tokio::time::timeout;
 
 use super::statement::{Preparation, RunStatement, Statement};
 
-/// The statement that tests whether prepared statements survive. Its parameter list is unusual on purpose: if a pooler
-/// confuses it with another prepared statement, that one fails instead of running.
+/// The statement that tests whether prepared statements survive. Its parameter list is unusual on
+/// purpose: if a pooler confuses it with another prepared statement, that one fails instead of
+/// running.
 const PROBE: &str = "SELECT $1, $2, $3, $4, $5, $6, $7";
 
-/// How often the probe is repeated, because a pooler may pick the same PostgreSQL backend twice by chance.
+/// How often the probe is repeated, because a pooler may pick the same PostgreSQL backend twice by
+/// chance.
 const PROBES: u32 = 3;
 
-/// The time limit for each step of the probe. The probe uses two connections, so it would hang behind a pooler with
-/// only one backend.
+/// The time limit for each step of the probe. The probe uses two connections, so it would hang
+/// behind a pooler with only one backend.
 const DEADLINE: Duration = Duration::from_secs(2);
 
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
 
-/// Returns whether a pooler loses prepared statements. Returns `false` if the probe can't connect or times out. The
-/// store then notices such a pooler later, when a statement fails.
+/// Returns whether a pooler loses prepared statements. Returns `false` if the probe can't connect
+/// or times out. The store then notices such a pooler later, when a statement fails.
 pub(super) async fn loses_statements<DB>(options: &Options<DB>) -> bool
 where
     DB: Database<Connection: RunStatement>,
@@ -41,9 +44,11 @@ where
             Ok(Err(error)) => return error.as_database_error().is_some(),
             Err(_) => return false,
         }
-        // Occupy the backend that has prepared the statement, so that a pooler has to give `one` another backend.
+        // Occupy the backend that has prepared the statement, so that a pooler has to give `one`
+        // another backend.
         let Ok(Ok(transaction)) = timeout(DEADLINE, other.begin()).await else { return false };
-        // Run the probe in a transaction. Outside of one, SQLx would silently prepare a lost statement again.
+        // Run the probe in a transaction. Outside of one, SQLx would silently prepare a lost
+        // statement again.
         let again = async {
             let mut inside = one.begin().await?;
             inside.run(&probe, Preparation::Kept).await?;

@@ -27,8 +27,9 @@ macro_rules! select {
     };
 }
 
-/// Looks up an entry. The `LEFT JOIN` returns a row even if the entry is missing. That row says whether the server is
-/// read-only, and proves that a pooler has not run another prepared statement instead.
+/// Looks up an entry. The `LEFT JOIN` returns a row even if the entry is missing. That row says
+/// whether the server is read-only, and proves that a pooler has not run another prepared statement
+/// instead.
 const FIND: &str = select!(
     "current_setting('transaction_read_only')",
     "FROM (SELECT 1) AS one LEFT JOIN idempotency_records ON id = $1 AND expires_at > $2"
@@ -50,9 +51,9 @@ const ABORT: &str = "DELETE FROM idempotency_records \
 
 /// Deletes up to `$2` expired rows. The batch is limited because SQLite has a single writer.
 ///
-/// The outer `WHERE` repeats the conditions of the subquery. If a request replaces a row meanwhile, PostgreSQL rechecks
-/// only the outer ones. A row must also have expired by the database's clock, so that an instance whose clock is far
-/// ahead deletes no live records.
+/// The outer `WHERE` repeats the conditions of the subquery. If a request replaces a row meanwhile,
+/// PostgreSQL rechecks only the outer ones. A row must also have expired by the database's clock,
+/// so that an instance whose clock is far ahead deletes no live records.
 macro_rules! delete_expired {
     ($database_time:literal) => {
         concat!(
@@ -65,9 +66,9 @@ macro_rules! delete_expired {
     };
 }
 
-/// Inserts a row. It replaces an existing row that has expired (`$11` is the current time), or that is an attempt with
-/// a token of at most `$12`. If the statement is repeated after a lost reply (`$13 = 1`), it also replaces its own row,
-/// and so reports success.
+/// Inserts a row. It replaces an existing row that has expired (`$11` is the current time), or that
+/// is an attempt with a token of at most `$12`. If the statement is repeated after a lost reply
+/// (`$13 = 1`), it also replaces its own row, and so reports success.
 const WRITE: &str = "INSERT INTO idempotency_records \
     (id, fingerprint, status, headers, body, trailers, kept, token, unfinished_since, expires_at) \
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10) \
@@ -89,7 +90,8 @@ pub(super) fn find(id: &RecordId) -> Result<Statement, BoxError> {
     Ok(find.text(id.to_string()).number(now()?))
 }
 
-/// Returns the entry in the result of [`find`]. That query always returns a row, so an empty result is an error.
+/// Returns the entry in the result of [`find`]. That query always returns a row, so an empty result
+/// is an error.
 pub(super) fn found(mut rows: Vec<Stored>) -> Result<Option<Decoded>, BoxError> {
     let lost =
         "the database has not run the query of the store: a pooler loses prepared statements";
@@ -120,8 +122,8 @@ pub(crate) fn write(
     token: Option<FencingToken>,
 ) -> Result<Statement, BoxError> {
     let token = number(token)?;
-    // An existing attempt is replaced if its token is at most this value. Tokens are never negative, so -1 replaces
-    // none.
+    // An existing attempt is replaced if its token is at most this value. Tokens are never
+    // negative, so -1 replaces none.
     let max_replaced = match existing {
         Existing::Keep => -1,
         Existing::Replace => token,
@@ -145,15 +147,15 @@ pub(crate) fn write(
             .bytes(Vec::new())
             .bytes(Vec::new())
             .bytes(Vec::new())
-            // An attempt stores `latest_at` in the column `kept`. Versions that do not know `latest_at` reset that
-            // column with each new attempt, so it never holds a stale time.
+            // An attempt stores `latest_at` in the column `kept`. Versions that do not know
+            // `latest_at` reset that column with each new attempt, so it never holds a stale time.
             .number(attempt.latest_at.map_or(0, saturated))
             .number(token)
             .number(saturated(attempt.started_at)),
     };
     let write = write.number(expires_at).number(now()?).number(max_replaced);
-    // Repeat the write after a lost reply only if it has a fencing token. Without one, it can't tell its own row from
-    // that of another request.
+    // Repeat the write after a lost reply only if it has a fencing token. Without one, it can't
+    // tell its own row from that of another request.
     Ok(if token == 0 { write.number(0) } else { write.repeatable() })
 }
 
@@ -172,7 +174,8 @@ fn saturated(seconds: u64) -> i64 {
 
 type Decoded = Result<(RecordId, Entry), DamagedRecord>;
 
-/// One row of a query's result. `entry` is `None` if the table has no live entry with the requested id.
+/// One row of a query's result. `entry` is `None` if the table has no live entry with the requested
+/// id.
 #[derive(Debug)]
 pub(super) struct Stored {
     pub(super) entry: Option<Decoded>,
@@ -180,8 +183,8 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Returns whether this row comes from a read-only server that may lag behind the primary. A stored response never
-    /// changes, so it is never outdated.
+    /// Returns whether this row comes from a read-only server that may lag behind the primary. A
+    /// stored response never changes, so it is never outdated.
     pub(super) fn may_be_outdated(&self) -> bool {
         self.is_read_only && !matches!(self.entry, Some(Ok((_, Entry::Finished(_)))))
     }
@@ -197,7 +200,8 @@ where
 {
     let is_read_only = row.try_get::<String, _>("read_only")? == "on";
     let id = row.try_get::<Option<String>, _>("id").or_else(|error| {
-        // SQLite allows a blob in a text column. This spelling is no valid id, so the row counts as damaged.
+        // SQLite allows a blob in a text column. This spelling is no valid id, so the row counts as
+        // damaged.
         let blob = row.try_get::<Vec<u8>, _>("id").map_err(|_| error);
         blob.map(|blob| Some(format!("0x{:x}", base16ct::HexDisplay(&blob))))
     })?;
@@ -231,8 +235,8 @@ where
     if let Some(since) = row.try_get::<Option<i64>, _>("unfinished_since")? {
         let since = u64::try_from(since).map_err(|_| "its `unfinished_since` is negative")?;
         let attempt = Attempt::new(fingerprint, since, expires_at);
-        // In an attempt, `kept` holds `latest_at`. The values 0 and 1 are the column's boolean values, and mean that no
-        // time is stored.
+        // In an attempt, `kept` holds `latest_at`. The values 0 and 1 are the column's boolean
+        // values, and mean that no time is stored.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);
         return Ok(Entry::Unfinished(attempt.with_latest_at(latest_at)));
     }

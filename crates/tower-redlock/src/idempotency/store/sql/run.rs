@@ -1,4 +1,5 @@
-//! Runs a statement, and runs it again if PostgreSQL has refused it for a temporary reason or has closed its connection.
+//! Runs a statement, and runs it again if PostgreSQL has refused it for a temporary reason or has
+//! closed its connection.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,15 +25,15 @@ const MAX_RUNS: u32 = 5;
 /// If even new connections reach a read-only server, the store stops reconnecting for this long.
 const READ_ONLY_PAUSE: Duration = Duration::from_secs(1);
 
-/// If a statement gets no reply for this long, the pool's idle connections are presumed dead and are closed. It is
-/// shorter than the layer's timeout, so the client's retry gets a new connection.
+/// If a statement gets no reply for this long, the pool's idle connections are presumed dead and
+/// are closed. It is shorter than the layer's timeout, so the client's retry gets a new connection.
 const SILENCE: Duration = Duration::from_secs(4);
 
 /// How long the connection of an abandoned statement may wait for its reply before it is closed.
 const LATE_ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// Begins a transaction for one statement. Each statement is atomic by itself, so a stricter isolation level would only
-/// add serialization failures.
+/// Begins a transaction for one statement. Each statement is atomic by itself, so a stricter
+/// isolation level would only add serialization failures.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
 const READ_ONLY: &str = "this PostgreSQL server is read-only, like a standby, an old primary, or a managed \
@@ -43,7 +44,8 @@ const READ_ONLY: &str = "this PostgreSQL server is read-only, like a standby, an
 pub(super) struct State {
     is_checked: OnceCell<()>,
     loses_statements: AtomicBool,
-    /// Until this time, a read-only error causes no reconnect, because new connections have just been read-only too.
+    /// Until this time, a read-only error causes no reconnect, because new connections have just
+    /// been read-only too.
     read_only_until: Mutex<Option<Instant>>,
     pub(super) cleanup: Mutex<Cleanup>,
     pub(super) overdue: Overdue,
@@ -74,8 +76,8 @@ pub(super) async fn run<DB>(
 where
     DB: Database<Connection: RunStatement>,
 {
-    // The error of a try whose write may have been applied. It is returned instead of a later try's error, which could
-    // wrongly say that nothing was written.
+    // The error of a try whose write may have been applied. It is returned instead of a later try's
+    // error, which could wrongly say that nothing was written.
     let mut unknown_write = None;
     let answer = {
         let mut answer = pin!(run_until_answered(pool, state, &mut statement, &mut unknown_write));
@@ -182,27 +184,29 @@ where
     Ok(answer)
 }
 
-/// Closes the idle connections of a pool, after one connection has timed out or has reached a read-only server. The
-/// others probably go to the same server, and the pool would keep them for up to half an hour.
+/// Closes the idle connections of a pool, after one connection has timed out or has reached a
+/// read-only server. The others probably go to the same server, and the pool would keep them for up
+/// to half an hour.
 fn close_idle<DB: Database>(pool: &Pool<DB>) {
     while let Some(mut connection) = pool.try_acquire() {
         connection.close_on_drop();
     }
 }
 
-/// A pooled connection that is running a statement. If it is dropped before the reply, a task waits up to
-/// [`LATE_ANSWER_WAIT`] for that reply, and closes the connection if none comes.
+/// A pooled connection that is running a statement. If it is dropped before the reply, a task waits
+/// up to [`LATE_ANSWER_WAIT`] for that reply, and closes the connection if none comes.
 ///
-/// SQLx would wait without a limit, so a dead server would exhaust the pool. Closing at once is no better: a stalled
-/// server keeps running the statements of closed connections, and each request would add one.
+/// SQLx would wait without a limit, so a dead server would exhaust the pool. Closing at once is no
+/// better: a stalled server keeps running the statements of closed connections, and each request
+/// would add one.
 struct Lent<DB: Database<Connection: RunStatement>> {
     pool: Pool<DB>,
     connection: Option<PoolConnection<DB>>,
 }
 
 impl<DB: Database<Connection: RunStatement>> Lent<DB> {
-    /// Takes a connection from the pool. With `needs_ping`, it discards connections that fail a ping, up to the size of
-    /// the pool.
+    /// Takes a connection from the pool. With `needs_ping`, it discards connections that fail a
+    /// ping, up to the size of the pool.
     async fn acquire(&mut self, needs_ping: bool) -> Result<&mut DB::Connection, sqlx::Error> {
         let options = self.pool.options();
         if needs_ping && !options.get_test_before_acquire() {
@@ -215,8 +219,8 @@ impl<DB: Database<Connection: RunStatement>> Lent<DB> {
                 }
             }
         }
-        // `try_acquire` would be faster because it skips the pool's ping. But it also skips the application's
-        // `before_acquire`, which may select a schema or a role.
+        // `try_acquire` would be faster because it skips the pool's ping. But it also skips the
+        // application's `before_acquire`, which may select a schema or a role.
         Ok(self.connection.insert(self.pool.acquire().await?))
     }
 }
@@ -234,8 +238,8 @@ impl<DB: Database<Connection: RunStatement>> Drop for Lent<DB> {
             if !matches!(answered, Ok(Ok(Ok(())))) {
                 drop(late.detach());
             }
-            // The server does not reply. `run` closes the idle connections in that case, but may have been dropped
-            // before its timeout.
+            // The server does not reply. `run` closes the idle connections in that case, but may
+            // have been dropped before its timeout.
             if matches!(answered, Ok(Err(_))) {
                 close_idle(&pool);
             }
@@ -261,24 +265,25 @@ impl Refusal {
             "25006" => Some(Self::ReadOnly),
             "40001" | "40P01" => Some(Self::Conflict),
             "26000" | "42P05" => Some(Self::LostStatement),
-            // 08P01 is any protocol violation, and poolers also use it for errors with an unknown outcome. It means a
-            // lost statement only if the message names a prepared statement of SQLx.
+            // 08P01 is any protocol violation, and poolers also use it for errors with an unknown
+            // outcome. It means a lost statement only if the message names a prepared statement of
+            // SQLx.
             "08P01" if error.message().contains("sqlx_s_") => Some(Self::LostStatement),
             _ => None,
         }
     }
 }
 
-/// Returns whether the connection has ended: an I/O error, or a SQLSTATE for a connection failure (08…) or a shutdown
-/// (57P…).
+/// Returns whether the connection has ended: an I/O error, or a SQLSTATE for a connection failure
+/// (08…) or a shutdown (57P…).
 fn is_disconnected(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(|error| error.code());
     matches!(error, sqlx::Error::Io(_))
         || code.is_some_and(|code| code.starts_with("08") || code.starts_with("57P"))
 }
 
-/// Returns whether the error proves that the statement had no effect. A lost connection and SQLSTATE 40003
-/// (`statement_completion_unknown`) do not.
+/// Returns whether the error proves that the statement had no effect. A lost connection and
+/// SQLSTATE 40003 (`statement_completion_unknown`) do not.
 pub(crate) fn is_refused(error: &BoxError) -> bool {
     let error = error.downcast_ref::<sqlx::Error>().filter(|error| !is_disconnected(error));
     let code = error.and_then(sqlx::Error::as_database_error).and_then(|error| error.code());

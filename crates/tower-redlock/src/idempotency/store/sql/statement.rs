@@ -78,8 +78,8 @@ impl Statement {
         self.with(Argument::Bytes(bytes.into()))
     }
 
-    /// Allows this write to be repeated after a lost connection. It adds a parameter that is 0 at first, and 1 once a
-    /// previous try may have succeeded.
+    /// Allows this write to be repeated after a lost connection. It adds a parameter that is 0 at
+    /// first, and 1 once a previous try may have succeeded.
     pub(super) fn repeatable(self) -> Self {
         self.with(Argument::IsRepeated(false))
     }
@@ -110,8 +110,8 @@ impl Statement {
         let sql = if is_postgres { self.postgres } else { self.sqlite };
         match preparation {
             Preparation::Kept => sql.into_sql_str(),
-            // SQLx caches prepared statements by their SQL. The added space avoids a cached statement, which a pooler
-            // may have lost.
+            // SQLx caches prepared statements by their SQL. The added space avoids a cached
+            // statement, which a pooler may have lost.
             Preparation::Once => AssertSqlSafe(format!("{sql} ")).into_sql_str(),
         }
     }
@@ -151,7 +151,8 @@ impl fmt::Debug for Statement {
 pub enum Preparation {
     /// The connection keeps the statement, so that later runs need a single round trip.
     Kept,
-    /// The statement has no name and is run once. This needs a transaction if a pooler is in between.
+    /// The statement has no name and is run once. This needs a transaction if a pooler is in
+    /// between.
     Once,
 }
 
@@ -179,8 +180,9 @@ impl StatementResult {
 pub trait RunStatement: Send {
     fn is_postgres(&self) -> bool;
 
-    /// Returns how to prepare a statement in the application's transaction. If the connection has no cached statements,
-    /// the application may avoid them because of a pooler, so the store avoids them too.
+    /// Returns how to prepare a statement in the application's transaction. If the connection has
+    /// no cached statements, the application may avoid them because of a pooler, so the store
+    /// avoids them too.
     fn preparation(&self) -> Preparation;
 
     fn run(
@@ -190,8 +192,8 @@ pub trait RunStatement: Send {
     ) -> impl Future<Output = Result<StatementResult, sqlx::Error>> + Send;
 }
 
-/// Implements `RunStatement::run` for one database. It is a macro because queries and rows have different types in
-/// each.
+/// Implements `RunStatement::run` for one database. It is a macro because queries and rows have
+/// different types in each.
 macro_rules! run {
     ($database:ty) => {
         async fn run(
@@ -231,8 +233,8 @@ impl RunStatement for sqlx::AnyConnection {
         self.backend_name() == "PostgreSQL"
     }
 
-    /// `AnyConnection` does not report its cached statements, so assume that PostgreSQL is behind a pooler that loses
-    /// them.
+    /// `AnyConnection` does not report its cached statements, so assume that PostgreSQL is behind a
+    /// pooler that loses them.
     fn preparation(&self) -> Preparation {
         if self.is_postgres() { Preparation::Once } else { Preparation::Kept }
     }

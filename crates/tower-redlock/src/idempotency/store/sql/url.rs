@@ -17,7 +17,8 @@ pub(super) fn is_sqlite_in_memory(url: &str) -> bool {
     })
 }
 
-/// Adds `mode=rwc` to a SQLite URL without a mode, because SQLite opens only existing files by default.
+/// Adds `mode=rwc` to a SQLite URL without a mode, because SQLite opens only existing files by
+/// default.
 pub(super) fn created_if_missing(url: &str) -> Cow<'_, str> {
     match url.split_once('?') {
         None => format!("{url}?mode=rwc").into(),
@@ -30,9 +31,10 @@ pub(super) fn created_if_missing(url: &str) -> Cow<'_, str> {
 
 /// Replaces a connection error that may quote the password of a mistyped URL.
 ///
-/// PostgreSQL and SQLx quote the user, the database or a parameter that they refuse, and a typo can move the password there.
-/// In `postgres:/app:secret@host/shop`, all after the first slash is the name of the database. The errors of other URLs stay
-/// unchanged, because applications match on their codes.
+/// PostgreSQL and SQLx quote the user, the database or a parameter that they refuse, and a typo can
+/// move the password there. In `postgres:/app:secret@host/shop`, all after the first slash is the
+/// name of the database. The errors of other URLs stay unchanged, because applications match on
+/// their codes.
 pub(super) fn without_password(
     error: sqlx::Error,
     text: &str,
@@ -42,7 +44,8 @@ pub(super) fn without_password(
     // A correct name seldom has a delimiter of URLs, except for users such as `app@server`.
     let is_odd_user = |name: &str| name.contains([':', ';', '=', ' ']);
     let is_odd_database = |name: &str| name.contains([':', ';', '=', '@']);
-    // In `app@secret@host`, the password has become a part of the user. Only the text shows whether that `@` was encoded.
+    // In `app@secret@host`, the password has become a part of the user. Only the text shows whether
+    // that `@` was encoded.
     let has_at_for_colon =
         url.password().is_none() && url.username().contains("%40") && text.matches('@').count() > 1;
     let has_odd_name = has_at_for_colon

@@ -21,8 +21,8 @@ pub(super) struct Entry {
     pub(super) left: Duration,
 }
 
-/// Whether the entries in the server record count as held locks. They do while it has an eviction notice, and during a
-/// quarantine, which may have removed the notice, until all entries are swept.
+/// Whether the entries in the server record count as held locks. They do while it has an eviction
+/// notice, and during a quarantine, which may have removed the notice, until all entries are swept.
 pub(super) async fn entries_count(
     connection: &mut PrimaryConnection,
     record: &Key,

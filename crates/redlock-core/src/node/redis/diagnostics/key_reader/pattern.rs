@@ -1,9 +1,10 @@
-//! Matches glob patterns as `SCAN` does. `SCAN` itself can't find a lock whose key was evicted, and which only has an
-//! entry.
+//! Matches glob patterns as `SCAN` does. `SCAN` itself can't find a lock whose key was evicted, and
+//! which only has an entry.
 
 /// Whether a name matches a pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`.
 pub(super) fn matches(mut pattern: &[u8], mut name: &[u8]) -> bool {
-    // For backtracking: the pattern after the last `*`, and the part of the name that this `*` has not consumed.
+    // For backtracking: the pattern after the last `*`, and the part of the name that this `*` has
+    // not consumed.
     let mut last_star = None;
     while let [byte, rest @ ..] = name {
         if let [b'*', behind @ ..] = pattern {
