@@ -92,6 +92,7 @@ impl Config {
     /// let defaults = defaults.map(|(name, value)| (name.into(), value.into()));
     /// // An empty variable leaves the default as it is.
     /// let variables = env::vars_os().filter(|(_, value)| !value.is_empty());
+    /// # let variables = variables.take(0); // this test must not depend on the shell
     /// let config = Config::from_vars(defaults.into_iter().chain(variables))?.build()?;
     /// assert_eq!(config.ttl(), Duration::from_secs(5));
     /// # Ok::<(), redlock_core::ConfigError>(())
