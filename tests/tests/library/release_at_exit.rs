@@ -131,15 +131,10 @@ async fn a_silent_server_does_not_prevent_the_release_on_other_servers_at_exit()
     for flavor in ["multi_thread", "current_thread", "none"] {
         for silent in 0..3 {
             // A busy machine may need longer than the quarter of a second for which a process
-            // waits.
-            let mut left = [usize::MAX; 20];
-            for left in &mut left {
-                *left = left_on_other_servers(flavor, silent).await;
-                if *left == 0 {
-                    break;
-                }
-            }
-            assert!(left.contains(&0), "{flavor}, server {silent} is silent: {left:?} keys");
+            // waits. A process that spends it all on the silent server leaves keys each time.
+            let what = format!("a release in time with {flavor}, while server {silent} is silent");
+            eventually(HANG, &what, async || left_on_other_servers(flavor, silent).await == 0)
+                .await;
         }
     }
 }
