@@ -190,8 +190,16 @@ async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_na
 async fn the_error_for_the_wrong_kind_of_url_has_the_right_one() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().shards(1).replicas(1).password("s3cret").start().await;
+    // From Valkey 9 on, a cluster can have databases, and a node only says that it lacks this one.
+    let refusal = cluster[0].try_run::<()>("SELECT 1").await.unwrap_err();
+    let has_databases = refusal.to_string().contains("out of range");
     for (node, database) in [(0, ""), (1, ""), (0, "1")] {
         let single = redlock(guarded_config([cluster.node_url(node) + database]));
+        if has_databases && database == "1" {
+            let error = refused_with(&single, "order", "database 1 can't be selected").await;
+            assert!(error.contains("out of range") && !error.contains("s3cret"), "{error}");
+            continue;
+        }
         let url = format!("use redis+cluster://{} as the only server", cluster.address(node));
         let error = refused_with(&single, "order", &url).await;
         assert!(error.contains("the same login") && !error.contains("s3cret"), "{error}");
