@@ -33,6 +33,16 @@ impl ServerReport {
         self.cause
     }
 
+    /// The time until the key is free on this server. `None` if the answer is not a vote.
+    pub(crate) fn free_in(&self) -> Option<Duration> {
+        match self.answer {
+            // `None`: the key never expires, or the command did not read its expiry.
+            ServerAnswer::Held { remaining, .. } => Some(remaining.unwrap_or(Duration::MAX)),
+            ServerAnswer::Granted | ServerAnswer::NotHeld => Some(Duration::ZERO),
+            _ => None,
+        }
+    }
+
     /// Whether another program keeps data of another type under the key.
     pub(crate) fn is_occupied(&self) -> bool {
         self.cause == Some(CauseKind::WrongType)
@@ -95,22 +105,16 @@ pub(crate) struct Holding {
 
 impl Holding {
     pub(crate) fn of(servers: &[ServerReport]) -> Self {
-        let mut free_in: Vec<Duration> = Vec::with_capacity(servers.len());
         let mut longest = (Duration::ZERO, None);
         for report in servers {
-            match &report.answer {
-                ServerAnswer::Held { label, remaining } => {
-                    // `None`: the key never expires, or the command did not read its expiry.
-                    free_in.push(remaining.unwrap_or(Duration::MAX));
-                    let remaining = remaining.unwrap_or_default();
-                    if label.is_some() && remaining >= longest.0 {
-                        longest = (remaining, label.clone());
-                    }
+            if let ServerAnswer::Held { label, remaining } = &report.answer {
+                let remaining = remaining.unwrap_or_default();
+                if label.is_some() && remaining >= longest.0 {
+                    longest = (remaining, label.clone());
                 }
-                ServerAnswer::Granted | ServerAnswer::NotHeld => free_in.push(Duration::ZERO),
-                _ => {}
             }
         }
+        let mut free_in: Vec<Duration> = servers.iter().filter_map(ServerReport::free_in).collect();
         free_in.sort_unstable();
         let quorum = majority(servers.len());
         let free_in = free_in.get(quorum - 1).copied().filter(|free_in| *free_in < Duration::MAX);

@@ -2,15 +2,15 @@
 //! occasionally.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use redis::cmd;
 use redlock_core::{ConfigBuilder, ErrorKind, Guard, LockError, Redlock, Safety, WakeUp};
 use redlock_tests::{
-    Command, FakeServer, Fleet, HANG, Optional, RedisServer, Reply, ServerOptions, all_answer,
-    all_vote, eventually, in_step_with, needs, plain_config, provision,
+    Command, FakeServer, Fleet, HANG, LONG_TTL, Optional, RedisServer, Reply, ServerOptions,
+    all_answer, all_vote, eventually, in_step_with, needs, plain_config, provision,
 };
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -129,6 +129,46 @@ async fn a_waiter_is_notified_when_a_lock_expires() {
         server.set_foreign("order", FOREIGN, Duration::from_millis(50)).await;
     }
     drop(acquired(waiting).await);
+}
+
+/// The key on one server during an attempt.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Key {
+    Free,
+    /// It denies the attempt, and is gone before the attempt asks for the holder.
+    Vanishes,
+    /// It stays, like the leftover of a release that has missed this server.
+    Stays,
+}
+
+/// No change of the key is left to report, so the waiter has to find out that the key is free.
+#[tokio::test]
+async fn a_waiter_tries_again_if_the_key_has_vanished_during_its_attempt() {
+    use Key::{Free, Stays, Vanishes};
+    let layouts: [&[Key]; 4] =
+        [&[Vanishes], &[Vanishes; 3], &[Free, Vanishes, Vanishes], &[Free, Vanishes, Stays]];
+    for keys in layouts {
+        for safety in [Safety::Plain, Safety::Guarded] {
+            let fleet = Fleet::start(keys.len()).await;
+            let mut fakes = Vec::new();
+            for (server, key) in fleet.iter().zip(keys) {
+                if *key == Stays {
+                    server.set_foreign("order", FOREIGN, LONG_TTL).await;
+                }
+                let denies = AtomicBool::new(*key == Vanishes);
+                fakes.push(FakeServer::in_front_of(server, move |command| {
+                    let is_attempt = command.name() == "SET" && command.args()[0] == "order";
+                    (is_attempt && denies.swap(false, Ordering::Relaxed)).then_some(Reply::Nil)
+                }));
+            }
+            let config = settings(fakes.iter().map(FakeServer::url).collect()).safety(safety);
+            let redlock = Redlock::new(config.build().unwrap());
+            provision(&redlock).await;
+            all_vote(&redlock).await;
+            let locked = timeout(HANG, wait(&redlock)).await;
+            assert!(matches!(locked, Ok(Ok(Ok(_)))), "{keys:?}, {safety:?}: {locked:?}");
+        }
+    }
 }
 
 #[tokio::test]
