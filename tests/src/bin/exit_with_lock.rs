@@ -1,38 +1,20 @@
 //! `exit_with_lock RUNTIME END SAFETY URL...`
 //!
 //! A program whose `main` returns immediately after it dropped a lock. The tests in
-//! `tests/library/release_at_exit.rs` then check the keys on the servers. It prints how many
-//! milliseconds its end took.
+//! `tests/library/release_at_exit.rs` then check the keys on the servers.
+//!
+//! It logs in with the file `REDLOCK_PASSWORD_FILE`, or with a credentials provider that returns
+//! `REDLOCK_PROVIDED_PASSWORD`, if one of these variables is set.
 
-use std::env;
 use std::error::Error;
-use std::io::{self, Write};
-use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::future::ready;
+use std::time::Duration;
+use std::{env, io};
 
-use redlock_core::{Config, Guard, Redlock, Safety};
+use redlock_core::{Config, Credentials, Guard, Redlock, Safety, Server};
 use redlock_tests::{HANG, provision};
 
-/// The moment at which `main` had only its return left.
-static EXIT_BEGAN: OnceLock<Instant> = OnceLock::new();
-
-/// Prints the time since [`EXIT_BEGAN`] when it is dropped, also after a panic.
-struct PrintExitTime;
-
-impl Drop for PrintExitTime {
-    fn drop(&mut self) {
-        let took = EXIT_BEGAN.get().map(Instant::elapsed).unwrap_or_default();
-        // A test that does not need the time has closed the pipe.
-        let _printed = writeln!(io::stdout(), "{}", took.as_millis());
-    }
-}
-
-fn begin_exit() {
-    EXIT_BEGAN.get_or_init(Instant::now);
-}
-
 fn main() -> Result<(), Box<dyn Error>> {
-    let _prints = PrintExitTime;
     let flavor = env::args().nth(1);
     match flavor.as_deref() {
         Some("multi_thread" | "own_thread") => multi_thread(),
@@ -64,7 +46,6 @@ fn after_the_runtime() -> Result<(), Box<dyn Error>> {
     } else {
         drop(runtime);
     }
-    begin_exit();
     drop(locked);
     Ok(())
 }
@@ -87,13 +68,22 @@ async fn leave() -> Result<(), Box<dyn Error>> {
         }
         Some("panic") => {
             let _guard = guard;
-            begin_exit();
             panic!("the program ends");
         }
         _ => drop(guard),
     }
-    begin_exit();
     Ok(())
+}
+
+fn server(url: String) -> Server {
+    let server = Server::from(url);
+    match (env::var("REDLOCK_PASSWORD_FILE"), env::var("REDLOCK_PROVIDED_PASSWORD")) {
+        (Ok(file), _) => server.password_file(file),
+        (_, Ok(password)) => {
+            server.credentials(move || ready(io::Result::Ok(Credentials::new(password.clone()))))
+        }
+        _ => server,
+    }
 }
 
 async fn lock() -> Result<(Redlock, Guard), Box<dyn Error>> {
@@ -101,7 +91,7 @@ async fn lock() -> Result<(Redlock, Guard), Box<dyn Error>> {
         Some("guarded") => Safety::Guarded,
         _ => Safety::Plain,
     };
-    let config = Config::servers(env::args().skip(4))
+    let config = Config::servers(env::args().skip(4).map(server))
         .safety(safety)
         .ttl(Duration::from_secs(600))
         .max_ttl(Duration::from_secs(600))

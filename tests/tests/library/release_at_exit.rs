@@ -1,67 +1,38 @@
 //! The keys that are left on the servers by a process that ends right after it dropped a guard.
+//!
+//! The process waits a quarter of a second for its releases. It runs on a [`SlowClock`], so that a
+//! busy machine can meet that deadline.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use redlock_tests::{Fleet, HANG, clean_command, eventually};
+use futures_util::future::join_all;
+use redlock_tests::{Fleet, HANG, SlowClock, clean_command, eventually};
 use tokio::task::spawn_blocking;
 
+const PROGRAM: &str = env!("CARGO_BIN_EXE_exit_with_lock");
+
+/// A process that did not wait for its releases would sometimes send them in time by chance.
 const ROUNDS: usize = 10;
 
-/// The shortest time in milliseconds for which a process waits for a server. All servers share a
-/// quarter of a second.
-const SHARE: u64 = 50;
-
-/// The number of keys after `main` has returned. A busy machine may need longer than a process
-/// waits, so a process that has waited and left keys runs again.
-async fn left_behind(
-    flavor: &'static str,
-    end: &'static str,
-    safety: &'static str,
-    fleet: &Fleet,
-) -> usize {
-    let mut left = 0;
-    for _ in 0..5 {
-        let urls = fleet.urls();
-        let ended = spawn_blocking(move || {
-            let mut main = clean_command(env!("CARGO_BIN_EXE_exit_with_lock"));
-            main.args([flavor, end, safety]).args(urls).output().unwrap()
-        });
-        let ended = ended.await.unwrap();
-        assert_eq!(ended.status.success(), end != "panic", "{flavor}, {end}, {safety}: {ended:?}");
-        // The process has ended, so nothing is in flight. The TTL is several minutes.
-        left = fleet.keys().await.values().flatten().filter(|key| *key != "other").count();
-        for server in fleet {
-            server.delete("k").await;
-            server.delete("other").await;
-        }
-        let took: u64 = String::from_utf8(ended.stdout).unwrap().trim().parse().unwrap();
-        if left == 0 || took < SHARE {
-            break;
-        }
-    }
-    left
-}
-
-/// A busy machine may need longer than the quarter of a second for which a process waits. So a
-/// tenth of the keys may be left, and the best of several series counts.
-async fn nothing_is_left_behind(flavor: &'static str, end: &'static str) {
-    let fleet = Fleet::start(3).await;
-    let mut series = Vec::new();
-    for _ in 0..4 {
-        let mut left = 0;
-        for _ in 0..ROUNDS {
-            for safety in ["plain", "guarded"] {
-                left += left_behind(flavor, end, safety, &fleet).await;
+async fn nothing_is_left_behind(flavor: &str, end: &str) {
+    let (fleet, clock) = (Fleet::start(3).await, SlowClock::build());
+    for _ in 0..ROUNDS {
+        for safety in ["plain", "guarded"] {
+            let mut main = clock.command(PROGRAM);
+            main.args([flavor, end, safety]).args(fleet.urls());
+            let ended = spawn_blocking(move || main.output().unwrap()).await.unwrap();
+            let case = format!("{flavor}, {end}, {safety}");
+            assert_eq!(ended.status.success(), end != "panic", "{case}: {ended:?}");
+            for server in &fleet {
+                // This key has a `min_hold`.
+                server.delete("other").await;
             }
+            // The process has ended, so nothing is in flight. The TTL is several minutes.
+            assert_eq!(fleet.total_keys().await, 0, "{case}");
         }
-        if left * 10 <= 2 * ROUNDS * 3 {
-            return;
-        }
-        series.push(left);
     }
-    panic!("{flavor}, {end}: {series:?} of {} keys are left behind", 2 * ROUNDS * 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -110,8 +81,7 @@ async fn a_guard_released_at_the_end_of_main_leaves_no_key() {
 struct Waiting(Child);
 
 impl Waiting {
-    fn start(flavor: &str, fleet: &Fleet) -> Self {
-        let mut main = clean_command(env!("CARGO_BIN_EXE_exit_with_lock"));
+    fn start(mut main: Command, flavor: &str, fleet: &Fleet) -> Self {
         main.args([flavor, "wait", "guarded"]).args(fleet.urls());
         let mut main = main.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
@@ -128,24 +98,20 @@ impl Waiting {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_server_does_not_prevent_the_release_on_other_servers_at_exit() {
+    let clock = SlowClock::build();
     for flavor in ["multi_thread", "current_thread", "none"] {
-        for silent in 0..3 {
-            // A busy machine may need longer than the quarter of a second for which a process
-            // waits. A process that spends it all on the silent server leaves keys each time.
-            let what = format!("a release in time with {flavor}, while server {silent} is silent");
-            eventually(HANG, &what, async || left_on_other_servers(flavor, silent).await == 0)
-                .await;
-        }
+        let left = (0..3).map(|silent| left_on_other_servers(&clock, flavor, silent));
+        assert_eq!(join_all(left).await, [0; 3], "{flavor}: the keys for each silent server");
     }
 }
 
 /// The number of keys that a process leaves on the servers that are not silent.
-async fn left_on_other_servers(flavor: &str, silent: usize) -> usize {
+async fn left_on_other_servers(clock: &SlowClock, flavor: &str, silent: usize) -> usize {
     let fleet = Fleet::start(3).await;
-    let main = Waiting::start(flavor, &fleet);
+    let main = Waiting::start(clock.command(PROGRAM), flavor, &fleet);
     eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     fleet.pause(silent);
-    main.returns();
+    spawn_blocking(|| main.returns()).await.unwrap();
     let mut left = 0;
     for server in (0..3).filter(|server| *server != silent) {
         left += fleet[server].keys().await.len();
@@ -158,7 +124,7 @@ async fn left_on_other_servers(flavor: &str, silent: usize) -> usize {
 async fn silent_servers_delay_the_end_of_the_process_only_briefly() {
     for flavor in ["multi_thread", "current_thread", "none"] {
         let fleet = Fleet::start(3).await;
-        let main = Waiting::start(flavor, &fleet);
+        let main = Waiting::start(clean_command(PROGRAM), flavor, &fleet);
         (0..3).for_each(|server| fleet.pause(server));
         let returns = Instant::now();
         main.returns();

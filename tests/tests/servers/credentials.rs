@@ -5,15 +5,14 @@ use std::future::{Ready, pending};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redlock_core::{
     Config, Credentials, ErrorKind, LeaseState, Provisioned, Redlock, Released, Safety, Server,
 };
-use redlock_tests::{Fleet, HANG, RedisServer, all_answer, eventually, provision};
-use tokio::runtime::{Builder, Runtime};
+use redlock_tests::{Fleet, HANG, RedisServer, SlowClock, all_answer, eventually, provision};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -263,33 +262,24 @@ async fn the_error_of_a_lock_has_the_reason_why_there_are_no_credentials() {
     is_refused(&silent, &["the credentials provider did not answer within 5s"]).await;
 }
 
-#[test]
-fn the_end_of_a_runtime_releases_keys_over_a_new_connection_with_credentials() {
-    const ROUNDS: usize = 10;
-    let testkit = Runtime::new().unwrap();
-    let server = testkit.block_on(RedisServer::options().password("s3cret").start());
+#[tokio::test]
+async fn the_end_of_a_runtime_releases_keys_over_a_new_connection_with_credentials() {
+    let server = RedisServer::options().password("s3cret").start().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("password");
     std::fs::write(&path, "s3cret").unwrap();
-    // `None`: the time was up. A busy machine may need longer than the quarter of a second for
-    // which the runtime waits.
-    let keys_left = |round: usize| {
-        let redlock = plain(match round % 2 {
-            0 => at(&server).password_file(&path),
-            _ => at(&server).credentials(async || Ok::<_, io::Error>(Credentials::new("s3cret"))),
-        });
-        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let guard = runtime.block_on(async { redlock.lock("order").await.unwrap() });
-        // Nothing runs on the runtime any more, so its end has to send the release.
-        drop(guard);
-        let ends = Instant::now();
-        drop(runtime);
-        let is_late = ends.elapsed() >= Duration::from_millis(200);
-        let left = testkit.block_on(server.keys()).len();
-        testkit.block_on(server.delete("order"));
-        (left == 0 || !is_late).then_some(left)
-    };
-    let in_time = |round| (0..5).find_map(|_| keys_left(round));
-    let left: usize = (0..ROUNDS).map(|round| in_time(round).unwrap_or(1)).sum();
-    assert!(left * 3 <= ROUNDS, "{left} of {ROUNDS} keys are left behind");
+    // The runtime waits only a quarter of a second.
+    let clock = SlowClock::build();
+    let logins = [
+        ("REDLOCK_PASSWORD_FILE", path.to_str().unwrap()),
+        ("REDLOCK_PROVIDED_PASSWORD", "s3cret"),
+    ];
+    for (variable, value) in logins {
+        let mut main = clock.command(env!("CARGO_BIN_EXE_exit_with_lock"));
+        // Nothing runs on this runtime after `main`, so its end has to send the release.
+        main.args(["current_thread", "drop", "plain"]).env(variable, value);
+        let ended = main.arg(format!("redis://127.0.0.1:{}", server.port())).output().unwrap();
+        assert!(ended.status.success(), "{variable}: {ended:?}");
+        assert_eq!(server.keys().await, [""; 0], "{variable}");
+    }
 }

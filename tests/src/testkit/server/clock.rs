@@ -7,25 +7,13 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-const SOURCE: &str = include_str!("clock.c");
+use crate::testkit::preload;
 
 /// Compiles the library. The clock is right at first.
 pub(super) fn build(dir: &Path) -> io::Result<()> {
     set(dir, 0)?;
-    let source = dir.join("clock.c");
-    fs::write(&source, SOURCE)?;
-    let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-O1", "-o"]).arg(library(dir)).arg(source);
-    let compiled = cc.output().map_err(|error| {
-        io::Error::new(error.kind(), format!("cc, for a clock: {error}; apt-get install -y gcc"))
-    })?;
-    if compiled.status.success() {
-        return Ok(());
-    }
-    let errors = String::from_utf8_lossy(&compiled.stderr).into_owned();
-    Err(io::Error::other(format!("the clock can't be compiled: {errors}")))
+    preload::compile(include_str!("clock.c"), &library(dir))
 }
 
 /// The environment variables for a server with a separate clock.
