@@ -145,8 +145,13 @@ enum Key {
 #[tokio::test]
 async fn a_waiter_tries_again_if_the_key_has_vanished_during_its_attempt() {
     use Key::{Free, Stays, Vanishes};
-    let layouts: [&[Key]; 4] =
-        [&[Vanishes], &[Vanishes; 3], &[Free, Vanishes, Vanishes], &[Free, Vanishes, Stays]];
+    let layouts: [&[Key]; 5] = [
+        &[Vanishes],
+        &[Vanishes; 3],
+        &[Free, Vanishes, Vanishes],
+        &[Free, Vanishes, Stays],
+        &[Vanishes, Vanishes, Stays],
+    ];
     for keys in layouts {
         for safety in [Safety::Plain, Safety::Guarded] {
             let fleet = Fleet::start(keys.len()).await;
