@@ -9,12 +9,17 @@
 use std::error::Error;
 use std::future::ready;
 use std::time::Duration;
-use std::{env, io};
+use std::{env, io, process, thread};
 
 use redlock_core::{Config, Credentials, Guard, Redlock, Safety, Server};
 use redlock_tests::{HANG, provision};
 
 fn main() -> Result<(), Box<dyn Error>> {
+    // Unlike tokio's timers, this limit does not stretch on a `SlowClock`.
+    thread::spawn(|| {
+        thread::sleep(HANG);
+        process::abort()
+    });
     let flavor = env::args().nth(1);
     match flavor.as_deref() {
         Some("multi_thread" | "own_thread") => multi_thread(),

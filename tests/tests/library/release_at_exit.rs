@@ -1,7 +1,7 @@
 //! The keys that are left on the servers by a process that ends right after it dropped a guard.
 //!
-//! The process waits a quarter of a second for its releases. It runs on a [`SlowClock`], so that a
-//! busy machine can meet that deadline.
+//! The process waits a quarter of a second for its releases. Where it has to meet that deadline,
+//! it runs on a [`SlowClock`], because the machine may be busy.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -128,7 +128,8 @@ async fn silent_servers_delay_the_end_of_the_process_only_briefly() {
         (0..3).for_each(|server| fleet.pause(server));
         let returns = Instant::now();
         main.returns();
-        // The limit is a quarter of a second, and the server deadline is 20 s.
+        // This deadline is the claim: the process waits a quarter of a second, and not for the
+        // server deadline of 20 s.
         assert!(returns.elapsed() < Duration::from_secs(5), "{flavor}: {:?}", returns.elapsed());
         (0..3).for_each(|server| fleet.resume(server));
     }
