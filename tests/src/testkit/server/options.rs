@@ -360,19 +360,28 @@ pub(super) fn remove_append_only(dir: &Path) -> io::Result<()> {
 ///
 /// When it finds none.
 pub fn free_port() -> io::Result<u16> {
-    // A UDP socket with the number of a port reserves it among all processes that call this
-    // function.
-    static USED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
-    // Under `cargo test`, one process reserves more ports than the usual limit of 1,024 open files.
+    /// Under `cargo test`, one process needs thousands of ports, too many for an open file each.
+    const BLOCK: u16 = 16;
+    // A UDP socket on the first port of a block reserves the block among all processes that call
+    // this function.
+    static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    static UNUSED: Mutex<Vec<u16>> = Mutex::new(Vec::new());
+    // Eight tests of clusters have more than the usual limit of 1,024 files open.
     let files = getrlimit(Resource::Nofile);
     let _raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    let mut unused = UNUSED.lock();
     for _ in 0..1000 {
-        let port = fastrand::u16(10_000..32_000);
-        if let Ok(reserved) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
-            && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
-        {
-            USED.lock().push(reserved);
-            return Ok(port);
+        if let Some(port) = unused.pop() {
+            if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
+                return Ok(port);
+            }
+            continue;
+        }
+        let first = fastrand::u16(10_000 / BLOCK..32_000 / BLOCK) * BLOCK;
+        if let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) {
+            RESERVATIONS.lock().push(reservation);
+            unused.extend(first..first + BLOCK);
+            fastrand::shuffle(&mut unused);
         }
     }
     Err(io::Error::new(io::ErrorKind::AddrInUse, "found no free port between 10000 and 32000"))
