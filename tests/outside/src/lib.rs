@@ -3,6 +3,8 @@
 //! The test kit of the workspace would enable features of redlock-core and rustls. `openssl`
 //! creates the certificates, because a crate for that would add a crypto provider.
 
+#[path = "../../src/testkit/environment.rs"]
+mod environment;
 #[allow(dead_code, reason = "the test kit of the workspace uses more of it")]
 #[path = "../../src/testkit/postgres.rs"]
 pub mod postgres;
@@ -16,7 +18,9 @@ use std::io;
 use std::net::TcpListener;
 
 pub use certificates::Certificates;
+use environment::clean_command;
 pub use redis::Redis;
+pub use wait::HANG;
 
 /// Runs a future on the present thread.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use redlock_core::Server;
 use tempfile::TempDir;
 
-use crate::{Certificates, free_port};
+use crate::{Certificates, HANG, free_port};
 
 /// A server that ends when it is dropped.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Starts a server and waits until it accepts connections. Panics if it does not within 60 s.
+    /// Starts a server and waits until it accepts connections. Panics if it does not within `HANG`.
     pub fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let certificates = Certificates::create_in(folder.path());
@@ -39,7 +39,7 @@ impl Redis {
             .spawn()
             .expect("redis-server is installed, for example by scripts/test");
         let started = Self { port, tls_port, certificates, process, _folder: folder };
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + HANG;
         while TcpStream::connect(("127.0.0.1", tls_port)).is_err() {
             assert!(Instant::now() < deadline, "redis-server takes no connections");
             sleep(Duration::from_millis(5));

@@ -30,7 +30,7 @@ fn a_tls_handshake_does_not_call_the_logger() {
     let config = Config::servers([redis.tls()]).safety(Safety::Plain).build().unwrap();
     block_on(async {
         let redlock = Redlock::new(config);
-        let guard = redlock.lock("order").wait(std::time::Duration::from_secs(60)).await.unwrap();
+        let guard = redlock.lock("order").wait(redlock_outside::HANG).await.unwrap();
         guard.release().await;
     });
     log::info!("the logger works");

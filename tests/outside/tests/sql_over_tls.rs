@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use redlock_outside::postgres::Postgres;
-use redlock_outside::{Certificates, block_on};
+use redlock_outside::{Certificates, HANG, block_on};
 use tower_redlock::idempotency::SqlRecords;
 
 /// Connects, and retries until the server accepts connections.
 async fn records(url: &str) -> SqlRecords {
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + HANG;
     loop {
         match SqlRecords::connect(url).await {
             Ok(records) => return records,
