@@ -13,7 +13,7 @@ use super::{clean_command, preload};
 /// machine meets their deadlines. Leases still follow the real clock.
 #[derive(Debug)]
 pub struct SlowClock {
-    library: PathBuf,
+    preloaded: PathBuf,
     _dir: TempDir,
 }
 
@@ -22,16 +22,16 @@ impl SlowClock {
     #[must_use]
     pub fn build() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let library = dir.path().join("slow_clock.so");
-        preload::compile(include_str!("slow_clock.c"), &library).unwrap();
-        Self { library, _dir: dir }
+        let preloaded = dir.path().join("slow_clock.so");
+        preload::compile(include_str!("slow_clock.c"), &preloaded).unwrap();
+        Self { preloaded, _dir: dir }
     }
 
     /// Like [`clean_command`], on this clock.
     #[must_use]
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = clean_command(program);
-        command.env("LD_PRELOAD", &self.library);
+        command.env("LD_PRELOAD", &self.preloaded);
         command
     }
 }
