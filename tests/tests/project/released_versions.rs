@@ -224,6 +224,18 @@ async fn locks_of_version_0_2_6_and_of_this_version_exclude_each_other() {
     exclude_each_other(&released("8fcd7ee1")).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn version_0_2_7_and_this_version_take_over_the_servers_of_each_other() {
+    take_over_the_servers_of_each_other(&released("fab66fd7")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_7_and_of_this_version_exclude_each_other() {
+    exclude_each_other(&released("fab66fd7")).await;
+}
+
 /// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one
 /// `max_ttl` after it has left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -254,6 +266,12 @@ async fn locks_of_version_0_2_5_and_of_this_version_exclude_each_other_through_e
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn locks_of_version_0_2_6_and_of_this_version_exclude_each_other_through_evictions() {
     exclude_each_other_through_evictions(&released("8fcd7ee1")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_7_and_of_this_version_exclude_each_other_through_evictions() {
+    exclude_each_other_through_evictions(&released("fab66fd7")).await;
 }
 
 async fn exclude_each_other_through_evictions(released: &Path) {
