@@ -11,7 +11,8 @@ fuzz_target!(|text: &str| {
     let variables = [("REDLOCK_SERVERS", "redis://a")].into_iter().chain(lines);
     let variables = Config::from_vars(variables).and_then(ConfigBuilder::build);
     let from_file = serde_json::from_str::<Config>(text).map_err(|error| error.to_string());
-    let [servers, variables] = [servers, variables].map(|read| read.map_err(|error| error.to_string()));
+    let [servers, variables] =
+        [servers, variables].map(|read| read.map_err(|error| error.to_string()));
     for config in [servers, variables, from_file] {
         match config {
             Ok(config) => assert!(!format!("{config:?}").is_empty()),

@@ -3,7 +3,8 @@
 
 use http::{HeaderName, HeaderValue, Request, StatusCode};
 use libfuzzer_sys::fuzz_target;
-use tower_redlock::{IntoResourceKey, fencing, key};
+use tower_redlock::fencing;
+use tower_redlock::key::{self, IntoResourceKey};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -26,7 +27,7 @@ fuzz_target!(|values: Vec<&[u8]>| {
             let missing = values.is_empty();
             let status =
                 if missing { StatusCode::PRECONDITION_REQUIRED } else { StatusCode::BAD_REQUEST };
-            assert_eq!(rejection.to_problem().status(), status);
+            assert_eq!(rejection.status(), status);
         }
     }
     match key::prefixed("pay", key::header(IDEMPOTENCY_KEY))(&parts) {
