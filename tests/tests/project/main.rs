@@ -6,6 +6,7 @@ mod archives;
 mod imports;
 mod markdown;
 mod model;
+mod packages;
 mod public_api;
 mod released_versions;
 mod simulation;
