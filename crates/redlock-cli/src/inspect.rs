@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use futures_util::future::join_all;
-use redlock_core::{Inspection, LockError, Redlock, ServerAnswer, ServerReport};
+use redlock_core::{Inspection, Key, LockError, Redlock, ServerAnswer, ServerReport};
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -16,10 +16,7 @@ const MAX_PERMITS: u32 = 1_000;
 pub(crate) async fn report(key: &str, redlock: &Redlock) -> Result<Report, Failure> {
     let inspection = inspect(key, redlock).await?;
     let slots = slots(key, &inspection, redlock).await;
-    let mut text = describe(key, &inspection, &slots);
-    for server in &inspection.servers {
-        let _infallible = write!(text, "\n  {server}");
-    }
+    let text = describe(key, &inspection, &slots);
     let answer = |server: &ServerReport| json!({ "server": server.server, "answer": server.answer.to_string() });
     let json = json!({
         "key": key,
@@ -29,7 +26,29 @@ pub(crate) async fn report(key: &str, redlock: &Redlock) -> Result<Report, Failu
         "slots": slots.iter().map(|(slot, _)| slot).collect::<Vec<_>>(),
         "servers": inspection.servers.iter().map(answer).collect::<Vec<_>>(),
     });
-    Ok(Report { code: 0, text, json })
+    let mut report = Report { code: 0, text, json };
+    add_hashed_key(&mut report, key, redlock).await;
+    for server in &inspection.servers {
+        let _infallible = write!(report.text, "\n  {server}");
+    }
+    Ok(report)
+}
+
+/// Adds the key that a lock layer makes of this name, if that is another key and is held.
+pub(crate) async fn add_hashed_key(report: &mut Report, name: &str, redlock: &Redlock) {
+    let key = Key::hashed(name);
+    let key = String::from_utf8_lossy(key.as_bytes());
+    if key == name {
+        return;
+    }
+    // The hashed key may belong to another group, whose outage must not fail the command.
+    let Ok(inspection) = inspect(&key, redlock).await else { return };
+    let slots = slots(&key, &inspection, redlock).await;
+    if inspection.held || !slots.is_empty() {
+        let held = describe(&key, &inspection, &slots);
+        let _infallible = write!(report.text, ". A lock layer hashes this name, and {held}");
+        report.json["hashed_key"] = json!(key);
+    }
 }
 
 /// Asks the servers for the holder, and retries until all servers have answered or the time for

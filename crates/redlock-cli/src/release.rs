@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::confirm::confirm;
 use crate::failure::{Failure, LOCKED, UNAVAILABLE, USAGE};
-use crate::inspect::{describe, inspect, slots};
+use crate::inspect::{add_hashed_key, describe, inspect, slots};
 use crate::report::{Format, Report, printable};
 use crate::retry::retry_until;
 
@@ -17,6 +17,9 @@ use crate::retry::retry_until;
 #[command(group = ArgGroup::new("proof").args(["token", "force"]).required(true))]
 pub(crate) struct Release {
     /// The key
+    ///
+    /// A lock layer hashes a name that is long, or has a space or a letter outside of ASCII. If
+    /// that hashed key is held, the output names it. Only the key that you give is released.
     key: String,
     /// Release the lock only if it has this token, which you get from the holder
     #[arg(long)]
@@ -117,7 +120,9 @@ impl Release {
         let names: Vec<_> = slots.iter().map(|(slot, _)| slot).collect();
         let was_held = inspection.held || released == Released::Released && self.token.is_some();
         let json = json!({ "key": key, "released": code == 0 && was_held, "slots": names });
-        Ok(Report { code, text, json })
+        let mut report = Report { code, text, json };
+        add_hashed_key(&mut report, key, redlock).await;
+        Ok(report)
     }
 
     /// Asks whether the holder was stopped, unless `--yes` is given.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use std::fs;
 
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::{Config, Key, Redlock, Safety};
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -201,6 +201,40 @@ async fn held_permits_and_readers_are_not_reported_as_free() {
     assert!(is_named(&line), "{line}");
     assert_eq!(keys(&list(&fleet, &["--json", "pool#*"]).await), slots);
     assert!(is_named(&answered(|| redlock(&["ls", "pool"])).await.stdout));
+}
+
+#[tokio::test]
+async fn inspect_and_release_name_a_held_hashed_key_and_leave_it_alone() {
+    let fleet = Fleet::start(1).await;
+    let service = holder(&fleet).await;
+    let lock = |key: Key| service.lock(key).ttl(LONG_TTL).wait(HANG);
+    let run = async |arguments: &[&str]| {
+        answered(|| redlock(&fleet, &[&["--key-prefix", "app:"], arguments].concat())).await
+    };
+    let release = async |key: &str| run(&["release", key, "--force", "--yes"]).await;
+    for name in ["room:Blue Room", "room:Zürich", &"x".repeat(129)] {
+        let hashed = String::from_utf8(Key::hashed(name).as_bytes().into()).unwrap();
+        let held = format!("{hashed} is locked by web-1");
+        let _of_layer = lock(Key::hashed(name)).await.unwrap();
+        let _unchanged = lock(Key::new(name).unwrap()).await.unwrap();
+        for (told, state) in [
+            (release(name).await, "is released"),
+            (release(name).await, "was free already"),
+            (run(&["inspect", name]).await, "is free"),
+        ] {
+            assert_eq!(told.code, Some(0), "{told:?}");
+            assert!(told.stdout.contains(state) && told.stdout.contains(&held), "{told:?}");
+        }
+        let json = run(&["inspect", name, "--json"]).await.json();
+        assert_eq!((&json["locked"], &json["hashed_key"]), (&json!(false), &json!(hashed)));
+        assert!(release(&hashed).await.stdout.starts_with(&format!("{hashed} is released")));
+        assert!(!run(&["inspect", name]).await.stdout.contains("hash"));
+
+        let _reader = lock(Key::hashed(name)).read().await.unwrap();
+        assert!(run(&["inspect", name]).await.stdout.contains(&format!("{hashed}#r")));
+    }
+    let _plain = lock(Key::hashed("room:Atrium")).await.unwrap();
+    assert!(!run(&["inspect", "room:Atrium"]).await.stdout.contains("hash"));
 }
 
 #[tokio::test]
