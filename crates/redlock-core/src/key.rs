@@ -9,6 +9,9 @@ use base16ct::lower::encode_string;
 use foldhash::fast::RandomState;
 use sha2::{Digest, Sha256};
 
+/// Random in each process. Otherwise clients could choose many keys with one hash.
+static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+
 /// The key of a lock. It is cheap to clone.
 ///
 /// Keys are compared byte by byte: `order:42` and `Order:42` are two locks.
@@ -26,6 +29,9 @@ pub struct Key {
     bytes: Arc<[u8]>,
     /// The hash of `bytes`, cached because each lock needs it several times.
     hash: u64,
+    /// The hash of the input that the key was made of. It equals `hash`, unless
+    /// [`hashed`](Self::hashed) has replaced that input.
+    name_hash: u64,
 }
 
 impl Key {
@@ -68,6 +74,9 @@ impl Key {
     /// [`RESERVED`](Self::RESERVED) is hashed too. So is input that begins with `sha256:`, because
     /// otherwise a client could lock the key of another input by sending its hash.
     ///
+    /// Use this function either wherever a name is locked, or nowhere. `lock("room:Blue Room")`
+    /// does not hash its string, so it does not exclude `lock(Key::hashed("room:Blue Room"))`.
+    ///
     /// ```
     /// use redlock_core::Key;
     ///
@@ -85,7 +94,8 @@ impl Key {
             return Self::unchecked(bytes);
         }
         let digits = encode_string(&Sha256::digest(bytes));
-        Self::unchecked([Self::HASH_MARK, &digits].concat())
+        let key = Self::unchecked([Self::HASH_MARK, &digits].concat());
+        Self { name_hash: HASHER.hash_one(bytes), ..key }
     }
 
     /// Returns the bytes, without the configured prefix.
@@ -95,15 +105,24 @@ impl Key {
     }
 
     fn unchecked(bytes: impl AsRef<[u8]>) -> Self {
-        /// Random in each process. Otherwise clients could choose many keys with one hash.
-        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
         let bytes = bytes.as_ref();
-        Self { bytes: bytes.into(), hash: HASHER.hash_one(bytes) }
+        let hash = HASHER.hash_one(bytes);
+        Self { bytes: bytes.into(), hash, name_hash: hash }
     }
 
     /// A hash that other processes can't guess.
     pub(crate) const fn process_hash(&self) -> u64 {
         self.hash
+    }
+
+    /// A hash that `Key::new(name)` and `Key::hashed(name)` have in common.
+    pub(crate) const fn name_hash(&self) -> u64 {
+        self.name_hash
+    }
+
+    /// Whether [`hashed`](Self::hashed) has replaced the input with its SHA-256.
+    pub(crate) const fn is_hashed(&self) -> bool {
+        self.name_hash != self.hash
     }
 
     /// The name under which the library itself stores data on a server. No lock can have it,

@@ -240,6 +240,11 @@ impl<T> IdempotencyLayer<T> {
     /// [`methods`](Self::methods) and [`on_rejection`](Self::on_rejection) instead. The lock is
     /// always exclusive, even if `change` sets [`permits`](RedlockLayer::permits).
     ///
+    /// Inside of another lock layer, the handler's locks get the settings and the
+    /// [tenant](crate::guide::keys#add-the-tenant) of that layer instead of these. A warning is
+    /// logged once if the tenants differ. Requests that this layer does not record get none of
+    /// these settings, so set the tenant on a `RedlockLayer` inside of it.
+    ///
     /// With [`Disconnect::Cancel`], the handler is dropped when the client disconnects or when a
     /// timeout above the layer expires. The outcome of the request is unknown then; see
     /// [`on_unfinished`](Self::on_unfinished).

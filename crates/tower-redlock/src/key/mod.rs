@@ -145,6 +145,11 @@ pub fn method_and_path() -> impl Fn(&Parts) -> Key + Clone {
 
 /// Adds a prefix and `:` to the keys of another key function.
 ///
+/// A string from that function is [hashed](Key::hashed) before the prefix is added. With the prefix
+/// `room`, `Blue Room` becomes `room:sha256:…`, which does not exclude
+/// `Key::hashed("room:Blue Room")`. If other code locks the same name, format the whole key in one
+/// function instead.
+///
 /// ```
 /// use http::Request;
 /// use tower_redlock::{idempotency, key};

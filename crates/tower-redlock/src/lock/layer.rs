@@ -216,7 +216,8 @@ impl RedlockLayer {
     ///
     /// The function returns the same types as a key function, but at most one value:
     ///
-    /// - With `None`, the keys are unchanged. Use this for the requests of operators, for example.
+    /// - With `None`, the keys are unchanged. Such a request does not exclude the requests of any
+    ///   tenant, so an operator's request needs the tenant whose data it changes.
     /// - With an error, a request that needs a lock gets the error as its response. A request that
     ///   locks nothing is handled.
     ///

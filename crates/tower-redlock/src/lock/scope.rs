@@ -44,7 +44,7 @@ use crate::work::Work;
 ///
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::Redlock;
+/// use redlock_core::{Key, Redlock};
 /// use tower::ServiceExt;
 /// use tower_redlock::{LockScope, RedlockLayer, Rejection};
 ///
@@ -52,7 +52,7 @@ use crate::work::Work;
 ///     scope: LockScope,
 ///     Path((from, to)): Path<(String, String)>,
 /// ) -> Result<(), Rejection> {
-///     scope.lock_all([format!("account:{from}"), format!("account:{to}")]).await?;
+///     scope.lock_all([from, to].map(|id| Key::hashed(format!("account:{id}")))).await?;
 ///     Ok(()) // both are locked until the response is ready
 /// }
 ///
@@ -274,6 +274,7 @@ impl LockScope {
             && *locks_outside
             && !matches!(by, Requester::Layer | Requester::Internal)
         {
+            self.warn_if_tenant_is_ignored(&keys);
             return Box::pin(outer.lock_keys(keys, ttl, by)).await;
         }
         let keys = if by == Requester::Internal { keys } else { self.of_tenant(keys)? };
@@ -310,6 +311,25 @@ impl LockScope {
         drop(held);
         added.notify_waiters();
         Ok(leases)
+    }
+
+    /// Warns once if the outer layer that locks these keys has another tenant than this layer.
+    fn warn_if_tenant_is_ignored(&self, keys: &[Key]) {
+        let Shared { settings, tenant, .. } = &*self.shared;
+        if settings.tenant.is_some()
+            && !keys.is_empty()
+            && let Some(locking) = self.and_outer().find(|scope| !scope.shared.locks_outside)
+            && let (Ok(ignored), Ok(used)) = (tenant, &locking.shared.tenant)
+            && ignored != used
+            && !settings.state.warned_of_tenant.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                name = settings.about(&[]).name(),
+                "the handler's locks ignore the tenant of an `IdempotencyLayer`, because a lock \
+                 layer around it takes them; add `RedlockLayer::scope_only(…).tenant(…)` as the \
+                 innermost layer"
+            );
+        }
     }
 
     /// Returns whether a layer around this one has locked one of the keys for this request.

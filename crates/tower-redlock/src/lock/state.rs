@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ptr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ pub(super) struct State {
     pub(super) outage: Outage,
     pub(super) last_stopped: LastWarning,
     pub(super) last_slow_holder: LastWarning,
+    pub(super) warned_of_tenant: AtomicBool,
 }
 
 impl State {
@@ -35,6 +37,7 @@ impl State {
             outage: Outage::default(),
             last_stopped: LastWarning::default(),
             last_slow_holder: LastWarning::default(),
+            warned_of_tenant: AtomicBool::new(false),
         }
     }
 }

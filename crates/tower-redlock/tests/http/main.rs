@@ -45,6 +45,7 @@ mod shutdown;
 mod stale_warning;
 mod stopped_handlers;
 mod tenants;
+mod two_ways;
 mod unavailable_servers;
 mod waiting_requests;
 mod wrappers;

@@ -1,0 +1,77 @@
+//! Warns if one name is locked in two ways that do not exclude each other.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::key::Key;
+
+/// The number of entries, which take 32 KiB together. A name replaces any other name in its entry,
+/// so a mistake is found if its two locks are close in time, which is also when it does harm.
+const ENTRIES: usize = 4096;
+
+/// The bit of an entry that says that the key is the hash of its name.
+const HASHED: u64 = 0b01;
+
+/// The bit of an entry that says that the lock is that of a reader or a writer.
+const READ_WRITE: u64 = 0b10;
+
+const WAYS: u64 = HASHED | READ_WRITE;
+
+/// The kinds of locks. Each has its own keys on the servers, so none excludes another.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum LockKind {
+    Ordinary,
+    ReadWrite,
+    Permit,
+}
+
+/// The names that were requested recently, and in which way.
+pub(crate) struct RecentNames {
+    /// Each entry is the hash of a name, with the bits of [`WAYS`] replaced.
+    entries: Box<[AtomicU64]>,
+    /// The bits of [`WAYS`] whose warning was logged.
+    warned: AtomicU64,
+}
+
+impl RecentNames {
+    pub(crate) fn new() -> Self {
+        let entries = (0..ENTRIES).map(|_| AtomicU64::new(0)).collect();
+        Self { entries, warned: AtomicU64::new(0) }
+    }
+
+    /// Notes a request, and warns if the previous one for this name used another way. `lock_name`
+    /// is the request's name in logs, or empty.
+    pub(crate) fn note(&self, key: &Key, kind: LockKind, lock_name: &'static str) {
+        let (hash, way) = match kind {
+            LockKind::Ordinary => (key.name_hash(), 0),
+            LockKind::ReadWrite => (key.name_hash(), READ_WRITE),
+            // A limit beside a lock can be intended, so permits are compared only with each other.
+            LockKind::Permit => (!key.name_hash(), 0),
+        };
+        let entry = (hash & !WAYS) | way | if key.is_hashed() { HASHED } else { 0 };
+        let previous = self.entries[hash as usize % ENTRIES].swap(entry, Ordering::Relaxed);
+        if let differences @ 1..=WAYS = previous ^ entry {
+            self.warn(differences, lock_name);
+        }
+    }
+
+    #[cold]
+    fn warn(&self, differences: u64, lock_name: &'static str) {
+        let new = differences & !self.warned.fetch_or(differences, Ordering::Relaxed);
+        let name = (!lock_name.is_empty()).then_some(lock_name);
+        if new & HASHED != 0 {
+            tracing::warn!(
+                name,
+                "one name is locked in two ways that do not exclude each other: hashed, as by a \
+                 key function, and unchanged; pass `Key::hashed(…)` to `lock` and `lock_all`"
+            );
+        }
+        if new & READ_WRITE != 0 {
+            tracing::warn!(
+                name,
+                "one name is locked in two ways that do not exclude each other: by an ordinary \
+                 lock, and by a reader or writer; replace the ordinary lock with `.write()` or \
+                 `Locked<_, Write>`"
+            );
+        }
+    }
+}
