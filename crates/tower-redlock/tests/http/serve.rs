@@ -10,8 +10,8 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
-use redlock_core::Redlock;
-use redlock_tests::{HANG, eventually, own_process};
+use redlock_core::{Config, Redlock};
+use redlock_tests::{HANG, assert_printed, eventually, own_process};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -209,4 +209,36 @@ async fn a_second_signal_stops_a_handler_that_does_not_end() {
     let gate = server.gate.clone();
     server.ended().await;
     gate.dropped().await;
+}
+
+#[tokio::test]
+async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configuration() {
+    own_process!();
+    let guide = include_str!("../../../redlock-core/src/guide/scheduled_jobs.md");
+    assert_printed(guide, include_str!("serve.rs"));
+    let (config, gate) = (Config::memory().build().unwrap(), Gate::default());
+    // The recipe begins.
+    let redlock = Redlock::from(config.clone()); // the same handle as `serve(…, config)` has
+    // The recipe ends.
+    let job = |key: String| redlock.lock(key).min_hold(Duration::from_secs(30)).server_wait(HANG);
+    let work = gate.handler();
+    let running = tokio::spawn(job("cleanup".into()).run(move |_| work()));
+    gate.entered().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let server = tokio::spawn(tower_redlock::serve(listener, Router::new(), config).into_future());
+    // A server that answers also listens for signals.
+    client.write_all(format!("GET / {HEAD}connection: close\r\n\r\n").as_bytes()).await.unwrap();
+    answer(client).await;
+
+    signal(Signal::TERM);
+    eventually(HANG, "new jobs are refused", async || {
+        job(fastrand::u64(..).to_string()).await.is_err_and(|error| error.is_closed())
+    })
+    .await;
+    assert!(!server.is_finished());
+    gate.open();
+    tokio::time::timeout(HANG, server).await.expect("the server ends").unwrap().unwrap();
+    assert_eq!(gate.finished(), 1);
+    running.await.unwrap().unwrap();
 }

@@ -77,9 +77,9 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
 
     // The recipe begins.
     fn app(config: Config) -> Result<Router, LockError> {
-        let account = key::path_params(|id: u64| format!("account:{id}"));
+        let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
         let lock = RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?;
-        Ok(Router::new().route("/accounts/{id}/redeem", post(redeem).route_layer(lock)))
+        Ok(Router::new().route("/accounts/{account}/redeem", post(redeem).route_layer(lock)))
     }
     // The recipe ends.
 
@@ -99,6 +99,58 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
 
     assert_survives(&app(Config::memory().build().unwrap())?, "/accounts/7/redeem").await;
     Ok(())
+}
+
+#[rustfmt::skip]
+// The recipe begins.
+#[derive(serde::Deserialize)] struct AccountId { account: u64 }
+// The recipe ends.
+
+#[tokio::test(start_paused = true)]
+async fn the_layer_of_the_main_readme_locks_only_a_parameter_that_is_named_account() {
+    // The recipe begins.
+    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
+    // The recipe ends.
+    let redlock = Redlock::in_memory();
+    let app = Router::new()
+        .route("/accounts/{account}/cards/{card}", post(faulty))
+        .route("/banks/{bank}/{account}", post(faulty))
+        .route("/orders/{id}/refund", post(faulty))
+        .route("/refunds", post(faulty))
+        .route_layer(RedlockLayer::new(redlock.clone(), account));
+    let _held = redlock.lock("account:7").await.unwrap();
+    for (path, status) in [
+        ("/accounts/7/cards/8", 423),
+        ("/accounts/07/cards/8", 423),
+        ("/accounts/8/cards/7", 200),
+        ("/banks/acme/7", 423),
+        ("/orders/8/refund", 400),
+        ("/refunds", 400),
+    ] {
+        assert_eq!(status_of(&app, Request::post(path), "").await, Some(status), "{path}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[allow(unused_qualifications, reason = "the README does not import `Parts`")]
+async fn the_closure_of_the_main_readme_runs_no_request_without_its_lock() {
+    // The recipe begins.
+    let account = |request: &axum::http::request::Parts| {
+        let header = request.headers.get("x-account");
+        let id = header.and_then(|id| id.to_str().ok()?.parse::<u64>().ok());
+        id.map(|id| format!("account:{id}")).ok_or("X-Account must be a number") // a 400
+    };
+    // The recipe ends.
+    let redlock = Redlock::in_memory();
+    let lock = RedlockLayer::new(redlock.clone(), account);
+    let app = Router::new().route("/", post(faulty).route_layer(lock));
+    let _held = redlock.lock("account:7").await.unwrap();
+    assert_eq!(status_of(&app, Request::post("/"), "").await, Some(400));
+    for (id, status) in [("7", 423), ("07", 423), ("8", 200), ("", 400), ("7, 8", 400), ("é", 400)]
+    {
+        let request = Request::post("/").header("x-account", id.as_bytes());
+        assert_eq!(status_of(&app, request, "").await, Some(status), "{id}");
+    }
 }
 
 // The recipe begins.
