@@ -96,14 +96,18 @@ use crate::rejection::Rejection;
 /// | `Account, Locked<Path<AccountId>>` | before the lock: updates are lost |
 /// | `Locked<Path<AccountId>>, Account` | under the lock |
 ///
+/// A `REPEATABLE READ` transaction sees the data as of its first statement. If that statement ran
+/// before the lock, even a row that is loaded under the lock may be stale.
+///
 /// It is safest to let `Account` extract `Locked<Path<AccountId>>` itself and then load the row, so
 /// that no handler can get the order wrong. The guide has
-/// [that extractor](crate::guide::keys#lock-then-load).
+/// [that extractor](crate::guide::keys#lock-then-load), with a version that refuses a stale write.
 ///
 /// A debug build logs a warning, once for each type `R`, if `R` had to wait for something and a new
 /// lock was taken afterwards. Ignore it if `R` only looks up an id, for example in a session. The
-/// check does not see other arguments, middleware, or an `R` that reads the request body, and it
-/// skips keys with several permits.
+/// check misses a load that never awaits, as with a blocking driver. Nor does it see other
+/// arguments, middleware, or an `R` that reads the request body, and it skips keys with several
+/// permits.
 ///
 /// # Sharing a key
 ///

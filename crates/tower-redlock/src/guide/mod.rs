@@ -160,6 +160,7 @@ pub mod overload {}
 #[deprecated(since = "0.2.1", note = "read `tower_redlock::guide::client`")]
 pub mod payment_apis {}
 
+/// [recipe]: crate::guide::keys#lock-then-load
 /// [sharing]: crate::guide::keys#sharing-a-key
 /// [logs]: crate::guide::monitoring#logs
 #[doc = include_str!("placement.md")]

@@ -3,6 +3,8 @@
 mod accepted;
 #[cfg(feature = "sqlite")]
 mod account;
+#[cfg(feature = "postgres")]
+mod checked_writes;
 mod client;
 mod locks;
 mod readme_provider;

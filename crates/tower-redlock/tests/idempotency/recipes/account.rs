@@ -10,7 +10,7 @@ use tower_redlock::RedlockLayer;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tracing::Level;
 
-use crate::support::send;
+use crate::support::{Gate, send};
 
 // The recipe begins.
 use axum::RequestPartsExt;
@@ -34,6 +34,7 @@ impl LockResource for AccountId {
 struct Account {
     id: i64,
     spent: i64,
+    version: i64,
 }
 
 impl FromRequestParts<SqlitePool> for Account {
@@ -43,27 +44,47 @@ impl FromRequestParts<SqlitePool> for Account {
         let locked = parts.extract::<Locked<Path<AccountId>>>().await;
         let Path(AccountId(id)) = locked.map_err(IntoResponse::into_response)?.into_inner();
 
-        let load = sqlx::query_scalar("SELECT spent FROM accounts WHERE id = $1").bind(id);
-        match load.fetch_optional(pool).await {
-            Ok(Some(spent)) => Ok(Self { id, spent }),
+        let load = sqlx::query_as(
+            "UPDATE accounts SET version = version + 1 WHERE id = $1 RETURNING spent, version",
+        );
+        match load.bind(id).fetch_optional(pool).await {
+            Ok(Some((spent, version))) => Ok(Self { id, spent, version }),
             Ok(None) => Err(StatusCode::NOT_FOUND.into_response()),
             Err(error) => {
                 tracing::error!(%error, "the account could not be loaded");
-                let response = StatusCode::SERVICE_UNAVAILABLE.into_response();
-                match parts.extract::<Option<PendingRecord>>().await {
-                    Ok(Some(record)) => Err(record.discard(response)), // let a retry run
-                    _ => Err(response),
-                }
+                let record = parts.extract::<Option<PendingRecord>>().await.ok().flatten();
+                Err(nothing_done(record, StatusCode::SERVICE_UNAVAILABLE))
             }
         }
     }
 }
 
-async fn spend(State(pool): State<SqlitePool>, account: Account) -> StatusCode {
-    let update = sqlx::query("UPDATE accounts SET spent = $1 WHERE id = $2");
-    match update.bind(account.spent + 1).bind(account.id).execute(&pool).await {
-        Ok(_) => StatusCode::OK,
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
+async fn spend(
+    State(pool): State<SqlitePool>,
+    record: Option<PendingRecord>,
+    Account { id, spent, version }: Account,
+) -> Response {
+    let write = sqlx::query(
+        "UPDATE accounts SET spent = $1, version = version + 1 WHERE id = $2 AND version = $3",
+    );
+    match write.bind(spent + 1).bind(id).bind(version).execute(&pool).await {
+        Ok(written) if written.rows_affected() == 1 => StatusCode::OK.into_response(),
+        Ok(_) => {
+            tracing::warn!(id, "the write was refused, because the account has another writer");
+            nothing_done(record, StatusCode::CONFLICT) // never after a call of a provider
+        }
+        Err(error) => {
+            tracing::error!(%error, id, "the write has failed, but may have been committed");
+            StatusCode::INTERNAL_SERVER_ERROR.into_response()
+        }
+    }
+}
+
+/// Lets an `IdempotencyLayer` run the retry of a request that has had no effect anywhere.
+fn nothing_done(record: Option<PendingRecord>, status: StatusCode) -> Response {
+    match record {
+        Some(record) => record.discard(status.into_response()),
+        None => status.into_response(),
     }
 }
 // The recipe ends.
@@ -82,7 +103,7 @@ impl Bank {
         let file = file.create_if_missing(true).busy_timeout(HANG).pragma("synchronous", "OFF");
         let pool = SqlitePoolOptions::new().acquire_timeout(HANG).connect_with(file).await.unwrap();
         let bank = Self { fleet: Fleet::start(1).await, pool, _folder: folder };
-        bank.run("CREATE TABLE accounts AS SELECT 7 AS id, 0 AS spent").await;
+        bank.run("CREATE TABLE accounts AS SELECT 7 AS id, 0 AS spent, 0 AS version").await;
         bank
     }
 
@@ -145,6 +166,7 @@ async fn an_account_that_locks_and_then_loads_books_every_request_of_two_instanc
     assert_eq!(join_all(requests).await, [200; 20]);
     assert_eq!(bank.spent().await, 20);
     assert_eq!(log.lines("may be stale"), [""; 0]);
+    assert_eq!(log.lines("in two ways"), [""; 0]);
 }
 
 #[tokio::test]
@@ -165,4 +187,44 @@ async fn an_idempotent_request_runs_once_after_its_account_was_held_and_unreadab
         assert_eq!(status(&app, "/7").await, 200);
     }
     assert_eq!(bank.spent().await, 3);
+}
+
+#[tokio::test]
+async fn a_refused_write_is_logged_and_its_retry_books_once() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let (bank, gate) = (Bank::start().await, Gate::default());
+    let pass = gate.handler();
+    let slow = async move |pool, record, account| {
+        pass().await;
+        spend(pool, record, account).await
+    };
+    let app = Router::new().route("/{id}", post(slow)).with_state(bank.pool.clone());
+    let app = app.layer(bank.once());
+    let with_another_key = bank.routes().layer(bank.locks().tenant(|_: &Parts| "acme"));
+    let overtake = async {
+        gate.entered().await;
+        assert_eq!(status(&with_another_key, "/7").await, 200);
+        gate.open();
+    };
+    assert_eq!(tokio::join!(status(&app, "/7"), overtake).0, 409);
+    assert_eq!((bank.spent().await, log.lines("the write was refused").len()), (1, 1));
+    assert_eq!([status(&app, "/7").await, status(&app, "/7").await], [200; 2]);
+    assert_eq!(bank.spent().await, 2);
+}
+
+#[tokio::test]
+async fn a_write_that_is_committed_but_ends_in_an_error_is_not_repeated() {
+    let bank = Bank::start().await;
+    // `FAIL` keeps the changes that the statement has made.
+    bank.run(
+        "CREATE TRIGGER fail AFTER UPDATE OF spent ON accounts
+         BEGIN SELECT RAISE(FAIL, 'the reply is lost'); END",
+    )
+    .await;
+    let app = bank.routes().layer(bank.once());
+    assert_eq!(status(&app, "/7").await, 500);
+    bank.run("DROP TRIGGER fail").await;
+    assert_eq!(status(&app, "/7").await, 500);
+    assert_eq!(bank.spent().await, 1);
 }

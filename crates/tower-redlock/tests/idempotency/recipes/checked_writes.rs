@@ -1,0 +1,267 @@
+//! The manual's statements that check a write, on PostgreSQL, in situations that a lock alone does
+//! not cover. Statements without the check show that each situation loses an update.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::{Router, body::Body, routing::post};
+use futures_util::future::join_all;
+use http::{Request, StatusCode, request::Parts};
+use redlock_core::{Config, Key, Redlock};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Postgres, eventually, plain_config};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{AssertSqlSafe, PgPool, Row, query, query_scalar, raw_sql};
+use tokio::{sync::Barrier, time};
+use tower::ServiceExt;
+use tower_http::timeout::TimeoutLayer;
+use tower_redlock::extract::{Exclusive, LockAccess, Write};
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
+
+use crate::support::send;
+
+/// A time limit that only a jump of the clock reaches.
+const LIMIT: Duration = HANG.saturating_mul(2);
+
+/// The commit of a write waits while the test holds the advisory lock 1.
+const SCHEMA: &str = "
+    CREATE TABLE accounts (
+        id BIGINT PRIMARY KEY,
+        spent BIGINT NOT NULL DEFAULT 0,
+        version BIGINT NOT NULL DEFAULT 0,
+        fence BIGINT NOT NULL DEFAULT 0
+    );
+    INSERT INTO accounts VALUES (7);
+    CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER stall AFTER UPDATE OF spent ON accounts
+        INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION stall()";
+
+#[derive(Clone, Copy, Debug)]
+enum Check {
+    Nothing,
+    Version,
+    Fence,
+    FenceOnlyInWrite,
+}
+
+impl Check {
+    /// The load takes the id and the token. The write takes the value, the id, and the version or
+    /// the token.
+    fn statements(self) -> [String; 2] {
+        let select =
+            |write: &str| ["SELECT spent FROM accounts WHERE id = $1".into(), write.into()];
+        match self {
+            Self::Nothing => select("UPDATE accounts SET spent = $1 WHERE id = $2"),
+            Self::FenceOnlyInWrite => {
+                select("UPDATE accounts SET spent = $1, fence = $3 WHERE id = $2 AND fence <= $3")
+            }
+            Self::Version => printed(include_str!("../../../src/guide/keys.md")),
+            Self::Fence => {
+                let page = include_str!("../../../../redlock-core/src/guide/default_mode.md");
+                let [load, write] = printed(&page.replace("balance", "spent"));
+                [
+                    load.replace("$id", "$1").replace("$token", "$2"),
+                    write.replace("$spent", "$1").replace("$id", "$2").replace("$token", "$3"),
+                ]
+            }
+        }
+    }
+}
+
+fn printed(page: &str) -> [String; 2] {
+    let lines = page.lines().map(|line| line.trim_matches([' ', '"', ',', ';']).to_owned());
+    lines.filter(|line| line.starts_with("UPDATE ")).collect::<Vec<_>>().try_into().unwrap()
+}
+
+/// The work of all handlers. Whichever name they lock, they change the account 7.
+#[derive(Clone)]
+struct Spending {
+    check: Check,
+    loads_from: PgPool,
+    writes_to: PgPool,
+    /// Lets requests write only when this many have loaded.
+    loaded: Arc<Barrier>,
+}
+
+impl Spending {
+    async fn run(self, token: i64) -> StatusCode {
+        let [load, write] = self.check.statements().map(AssertSqlSafe);
+        let Ok(row) = query(load).bind(7_i64).bind(token).fetch_one(&self.loads_from).await else {
+            return StatusCode::SERVICE_UNAVAILABLE;
+        };
+        let (spent, version) = (row.get::<i64, _>("spent"), row.try_get("version"));
+        self.loaded.wait().await;
+        let write = query(write).bind(spent + 1).bind(7_i64).bind(version.unwrap_or(token));
+        match write.execute(&self.writes_to).await.unwrap().rows_affected() {
+            0 => StatusCode::CONFLICT,
+            _ => StatusCode::OK,
+        }
+    }
+}
+
+#[derive(serde::Deserialize)]
+struct Name(String);
+
+impl LockResource for Name {
+    fn lock_key(&self) -> Key {
+        Key::hashed(&self.0)
+    }
+}
+
+async fn spend<A: LockAccess>(work: State<Spending>, name: Locked<Path<Name>, A>) -> StatusCode {
+    work.0.run(name.fencing_token().map_or(0, i64::from)).await
+}
+
+async fn unhashed(work: State<Spending>, scope: LockScope, name: Path<String>) -> StatusCode {
+    scope.lock(name.0).await.unwrap();
+    work.0.run(0).await
+}
+
+/// An instance of the service, with a route for each situation.
+fn instance(redlock: Redlock, work: Spending) -> Router {
+    let lock = RedlockLayer::scope_only(redlock).wait(HANG);
+    let within = |limit| lock.clone().finish_within(limit).unwrap();
+    let timeout = TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, LIMIT);
+    let route = || post(spend::<Exclusive>);
+    Router::new()
+        .route("/usual/{name}", route())
+        .route("/writer/{name}", post(spend::<Write>))
+        .route("/unhashed/{name}", post(unhashed))
+        .route("/timeout/{name}", route().layer(timeout))
+        .layer(within(LONG_TTL))
+        .route("/tenant/{name}", route().layer(lock.clone().tenant(|_: &Parts| "acme")))
+        .route("/limit/{name}", route().layer(within(LIMIT)))
+        .route("/disconnect/{name}", route().layer(lock))
+        .with_state(work)
+}
+
+/// Sends ten requests to each of two instances, and returns their sorted statuses.
+async fn twenty_requests(fleet: &Fleet, work: Spending, paths: [&str; 2]) -> Vec<u16> {
+    let config = plain_config(fleet.urls()).ttl(LONG_TTL).server_deadline(HANG).build().unwrap();
+    let apps = paths.map(|path| (instance(Redlock::new(config.clone()), work.clone()), path));
+    let requests = apps.iter().cycle().take(20);
+    let responses = join_all(requests.map(|(app, path)| send(app.clone(), Request::post(*path))));
+    let mut statuses: Vec<_> = responses.await.iter().map(|sent| sent.status().as_u16()).collect();
+    statuses.sort_unstable();
+    statuses
+}
+
+async fn connect(server: &Postgres) -> PgPool {
+    eventually(HANG, "PostgreSQL accepts connections", async || {
+        PgPoolOptions::new().acquire_timeout(LONG_TTL).connect(&server.url("postgres")).await
+    })
+    .await
+}
+
+struct Bank {
+    pool: PgPool,
+    server: Postgres,
+}
+
+impl Bank {
+    async fn start() -> Self {
+        let server = Postgres::start();
+        let pool = connect(&server).await;
+        raw_sql(SCHEMA).execute(&pool).await.unwrap();
+        Self { pool, server }
+    }
+
+    fn work(&self, check: Check, at_once: usize) -> Spending {
+        let loaded = Arc::new(Barrier::new(at_once));
+        Spending { check, loads_from: self.pool.clone(), writes_to: self.pool.clone(), loaded }
+    }
+
+    async fn number(&self, statement: &'static str) -> i64 {
+        query_scalar(statement).fetch_one(&self.pool).await.unwrap()
+    }
+
+    /// Returns the number of booked requests, and resets the account.
+    async fn take_booked(&self) -> i64 {
+        let booked = self.number("SELECT spent FROM accounts").await;
+        query("UPDATE accounts SET spent = 0, fence = 0").execute(&self.pool).await.unwrap();
+        booked
+    }
+
+    async fn blocks(&self, statements: i64) {
+        eventually(HANG, "statements wait in the database", async || {
+            self.number("SELECT count(*) FROM pg_locks WHERE NOT granted").await == statements
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
+    let bank = Bank::start().await;
+    for (check, booked) in
+        [(Check::Nothing, 1), (Check::FenceOnlyInWrite, 1), (Check::Version, 2), (Check::Fence, 2)]
+    {
+        for (path, status) in
+            [("/disconnect/ab", None), ("/timeout/ab", Some(504)), ("/limit/ab", Some(500))]
+        {
+            // In memory, so that the limit of the lock follows the clock of the test.
+            let config = Config::memory().ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap();
+            let app = instance(Redlock::new(config), bank.work(check, 1));
+            let mut stall = bank.pool.begin().await.unwrap();
+            query("SELECT pg_advisory_xact_lock(1)").execute(&mut *stall).await.unwrap();
+
+            let request = Request::post(path).body(Body::empty()).unwrap();
+            let first = tokio::spawn(app.clone().oneshot(request));
+            bank.blocks(1).await;
+            if status.is_some() {
+                time::pause();
+                time::advance(LIMIT).await;
+                time::resume();
+            } else {
+                first.abort(); // as the server does after a disconnect
+            }
+            let first = time::timeout(HANG, first).await.expect("the handler is stopped");
+            assert_eq!(first.ok().map(|response| response.unwrap().status().as_u16()), status);
+
+            let second = tokio::spawn(send(app, Request::post("/usual/ab")));
+            bank.blocks(2).await;
+            stall.commit().await.unwrap();
+            assert_eq!(second.await.unwrap().status(), 200, "{check:?} {path}");
+            assert_eq!(bank.take_booked().await, booked, "{check:?} {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
+    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    for paths in [
+        ["/usual/ab", "/usual/AB"],
+        ["/usual/ab", "/tenant/ab"],
+        ["/usual/a%20b", "/unhashed/a%20b"],
+        ["/usual/ab", "/writer/ab"],
+    ] {
+        for (check, unbooked) in [(Check::Nothing, 200), (Check::Version, 409)] {
+            let statuses = twenty_requests(&fleet, bank.work(check, 2), paths).await;
+            assert_eq!(statuses, [[200; 10], [unbooked; 10]].concat(), "{check:?} {paths:?}");
+            assert_eq!(bank.take_booked().await, 10, "{check:?} {paths:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_version_refuses_no_write_under_one_key() {
+    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    let work = bank.work(Check::Version, 1);
+    assert_eq!(twenty_requests(&fleet, work, ["/usual/ab"; 2]).await, [200; 20]);
+    assert_eq!(bank.take_booked().await, 20);
+}
+
+#[tokio::test]
+async fn a_load_that_raises_the_version_fails_on_a_replica() {
+    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    let standby = bank.server.start_standby();
+    let replica = connect(&standby).await;
+    query("SELECT pg_wal_replay_pause()").execute(&replica).await.unwrap();
+    for (check, status, booked) in [(Check::Nothing, 200, 1), (Check::Version, 503, 0)] {
+        let work = Spending { loads_from: replica.clone(), ..bank.work(check, 1) };
+        assert_eq!(twenty_requests(&fleet, work, ["/usual/ab"; 2]).await, [status; 20]);
+        assert_eq!(bank.take_booked().await, booked, "{check:?}");
+    }
+}
