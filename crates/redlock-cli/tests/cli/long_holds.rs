@@ -100,7 +100,7 @@ async fn a_repeated_release_removes_the_hold_from_a_server_that_was_down() {
 async fn a_vote_that_has_become_a_lock_during_the_question_is_not_released() {
     let fleet = Fleet::start(3).await;
     fleet[0].set_foreign("report", TOKEN, HOUR).await;
-    let shell = "exec $PROGRAM --safety plain --server-deadline 4s release report --force";
+    let shell = "exec \"$PROGRAM\" --safety plain --server-deadline 4s release report --force";
     let mut asked = in_terminal(&fleet, shell).spawn().unwrap();
     let mut lines = BufReader::new(asked.stdout.take().unwrap()).lines();
     while !timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap().contains("[y/N]") {}

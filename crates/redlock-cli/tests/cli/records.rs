@@ -334,7 +334,7 @@ async fn not_done_needs_the_confirmation_of_the_operator() {
     }
     for (answer, expected) in [("\n", 64), ("y\n", 0)] {
         assert_eq!(shop.stored().await, before);
-        let shell = format!("$PROGRAM records settle --not-done {id} --key-prefix {PREFIX}");
+        let shell = format!("\"$PROGRAM\" records settle --not-done {id} --key-prefix {PREFIX}");
         let mut asked = in_terminal(&shop.fleet, &shell).spawn().unwrap();
         let mut keyboard = asked.stdin.take().unwrap();
         keyboard.write_all(answer.as_bytes()).await.unwrap();

@@ -116,7 +116,7 @@ async fn settle_goes_on_after_a_signal_that_its_caller_ignores() {
 async fn ctrl_c_ends_the_question_of_settle() {
     let shop = Shop::start(Safety::Guarded).await;
     let id = plant(&shop.store, 1, attempt(HOUR)).await;
-    let shell = format!("exec $PROGRAM records settle --not-done {id} --key-prefix {PREFIX}");
+    let shell = format!("exec \"$PROGRAM\" records settle --not-done {id} --key-prefix {PREFIX}");
     let mut asked = in_terminal(&shop.fleet, &shell).spawn().unwrap();
     let mut lines = BufReader::new(asked.stdout.take().unwrap()).lines();
     while !timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap().contains("[y/N]") {}
