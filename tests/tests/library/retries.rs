@@ -1,13 +1,12 @@
 //! Locks retry and succeed while servers stall, are unavailable, or are distant.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::testing::Cluster;
 use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Released, Safety, ServerAnswer};
 use redlock_tests::{
-    FakeServer, Fleet, HANG, LONG_TTL, Proxy, RedisServer, Reply, all_answer, eventually,
-    in_step_with, provision,
+    Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually, in_step_with, provision,
 };
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
@@ -133,21 +132,14 @@ async fn a_lock_retries_until_unavailable_servers_are_back() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_first_timeout_reconnects_immediately_and_a_second_one_backs_off() {
-    let server = RedisServer::start().await;
-    let acquisitions = AtomicUsize::new(0);
-    let hangs = FakeServer::in_front_of(&server, move |command| {
-        let is_lock = command.name() == "SET" && command.args().contains(&"NX".to_owned());
-        let is_second = is_lock && acquisitions.fetch_add(1, Ordering::SeqCst) % 2 == 1;
-        is_second.then_some(Reply::Silence)
+    let (cluster, never) = (Cluster::new(1), Duration::from_secs(3600));
+    let redlock = cluster.redlock_with(|config| {
+        let config = config.safety(Safety::Plain).server_deadline(Duration::from_millis(700));
+        config.reconnection_interval(never, never)
     });
-    let never = Duration::from_secs(3600);
-    let config = Config::servers([hangs.url()])
-        .safety(Safety::Plain)
-        .server_deadline(Duration::from_millis(700))
-        .reconnection_interval(never, never);
-    let redlock = Redlock::new(config.build().unwrap());
+    let redlock = redlock.unwrap();
     let lock = async |key: &str| match redlock.try_lock(key).await {
         Ok(guard) => {
             guard.release().await;
@@ -156,18 +148,15 @@ async fn the_first_timeout_reconnects_immediately_and_a_second_one_backs_off() {
         Err(error) => error.servers()[0].answer.clone(),
     };
     assert_eq!(lock("first").await, ServerAnswer::Granted);
+    cluster.server(0).deliver_late(never);
     assert_eq!(lock("hangs").await, ServerAnswer::TimedOut);
     assert_eq!(lock("on a new connection").await, ServerAnswer::Granted);
-    // On a slow machine there may be more than a second between two timeouts.
-    for _ in 0..20 {
-        assert_eq!(lock("hangs again").await, ServerAnswer::TimedOut);
-        match lock("next").await {
-            ServerAnswer::Granted => {}
-            ServerAnswer::Refused(reason) if reason.contains("no answer within 700ms") => return,
-            answer => panic!("{answer:?}"),
-        }
+    cluster.server(0).deliver_late(never);
+    assert_eq!(lock("hangs again").await, ServerAnswer::TimedOut);
+    match lock("next").await {
+        ServerAnswer::Refused(reason) if reason.contains("no answer within 700ms") => {}
+        answer => panic!("{answer:?}"),
     }
-    panic!("the client never backs off");
 }
 
 #[tokio::test]
@@ -196,52 +185,56 @@ async fn all_requests_for_a_key_report_unavailable_servers() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_first_lock_waits_for_the_connections_to_distant_servers() {
-    let fleet = Fleet::start(3).await;
-    let proxies = proxies(&fleet).await;
+    let one_way = Duration::from_millis(25);
     for safety in MODES {
-        for one_way in [25, 50].map(Duration::from_millis) {
-            proxies.iter().for_each(Proxy::pass);
-            let config = usable(&proxies, safety).await;
-            for proxy in &proxies {
-                proxy.delay_requests(one_way);
-                proxy.delay_replies(one_way);
-            }
-            // Enough for the round trip of a vote, but less than the two round trips of a
-            // connection.
-            let config = config.server_deadline(one_way * 39 / 10).build().unwrap();
-            // On a busy machine an answer may be late, so one of several clients is enough.
-            let mut errors = Vec::new();
-            for attempt in 0..5 {
-                // Another key, because a late release may follow.
-                let key = format!("order:{safety:?}:{one_way:?}:{attempt}");
-                match Redlock::new(config.clone()).try_lock(key).await {
-                    Ok(_guard) => break,
-                    Err(error) => errors.push(error.to_string()),
-                }
-            }
-            assert!(errors.len() < 5, "{safety:?}, {one_way:?}: {errors:?}");
+        let cluster = Cluster::new(3);
+        for server in cluster.servers() {
+            server.delay(one_way);
+            server.pause();
         }
+        // Enough for the round trip of a vote, but not for a connection.
+        let redlock =
+            cluster.redlock_with(|config| config.safety(safety).server_deadline(3 * one_way));
+        let redlock = redlock.unwrap();
+        // The pause stands for TCP, TLS and the login, which a simulated connection lacks.
+        let handshake = async {
+            sleep(14 * one_way).await;
+            cluster.servers().for_each(|server| server.resume());
+        };
+        let (locked, ()) = tokio::join!(redlock.try_lock("order").into_future(), handshake);
+        assert!(locked.is_ok(), "{safety:?}: {locked:?}");
     }
 }
 
 /// It refuses locks without a round trip, which must not count as a short one.
 #[tokio::test]
 async fn a_distant_server_in_quarantine_has_time_to_answer() {
-    let fleet = Fleet::start(1).await;
+    // A single server would get 500 ms, however short its round trips are.
+    let fleet = Fleet::start(3).await;
     let proxies = proxies(&fleet).await;
-    let lasting = |config: ConfigBuilder| config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap();
-    let redlock = Redlock::new(lasting(usable(&proxies, Safety::Guarded).await));
-    let token = redlock.lock("order").await.unwrap().into_token();
-    fleet[0].run(&["FLUSHALL"]).await;
-    proxies[0].delay_requests(Duration::from_millis(100));
-    proxies[0].delay_replies(Duration::from_millis(100));
-    let redlock = Redlock::new(lasting(Config::servers([proxies[0].url()])));
-    let is_quarantined = async || redlock.try_lock("other").await.unwrap_err().is_quarantined();
+    let lasting = |config: ConfigBuilder| {
+        Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap())
+    };
+    let first = lasting(usable(&proxies, Safety::Guarded).await);
+    let token = first.lock("order").wait(HANG).await.unwrap().into_token();
+    first.close(HANG).await;
+    for server in &fleet {
+        server.run(&["FLUSHALL"]).await;
+    }
+    // Just above the 50 ms that a near server gets, because each millisecond of `in_step_with`
+    // costs real round trips.
+    for proxy in &proxies {
+        proxy.delay_requests(Duration::from_millis(30));
+        proxy.delay_replies(Duration::from_millis(30));
+    }
     in_step_with(&fleet, async {
+        let redlock = lasting(Config::servers(proxies.iter().map(Proxy::url)));
+        let is_quarantined = async || redlock.try_lock("other").await.unwrap_err().is_quarantined();
         eventually(HANG, "the quarantine", &is_quarantined).await;
-        for _ in 0..10 {
+        // A shorter deadline would apply only after the running one, which is four round trips.
+        for _ in 0..6 {
             assert!(is_quarantined().await);
             redlock.is_held_by("order", &token).await.expect("an answer in time");
         }

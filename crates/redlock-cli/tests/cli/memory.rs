@@ -3,7 +3,7 @@
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, keep_entries, provision};
 
-use super::{DEADLINE, Running, answered, ended, with_servers};
+use super::{DEADLINE, Running, WAIT, answered, ended, with_servers};
 
 #[tokio::test]
 async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a_quarantine() {
@@ -64,7 +64,7 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
     };
     assert_eq!(after_eviction(&["doctor"]).await["servers"][0]["memory"]["locks_protected"], true);
     assert_eq!(after_eviction(&["inspect", "job"]).await["holder"], "web-1");
-    let listed = after_eviction(&["ls", "order:*"]).await;
+    let listed = after_eviction(&["ls", "order:*", "--timeout", WAIT]).await;
     let keys: Vec<_> =
         listed["locks"].as_array().unwrap().iter().map(|lock| &lock["key"]).collect();
     assert_eq!(keys, ["order:1", "order:50%\n"], "{listed}");
