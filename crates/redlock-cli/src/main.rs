@@ -43,21 +43,25 @@ use crate::servers::Servers;
 /// released.
 const RELEASE_WAIT: Duration = Duration::from_secs(1);
 
+/// The lines fit into 80 columns, because `clap` would wrap them without regard to the table.
 const EXIT_CODES: &str = "\
 Exit codes:
   0    success
-  1    `redlock doctor`: a majority of the lock servers grants locks, but not all of them
+  1    `redlock doctor`: a majority of the lock servers grants locks, but not
+       all of them
   64   an argument or a setting is invalid
   65   `redlock records`: an id is not that of an unfinished request
-  69   too few lock servers grant locks, the store of records has failed or has a damaged record, or a scheduled job
-       was skipped because it may have run elsewhere
+  69   too few lock servers grant locks, the store of records has failed or has
+       a damaged record, or a scheduled job was skipped because it may have run
+       elsewhere
   70   the lock was lost or reached --max-hold, and the command was stopped
   71   the operating system reported an error
-  75   the key is locked; `redlock run -E NUMBER` sets another code. `redlock records`: a request is locked or recent
+  75   the key is locked; `redlock run -E NUMBER` sets another code.
+       `redlock records`: a request is locked or recent
   126  the command can't be executed
   127  the command does not exist
-  Otherwise, `redlock run` exits with the command's exit code. If a signal ended the command, a shell
-  reports 128 plus the number of the signal.";
+  Otherwise, `redlock run` exits with the command's exit code. If a signal
+  ended the command, a shell reports 128 plus the number of the signal.";
 
 /// Runs a command under a distributed lock, shows who holds locks, and diagnoses the lock servers.
 #[derive(Debug, Parser)]

@@ -60,7 +60,7 @@ use crate::store::Store;
 const VARIABLES: &str = "\
 Environment variables (examples/payments/README.md lists all of them):
   PAYMENTS_ADDR      Address to listen on [default: 127.0.0.1:3000]
-  DATABASE_URL       SQLite or PostgreSQL database [default: sqlite://payments.db]
+  DATABASE_URL       SQLite or PostgreSQL URL [default: sqlite://payments.db]
   REDLOCK_SERVERS    Redis servers for the locks [default: locks in memory]
   PAYMENTS_PROVIDER  URL of the payment provider [default: a simulated provider]";
 

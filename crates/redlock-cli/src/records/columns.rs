@@ -23,21 +23,30 @@ const PENDING: &str = "pending";
 pub(super) struct Contradictions {
     flag: &'static str,
     statuses: &'static [&'static str],
+    /// Sentences on how to settle a row with one of these statuses.
+    advice: &'static str,
 }
 
 impl Contradictions {
     pub(super) const OF_NOT_DONE: Self = Self {
         flag: "--not-done",
         statuses: &["paid", "succeeded", "refunded", PENDING, "authorized", "authorised"],
+        advice: "",
     };
 
     pub(super) fn of_done(status: StatusCode) -> Self {
         if status == StatusCode::PAYMENT_REQUIRED {
-            return Self { flag: "--done --status 402", statuses: &["paid", "succeeded"] };
+            return Self {
+                flag: "--done --status 402",
+                statuses: &["paid", "succeeded"],
+                advice: "",
+            };
         }
         Self {
             flag: "--done with a 2xx status",
             statuses: if status.is_success() { &["declined", "failed"] } else { &[] },
+            advice: "For a declined payment, use --done --status 402, but only if your search at \
+                     the provider shows all of its charges. ",
         }
     }
 
@@ -48,9 +57,9 @@ impl Contradictions {
         Err(format!(
             "has the status `{status}`, which contradicts {}: all lines get the same outcome, so \
              select the rows that have this outcome, and settle the others separately, except for \
-             pending or authorized charges. If that column is not the provider's status of the \
+             pending or authorized charges. {}If the column is not the provider's status of the \
              charge, pass only the ids",
-            self.flag
+            self.flag, self.advice
         ))
     }
 }

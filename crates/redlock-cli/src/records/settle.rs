@@ -26,22 +26,28 @@ use crate::retry::{is_transient, retry_until};
 use crate::servers::Servers;
 use crate::with;
 
+/// The lines fit into 80 columns, because `clap` would wrap them without regard to the table.
 pub(super) const RESULTS: &str = "\
 Exit codes, and the `result` of an id with --json:
   0   settled    All requests were settled.
-  64             An argument or a line is invalid, the key prefix is unknown, or the confirmation is missing.
-                 Nothing was settled.
+  64             An argument or a line is invalid, the key prefix is unknown,
+                 or the confirmation is missing. Nothing was settled.
   65  finished   The request has a stored response.
       alias      The id only leads to another request, which the output names.
       missing    The store has no record with this id.
-      unmatched  No unfinished request begins with this reference. The request may have finished.
+      unmatched  No unfinished request begins with this reference. The request
+                 may have finished.
       ambiguous  Several unfinished requests begin with this reference.
-  69  failed     The store or the lock servers have failed, and the command has stopped.
-      skipped    The command has stopped before this id, because of a failure or a signal.
-  75  locked     The request is running, or its process ended less than one TTL ago.
+  69  failed     The store or the lock servers have failed, and the command has
+                 stopped.
+      skipped    The command has stopped before this id, because of a failure
+                 or a signal.
+  75  locked     The request is running, or its process ended less than one TTL
+                 ago.
       recent     The latest attempt is younger than --older-than.
-  After a result of 65 or 75, the command continues with the other ids. If both occur, it exits with 65.
-  Repeat the command only with the ids that it has not settled, because the others may have been retried since.";
+  After a result of 65 or 75, the command continues with the other ids. If both
+  occur, it exits with 65. Repeat the command only with the ids that it has not
+  settled, because the others may have been retried since.";
 
 /// Without `--older-than`, the removal of a younger attempt gives a warning.
 const YOUNG: Duration = Duration::from_secs(15 * 60);
@@ -61,18 +67,19 @@ pub(super) struct Settle {
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// The work was done: retries are not handled, and get a 410 that names --status, or that
-    /// status if they are webhooks. This can't be undone
+    /// status if they are webhooks. This can't be undone. For a declined payment, use
+    /// --done --status 402, but only if your search at the provider shows all of its charges
     ///
-    /// Settle a declined charge with --done --status 402, but only if the request's latest attempt
-    /// began so long before your search that the search shows all of its charges. `records list`
-    /// prints the time of that attempt. Retries get a 410 after a decline too, so clients must not
-    /// take a 410 for "paid".
+    /// A new charge takes time to appear in a search, so the request's latest attempt must have
+    /// begun at least that long before your search. `records list` prints the time of that attempt.
+    /// Retries get a 410 after a decline too, so clients must not take a 410 for "paid".
     #[arg(long)]
     done: bool,
     /// The status that the response should have had
     #[arg(long, default_value = "201", value_parser = status, conflicts_with = "not_done")]
     status: StatusCode,
-    /// The work was not done: the next retry is handled, so a wrong answer charges twice
+    /// The work was not done: the next retry is handled, so a wrong answer charges twice. For a
+    /// declined payment, see --done
     ///
     /// For a payment, use this only if there is no charge. A refunded charge was paid, and a
     /// pending charge can still be paid. For a declined charge, use --done --status 402: otherwise

@@ -7,6 +7,7 @@ mod deployment;
 mod exclusion;
 mod exit_codes;
 mod first_process;
+mod help;
 mod keys;
 mod logins;
 mod long_holds;
@@ -32,7 +33,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-/// [`HANG`] as the value of `--wait`.
+/// [`HANG`] as the value of `--wait` or `--timeout`.
 const WAIT: &str = "5m";
 
 /// This deadline is a claim: a lock that is not released would last longer.
@@ -69,7 +70,7 @@ fn started_by(starter: &[&str], fleet: &Fleet, arguments: &[&str]) -> Command {
     command
 }
 
-/// A shell command in a terminal. `$PROGRAM` is `redlock`.
+/// A shell command in a terminal. `"$PROGRAM"` is `redlock`, whose path may have a space.
 fn in_terminal(fleet: &Fleet, shell: &str) -> Command {
     // A shell ignores signals for programs in the background, and the tests may be one.
     let mut terminal = Command::from(clean_command("env"));

@@ -4,6 +4,7 @@ use redlock_core::Safety;
 
 use super::{HOUR, Shop, attempt, plant, records};
 use crate::SECRET;
+use crate::help::ADVICE_FOR_A_DECLINE;
 
 const NOT_DONE: &[&str] = &["settle", "--not-done", "--yes"];
 const DONE: &[&str] = &["settle", "--done"];
@@ -44,6 +45,8 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
             let cause = format!("line 2 has the status `{status}`");
             assert!(told.code == Some(64) && told.stderr.contains(&cause), "{line}: {told:?}");
             assert!(told.stderr.contains("pass only the ids"), "{told:?}");
+            let is_decline = ["declined", "failed"].contains(&status);
+            assert_eq!(told.stderr.contains(ADVICE_FOR_A_DECLINE), is_decline, "{told:?}");
         }
     }
     assert_eq!(shop.stored().await, before);
