@@ -85,6 +85,8 @@ impl RedisServer {
             shell.arg(self.port.to_string()).arg("--dir").arg(std::env::temp_dir());
             // Redis would load a `dump.rdb` that another program left in that folder.
             shell.arg("--dbfilename").arg(format!("none-{:x}.rdb", fastrand::u64(..)));
+            // Current versions of Redis do not start if the user's locale is not installed.
+            shell.env("LC_ALL", "C");
             // The shell reports killed servers to its standard error.
             shell.stdin(Stdio::piped()).stderr(Stdio::null());
             // Ctrl-C must not reach the servers, which the service needs to release its locks.

@@ -1,13 +1,14 @@
 //! Several processes, their lock servers, their settings and their end.
 
+use std::os::unix::fs::PermissionsExt;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{
-    HANG, LONG_TTL, RedisServer, clean_command, crowd_out_locks, eventually, keep_entries,
-    provision,
+    HANG, LONG_TTL, Optional, RedisServer, clean_command, crowd_out_locks, eventually,
+    keep_entries, needs, provision,
 };
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -90,6 +91,24 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
         service.pay("later", "alice", 1).await.status == 201
     })
     .await;
+}
+
+/// Valkey stands in for a current Redis, because older versions accept any locale.
+#[tokio::test]
+async fn lock_servers_of_the_service_start_under_a_locale_that_is_not_installed() {
+    needs(Optional::Valkey);
+    let programs = tempfile::tempdir().unwrap();
+    let server = programs.path().join("redis-server");
+    std::fs::write(&server, "#!/bin/sh\nexec valkey-server \"$@\"\n").unwrap();
+    std::fs::set_permissions(&server, PermissionsExt::from_mode(0o755)).unwrap();
+    let path = format!("{}:{}", programs.path().display(), std::env::var("PATH").unwrap());
+    for variable in ["LANG", "LC_COLLATE", "LC_ALL"] {
+        let database = Database::sqlite();
+        let mut command = command(&database);
+        command.env("PATH", &path).env(variable, "xx_XX.UTF-8").args(["--with-redis", "1"]);
+        let service = Service::start(&mut command);
+        assert_eq!(service.pay("k", "alice", 1).await.status, 201, "{variable}");
+    }
 }
 
 #[tokio::test]
