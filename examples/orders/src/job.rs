@@ -9,6 +9,7 @@ use axum::BoxError;
 use fastrand::Rng;
 use futures_util::{FutureExt, StreamExt, stream};
 use redlock_core::Redlock;
+use redlock_core::locks::{LeaseState, LostReason};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{OpenOrders, Order, Provider, TIME_LIMIT, finish_payment};
@@ -54,23 +55,32 @@ impl<O: OpenOrders, P: Provider> Job<O, P> {
     }
 
     /// Tries each open payment once, unless another pass is running or an instance has taken its
-    /// turn in the last four minutes.
+    /// turn in the last four minutes. A shutdown cancels the pass, which is not an error.
     pub async fn run_once(&mut self) -> Result<(), BoxError> {
         self.take_turn().await.unwrap_or(Ok(()))
     }
 
-    /// Returns `None` if the pass is left to another instance.
+    /// Returns `None` if the pass is left to another instance, as it is after a shutdown.
     async fn take_turn(&mut self) -> Option<Result<(), BoxError>> {
         let lock = |key: &'static str| self.redlock.lock(key).name(key).server_wait(TIME_LIMIT);
         let (turn, running) = (lock("open-payments"), lock("open-payments-pass"));
-        let pass = async {
+        let mut pass_lease = None;
+        let take_turn = async {
             // A shutdown waits for work under a lock with `min_hold`, so the pass has its own lock.
             turn.min_hold(HOLD).await?.release().await;
-            running.run(|_lease| self.pass()).await
+            let pass = running.run(|lease| {
+                pass_lease = Some(lease);
+                self.pass()
+            });
+            pass.await
         };
-        match pass.await {
+        let result = take_turn.await;
+        // A shutdown during the pass is reported as a lost lock, and only the lease has the reason.
+        let state = pass_lease.map(|lease| lease.state());
+        match result {
             Ok(result) => Some(result),
             Err(error) if error.is_contended() || error.is_closed() => None,
+            Err(_) if state == Some(LeaseState::Lost(LostReason::Closed)) => None,
             Err(error) => Some(Err(error.into())),
         }
     }

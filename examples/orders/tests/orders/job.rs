@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::BoxError;
 use orders::{Decision, Job, OpenOrders, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
+use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
 use tokio::time::{Instant, sleep, timeout};
 use tower_redlock::idempotency::MemoryRecords;
@@ -163,6 +164,7 @@ async fn an_instance_that_cannot_reach_the_provider_leaves_the_next_pass_to_anot
 async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
     // `serve` takes over the signals of the process.
     own_process!();
+    let log = Log::listen(Level::ERROR);
     let (shop, redlock) = (Shop::with(&["hangs"; 200]), Redlock::in_memory());
     tokio::spawn(shop.job(redlock.clone()).run());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -170,6 +172,36 @@ async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
     timeout(MINUTE, serve.with_graceful_shutdown(sleep(MINUTE / 2))).await.unwrap().unwrap();
     sleep(10 * MINUTE).await;
     assert_eq!(shop.searches.lock().unwrap().len(), 8, "only the first payments were tried");
+    assert_eq!(log.text(), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_that_is_canceled_by_close_or_shutdown_is_no_error() {
+    for is_graceful in [false, true] {
+        let (shop, redlock) = (Shop::with(&["hangs"; 200]), Cluster::new(3).redlock());
+        let mut job = shop.job(redlock.clone());
+        let pass = tokio::spawn(async move { job.run_once().await });
+        sleep(MINUTE / 2).await;
+        assert!(!pass.is_finished());
+        match is_graceful {
+            true => redlock.shutdown(MINUTE).await,
+            false => redlock.close(MINUTE).await,
+        };
+        pass.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_that_loses_its_lock_logs_an_error() {
+    own_process!();
+    let log = Log::listen(Level::ERROR);
+    let cluster = Cluster::new(1);
+    tokio::spawn(Shop::with(&["hangs"; 200]).job(cluster.redlock()).run());
+    sleep(MINUTE / 2).await;
+    cluster.server(0).pause();
+    sleep(MINUTE).await;
+    let errors = log.lines("the job for open payments has failed");
+    assert!(matches!(&errors[..], [error] if error.contains("the lock was lost")), "{errors:?}");
 }
 
 #[tokio::test(start_paused = true)]
