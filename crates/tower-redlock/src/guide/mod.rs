@@ -18,7 +18,8 @@
 //! - [Testing handlers](crate::guide::testing): a 423, a replay, a crash and an outage without
 //!   Redis.
 //! - [gRPC](crate::guide::grpc): the statuses that a tonic client gets.
-//! - [Recipes](crate::guide::recipes): OpenAPI with utoipa or aide, and one request per session.
+//! - [Recipes](crate::guide::recipes): OpenAPI with utoipa or aide, one request per session, and
+//!   processes that Lambda or Cloud Run freeze.
 //!
 //! **Operate**
 //!
@@ -172,6 +173,7 @@ pub mod payment_apis {}
 /// [`OnUnavailable`](crate::OnUnavailable).
 pub mod placement {}
 
+/// [interrupted]: crate::guide::interrupted_requests
 /// [programs]: crate::guide#in-the-repository
 #[doc = include_str!("recipes.md")]
 ///
