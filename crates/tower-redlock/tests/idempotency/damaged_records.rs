@@ -10,6 +10,7 @@ use tower_redlock::idempotency::{
     Attempt, Entry, Existing, Fingerprint, IdempotencyLayer, RecordId, RecordStore, RedisRecords,
     SqlRecords,
 };
+use tracing::Instrument;
 
 /// The youngest of the requests, and the only one that the tests do not damage.
 const SOUND: u64 = 5;
@@ -56,15 +57,18 @@ async fn damaged_redis(fleet: &Fleet) -> RedisRecords {
 async fn assert_recovered(store: impl RecordStore + Clone, damaged: usize, first: &str) {
     let log = Log::listen(tracing::Level::WARN);
     let recovery = IdempotencyLayer::new(Redlock::in_memory(), store.clone()).recovery();
-    let task = tokio::spawn(recovery.clone().run(Duration::ZERO, async |recovery, id| {
+    let run = recovery.clone().run(Duration::ZERO, async |recovery, id| {
         recovery.lock(&id).await?.ok_or("locked")?.complete_with("paid").await.map(drop)
-    }));
+    });
+    // The span tells the warning of the recovery from that of the count of overdue requests.
+    let task = tokio::spawn(run.instrument(tracing::warn_span!("recovering")));
     eventually(HANG, "the sound request is finished", async || {
         matches!(store.find(&id(SOUND)).await, Ok(Some(Entry::Finished(_))))
     })
     .await;
     task.abort();
-    let warnings = log.lines(&format!("damaged={damaged} "));
+    let mut warnings = log.lines(&format!("damaged={damaged} "));
+    warnings.retain(|line| line.contains("recovering"));
     assert!(warnings.len() == 1 && warnings[0].contains(first), "{}", log.text());
     // A caller of these must not take a damaged record for a missing one.
     assert!(recovery.unfinished(9).await.is_err() && store.find(&id(1)).await.is_err());

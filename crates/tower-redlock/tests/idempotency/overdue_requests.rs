@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
-use redlock_tests::{Fleet, HANG, Log, own_process};
+use redlock_tests::{Fleet, HANG, Log, eventually, own_process};
 use tokio::time::{advance, pause, resume};
 use tower_redlock::idempotency::{
     Attempt, Existing, Fingerprint, RecordId, RecordStore, RedisRecords, SqlRecords,
@@ -29,6 +29,12 @@ async fn assert_counted<T: RecordStore>(stores: [T; 2]) {
             store.find(&id(0)).await.unwrap();
         }
     };
+    let has_count = |requests: f64| {
+        snapshotter.snapshot().into_vec().iter().any(|(key, _, _, value)| {
+            key.key().name() == "redlock_idempotency_unfinished"
+                && *value == DebugValue::Gauge(requests.into())
+        })
+    };
     let a_minute_later = async |requests: f64, warnings| {
         // Real time, because the clock of the runtime jumps. A jump may end a count that is still
         // running.
@@ -41,21 +47,19 @@ async fn assert_counted<T: RecordStore>(stores: [T; 2]) {
             find().await;
             // Behind the statements of the count.
             find().await;
-            let has_count = snapshotter.snapshot().into_vec().iter().any(|(key, _, _, value)| {
-                key.key().name() == "redlock_idempotency_unfinished"
-                    && *value == DebugValue::Gauge(requests.into())
-            });
-            if has_count {
+            if has_count(requests) {
                 break;
             }
         }
         assert_eq!(log.lines("more than 15 minutes ago").len(), warnings, "{}", log.text());
     };
-    find().await;
     // A recent request, an alias, and two old requests.
     for (number, started_at) in [(1, now - 600), (2, 253_402_300_799), (3, now - 960), (4, 1)] {
         begin(number, started_at).await;
     }
+    // A new process counts at its first lookup, because it may get no second one.
+    stores[0].peek(&id(0)).await.unwrap();
+    eventually(HANG, "the first count", async || has_count(2.0)).await;
     a_minute_later(2.0, 1).await;
     a_minute_later(2.0, 1).await;
     stores[0].abort(&id(3), None).await.unwrap();

@@ -21,7 +21,7 @@ pub(crate) struct Cleanup {
 
 impl Cleanup {
     /// Runs `delete` in a task, unless the last cleanup began less than a minute ago or is still
-    /// running. The first cleanup is due a minute after the first call.
+    /// running. Unless `next` is set, the first cleanup is due a minute after the first call.
     pub(crate) fn start_if_due<F>(&mut self, delete: impl FnOnce() -> F)
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,

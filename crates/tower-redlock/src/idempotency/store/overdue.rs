@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::RecordStore;
 use super::cleanup::Cleanup;
@@ -41,9 +42,12 @@ pub(crate) struct Overdue {
 struct Share(u64);
 
 impl Overdue {
-    /// Starts a task that counts the overdue requests, at most once a minute.
+    /// Starts a task that counts the overdue requests, at most once a minute. The first call
+    /// counts at once, because a process may get no request after its first minute.
     pub(crate) fn count_if_due(&self, store: &(impl RecordStore + Clone)) {
-        self.schedule.lock().start_if_due(|| {
+        let mut schedule = self.schedule.lock();
+        schedule.next.get_or_insert_with(Instant::now);
+        schedule.start_if_due(|| {
             let (store, share) = (store.clone(), Arc::clone(&self.share));
             let known = Arc::clone(&self.damage);
             async move {
