@@ -5,11 +5,15 @@
 //!
 //! Only the caller acquires and releases a lock. Everything else may happen on a thread of the
 //! library, and goes through the [`reporter`].
+//!
+//! Prometheus sees no increase in the first sample of a series. So the counters of incidents are
+//! published with the value 0 before they count anything.
 
 #[cfg(feature = "metrics")]
 mod metric;
 #[cfg(not(feature = "metrics"))]
 mod no_metric;
+mod once;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -27,6 +31,7 @@ use tracing::{Instrument, Span};
 use self::metric::Metric;
 #[cfg(not(feature = "metrics"))]
 use self::no_metric::Metric;
+pub use self::once::OncePerRecorder;
 use crate::clock;
 use crate::error::{ErrorKind, LockError};
 use crate::fencing::FencingToken;
@@ -41,6 +46,17 @@ static HOLD_DURATION: Metric = Metric::new("redlock_hold_duration_seconds", "");
 static EXTENSIONS: Metric = Metric::new("redlock_extend_total", "outcome");
 static RELEASES: Metric = Metric::new("redlock_release_total", "outcome");
 static LOSSES: Metric = Metric::new("redlock_lost_total", "reason");
+
+/// Publishes the counters of incidents for the locks with this name, unless the recorder has them.
+pub(crate) fn register_lock(name: &'static str) {
+    HELD.once_per_recorder(name, || {
+        // Without the ordinary outcomes, the share of failures would be too high.
+        ACQUISITIONS.register(&["acquired", "contended", "unavailable", "expired"], name);
+        EXTENSIONS.register(&["unavailable", "lost"], name);
+        RELEASES.register(&["already_expired", "indeterminate"], name);
+        LOSSES.register(&["expired", "taken_over", "max_hold", "closed"], name);
+    });
+}
 
 pin_project! {
     /// Wraps the future of an acquisition, and reports its outcome to logs and metrics. It is
@@ -74,6 +90,7 @@ pub(crate) fn watched<F, L>(
 where
     F: Future<Output = Result<L, LockError>>,
 {
+    register_lock(name);
     let span = tracing::debug_span!("acquire", name = shown(name), lock = Empty, outcome = Empty);
     let telemetry = AcquireTelemetry { name, since: Instant::now(), over: false };
     Watched { acquire: acquire.instrument(span), telemetry, identify }
@@ -265,19 +282,30 @@ impl Drop for Release {
     }
 }
 
+/// Publishes the counters of a server's failed connections.
+pub(crate) fn register_server(server: &str) {
+    for kind in ["down", "silent", "cut"] {
+        add_server_errors(server, kind, 0);
+    }
+}
+
 /// Counts a failed connection to a server.
 pub(crate) fn server_error(server: &str, kind: &'static str) {
+    add_server_errors(server, kind, 1);
+}
+
+fn add_server_errors(server: &str, kind: &'static str, errors: u64) {
     #[cfg(feature = "metrics")]
     {
         const NAME: &str = "redlock_server_errors_total";
         let labels = [("server", server.to_owned()), ("kind", kind.to_owned())];
         reporter::record(move || {
-            metrics::counter!(NAME, &labels).increment(1);
-            metrics_0_25::counter!(NAME, &labels).increment(1);
+            metrics::counter!(NAME, &labels).increment(errors);
+            metrics_0_25::counter!(NAME, &labels).increment(errors);
         });
     }
     #[cfg(not(feature = "metrics"))]
-    let _ = (server, kind);
+    let _ = (server, kind, errors);
 }
 
 /// The field `name` of an event. It is left out if the lock has no name.

@@ -1,4 +1,4 @@
-//! The keys that this process holds and waits for, for debug pages.
+//! What this process shows of its locks: the keys that it holds and waits for, and its metrics.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::key::Key;
 use crate::lock::held::HeldLock;
 use crate::redlock::Redlock;
+use crate::telemetry::register_lock;
 
 /// The largest number of keys in a list.
 const MAX_LISTED: usize = 1_000;
@@ -105,5 +106,13 @@ impl Redlock {
         keys.sort_unstable_by_key(|waiting| Reverse(waiting.requests));
         keys.truncate(MAX_LISTED);
         keys
+    }
+
+    /// For the layers of `tower-redlock`: publishes the counters of incidents before the first lock
+    /// with this name is requested.
+    #[doc(hidden)]
+    pub fn register_metrics(&self, name: &'static str) {
+        register_lock(name);
+        self.context.register_servers();
     }
 }

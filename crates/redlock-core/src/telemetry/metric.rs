@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 
 use tokio::time::Instant;
 
+use super::once::OncePerRecorder;
 use crate::tasks::reporter;
 
 /// The label `lock` of locks without a name. Prometheus drops labels that are empty.
@@ -50,6 +51,7 @@ struct KnownKey {
     value: &'static str,
     lock: &'static str,
     key: Keys,
+    once: OncePerRecorder,
     next: OnceLock<Box<Self>>,
 }
 
@@ -61,6 +63,19 @@ impl Metric {
     /// Counts an event. `value` is the value of the second label.
     pub(super) fn count(&'static self, value: &'static str, lock: &'static str) {
         update!(self.key(value, lock), register_counter, increment(1));
+    }
+
+    /// Publishes the counters with these values of the second label, and counts nothing.
+    pub(super) fn register(&self, values: &[&'static str], lock: &'static str) {
+        for value in values {
+            // Not cached, because each lock would have to search a longer list for its keys.
+            update!(self.new_key(value, lock).key, register_counter, increment(0));
+        }
+    }
+
+    /// Calls `publish` once for each name of a lock and each recorder.
+    pub(super) fn once_per_recorder(&'static self, lock: &'static str, publish: impl FnOnce()) {
+        self.known("", lock).once.call(publish);
     }
 
     pub(super) fn increment(&'static self, lock: &'static str) {
@@ -77,11 +92,15 @@ impl Metric {
     }
 
     fn key(&'static self, value: &'static str, lock: &'static str) -> &'static Keys {
+        &self.known(value, lock).key
+    }
+
+    fn known(&'static self, value: &'static str, lock: &'static str) -> &'static KnownKey {
         let mut next = &self.keys;
         loop {
             let known = next.get_or_init(|| Box::new(self.new_key(value, lock)));
             if known.value == value && known.lock == lock {
-                return &known.key;
+                return known;
             }
             next = &known.next;
         }
@@ -97,7 +116,7 @@ impl Metric {
             metrics::Key::from_parts(self.name, &labels),
             metrics_0_25::Key::from_parts(self.name, &labels),
         );
-        KnownKey { value, lock, key, next: OnceLock::new() }
+        KnownKey { value, lock, key, once: OncePerRecorder::default(), next: OnceLock::new() }
     }
 }
 

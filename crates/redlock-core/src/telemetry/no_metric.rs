@@ -14,6 +14,10 @@ impl Metric {
 
     pub(super) fn count(&self, _value: &'static str, _lock: &'static str) {}
 
+    pub(super) fn register(&self, _values: &[&'static str], _lock: &'static str) {}
+
+    pub(super) fn once_per_recorder(&self, _lock: &'static str, _publish: impl FnOnce()) {}
+
     pub(super) fn increment(&self, _lock: &'static str) {}
 
     pub(super) fn decrement(&self, _lock: &'static str) {}

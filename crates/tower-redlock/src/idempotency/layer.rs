@@ -766,6 +766,8 @@ impl<S, T> Layer<S> for IdempotencyLayer<T> {
 
     fn layer(&self, inner: S) -> Self::Service {
         let lock = self.lock.clone().with_responder(&self.settings.responder);
+        lock.settings.register_metrics();
+        Outcome::register();
         IdempotencyService {
             inner,
             lock: lock.settings,

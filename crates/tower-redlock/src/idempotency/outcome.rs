@@ -1,5 +1,9 @@
 //! The counter of the outcomes of requests.
 
+use std::sync::LazyLock;
+
+use redlock_core::OncePerRecorder;
+
 use crate::metric::emit;
 use crate::rejection::RejectionKind;
 
@@ -20,10 +24,17 @@ impl Outcome {
         self.add(1);
     }
 
-    /// Publishes the counter for `outcome_unknown` with the value 0. If it first appeared with 1,
-    /// an alert on its increase would miss that request.
+    /// Publishes the counters of incidents, unless the recorder has them. If one first appeared
+    /// with 1, an alert on its increase would miss that request.
     pub(super) fn register() {
-        Self::Rejected(RejectionKind::OutcomeUnknown).add(0);
+        use RejectionKind::{OutcomeUnknown, ResponseNotStored, Unavailable};
+
+        static REGISTERED: LazyLock<OncePerRecorder> = LazyLock::new(OncePerRecorder::default);
+        REGISTERED.call(|| {
+            for kind in [OutcomeUnknown, ResponseNotStored, Unavailable] {
+                Self::Rejected(kind).add(0);
+            }
+        });
     }
 
     fn add(self, requests: u64) {

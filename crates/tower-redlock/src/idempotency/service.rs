@@ -13,6 +13,7 @@ use tower_service::Service;
 
 use super::body::{BufferedBody, ResponseBody};
 use super::identity::record_id::RecordId;
+use super::outcome::Outcome;
 use super::record_ids::{Identity, RecordIds};
 use super::recorder::{Recorder, Recording, replay};
 use super::settings::Settings;
@@ -70,6 +71,8 @@ where
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
         let Self { inner, lock, settings, store } = self.clone();
+        lock.register_metrics();
+        Outcome::register();
         let is_outermost = request.extensions().get::<RecordId>().is_none();
         let handled = async move {
             let (mut parts, body) = request.into_parts();

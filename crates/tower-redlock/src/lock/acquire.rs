@@ -79,8 +79,7 @@ impl Settings {
                         && self.falls_back(keys.len(), access, &error) =>
                 {
                     let about = self.about(&keys);
-                    #[cfg(feature = "metrics")]
-                    self.on_unavailable.count(about.name);
+                    self.on_unavailable.count(about.name, 1);
                     Rejection::from(error).replaced(
                         self.on_unavailable.effect(),
                         about,

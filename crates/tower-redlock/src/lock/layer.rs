@@ -636,7 +636,9 @@ impl RedlockLayer {
     }
 
     fn set(mut self, set: impl FnOnce(&mut Settings)) -> Self {
-        set(Arc::make_mut(&mut self.settings));
+        let settings = Arc::make_mut(&mut self.settings);
+        set(settings);
+        settings.registered = Arc::default();
         self
     }
 

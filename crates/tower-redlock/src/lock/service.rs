@@ -34,6 +34,7 @@ pub struct RedlockService<S> {
 
 impl<S> RedlockService<S> {
     pub(super) fn new(inner: S, settings: Arc<Settings>) -> Self {
+        settings.register_metrics();
         Self { inner, settings }
     }
 }
@@ -57,6 +58,7 @@ where
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
         let (parts, body) = request.into_parts();
         let (settings, inner) = (Arc::clone(&self.settings), self.inner.clone());
+        settings.register_metrics();
         let keys = settings.keys(&parts);
         Box::pin(handle(settings, Requester::Layer, keys, (parts, body), |_| inner))
     }

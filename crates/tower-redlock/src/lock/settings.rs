@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::Method;
 use http::request::Parts;
-use redlock_core::{Key, LockRequest, Redlock};
+use redlock_core::{Key, LockRequest, OncePerRecorder, Redlock};
 
 use super::access::Access;
 use super::retry_after::RetryAfter;
@@ -107,6 +107,8 @@ pub(crate) struct Settings {
     pub(super) name: &'static str,
     pub(super) log_keys: bool,
     pub(super) state: Arc<State>,
+    /// Not in `state`, because the labels of the metrics depend on the settings.
+    pub(super) registered: Arc<OncePerRecorder>,
 }
 
 impl Settings {
@@ -131,7 +133,19 @@ impl Settings {
             retry_after: RetryAfter::default(),
             name: "",
             log_keys: false,
+            registered: Arc::default(),
         }
+    }
+
+    /// Publishes the layer's counters of incidents, unless the recorder has them. If a counter
+    /// first appeared with 1, an alert on its increase would miss that request.
+    pub(crate) fn register_metrics(&self) {
+        self.registered.call(|| {
+            self.redlock.register_metrics(self.name);
+            if self.on_unavailable != OnUnavailable::Refuse {
+                self.on_unavailable.count(self.name, 0);
+            }
+        });
     }
 
     /// The keys that the layer locks for a request, without the tenant.
@@ -189,6 +203,7 @@ impl fmt::Debug for Settings {
             name,
             log_keys,
             state,
+            registered: _,
         } = self;
         f.debug_struct("Settings")
             .field("redlock", redlock)

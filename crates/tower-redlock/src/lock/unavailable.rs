@@ -77,13 +77,12 @@ impl OnUnavailable {
         }
     }
 
-    /// Counts a request without a lock on the servers. `lock` is the name of the layer.
-    #[cfg(feature = "metrics")]
-    pub(super) fn count(self, lock: &'static str) {
+    /// Counts requests without a lock on the servers. `lock` is the name of the layer.
+    pub(super) fn count(self, lock: &'static str, requests: u64) {
         let lock = if lock.is_empty() { "unnamed" } else { lock };
         crate::metric::emit!(
             counter!("redlock_fallback_total", "lock" => lock, "policy" => self.name())
-                .increment(1)
+                .increment(requests)
         );
     }
 }

@@ -24,6 +24,7 @@ mod lock_log;
 mod long_holds;
 mod many_keys;
 mod metrics;
+mod metrics_at_zero;
 mod named_locks;
 mod outage_log;
 mod own_errors;

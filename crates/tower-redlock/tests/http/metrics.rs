@@ -11,7 +11,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use redlock_core::{Config, ErrorKind, LostReason, Redlock, Released, Safety, ServerAnswer, Token};
 use redlock_tests::{Fleet, HANG, eventually, own_process};
 use tower::{Layer, ServiceExt, service_fn};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, RecordStore, RedisRecords};
 use tower_redlock::{OnUnavailable, RedlockLayer, key};
 
 use crate::support::redlock_on;
@@ -116,8 +116,15 @@ async fn cause_all_events() -> (Metrics, Vec<String>) {
     unlocked(theirs).await;
     // A new layer publishes its counter.
     let _layer = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    // The first lookup of a store publishes its gauge.
+    let records = RedisRecords::connect(&fleet.urls()[2]).await.unwrap().key_prefix("");
+    records.find(&"0".repeat(64).parse().unwrap()).await.unwrap();
+    eventually(HANG, "the count of unfinished requests", async || {
+        metrics.add(&snapshotter);
+        metrics.0.contains_key("redlock_idempotency_unfinished")
+    })
+    .await;
     let servers = down.servers().iter().map(|report| report.server.clone()).collect();
-    metrics.add(&snapshotter);
     (metrics, servers)
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use http::Request;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use redlock_tests::HANG;
+use redlock_tests::{HANG, own_process};
 use tower::ServiceExt;
 use tower_redlock::idempotency::EventId;
 
@@ -25,11 +25,13 @@ fn outcomes(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
 /// The recorder belongs to the current thread, so the runtime must have only one.
 #[tokio::test]
 async fn each_request_is_counted_once_with_its_outcome() {
+    own_process!();
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let (work, layer) = (Work::default(), once(&Store::default()));
-    assert_eq!(outcomes(&snapshotter), [("outcome_unknown".to_owned(), 0)].into());
+    let incidents = ["outcome_unknown", "response_not_stored", "unavailable"];
+    assert_eq!(outcomes(&snapshotter), incidents.map(|name| (name.to_owned(), 0)).into());
 
     let app = work.app(layer.clone());
     let ann = || keyed("k").header("cookie", "s=ann");
@@ -62,6 +64,8 @@ async fn each_request_is_counted_once_with_its_outcome() {
         ("outcome_unknown", 1),
         ("replayed", 1),
         ("replayed_to_other_content", 1),
+        ("response_not_stored", 0),
+        ("unavailable", 0),
         ("without_key", 1),
     ];
     assert_eq!(

@@ -1,0 +1,40 @@
+//! Notices a new recorder of metrics.
+
+#[cfg(feature = "metrics")]
+use std::{
+    ptr,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+/// Like `Once`, but for each recorder, because the application may install its recorder at any
+/// time.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct OncePerRecorder {
+    /// The memory address of the last recorder, for each version of `metrics`. That crate has no
+    /// other way to tell an installed recorder from its placeholder.
+    #[cfg(feature = "metrics")]
+    seen: [AtomicUsize; 2],
+}
+
+impl OncePerRecorder {
+    /// Calls `publish`, unless the recorders are those of the last call or the feature `metrics` is
+    /// off. Threads that race may each call it.
+    #[inline]
+    pub fn call(&self, publish: impl FnOnce()) {
+        #[cfg(feature = "metrics")]
+        {
+            let older = metrics::with_recorder(|recorder| ptr::from_ref(recorder).addr());
+            let newer = metrics_0_25::with_recorder(|recorder| ptr::from_ref(recorder).addr());
+            if self.seen[0].load(Ordering::Relaxed) != older
+                || self.seen[1].load(Ordering::Relaxed) != newer
+            {
+                publish();
+                self.seen[0].store(older, Ordering::Relaxed);
+                self.seen[1].store(newer, Ordering::Relaxed);
+            }
+        }
+        #[cfg(not(feature = "metrics"))]
+        let _ = (self, publish);
+    }
+}
