@@ -1,6 +1,7 @@
 //! The payment service, as its clients and operators see it.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod dashboard;
 mod databases;
 mod demo;
 mod events;

@@ -1,0 +1,134 @@
+//! The queries of the Grafana dashboard, on a real Prometheus that scrapes the service.
+
+use std::fs;
+use std::process::Child;
+
+use futures_util::future::join_all;
+use redlock_tests::{HANG, clean_command, eventually, free_port};
+use reqwest::{Client, Url};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::support::{Database, Provider, Service, answer, command, fleet};
+
+fn panels() -> Vec<Value> {
+    let dashboard = include_str!("../../../../docs/grafana/redlock.json");
+    serde_json::from_str::<Value>(dashboard).unwrap()["panels"].as_array().unwrap().clone()
+}
+
+/// A Prometheus server. It is killed when dropped.
+struct Prometheus {
+    process: Child,
+    address: String,
+    client: Client,
+    _folder: TempDir,
+}
+
+impl Prometheus {
+    async fn scraping(services: &[Service]) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let targets: Vec<_> =
+            services.iter().map(|service| service.url.trim_start_matches("http://")).collect();
+        let config = json!({
+            "global": { "scrape_interval": "1s" },
+            "scrape_configs": [{ "job_name": "demo", "static_configs": [{ "targets": targets }] }],
+        });
+        fs::write(folder.path().join("config.yml"), config.to_string()).unwrap();
+        let address = format!("127.0.0.1:{}", free_port().unwrap());
+        let process = clean_command("prometheus")
+            .current_dir(&folder)
+            .args(["--config.file=config.yml", "--storage.tsdb.path=data", "--log.level=warn"])
+            .args(["--web.listen-address", &address])
+            .spawn()
+            .expect("Prometheus is installed");
+        let ready = format!("http://{address}/-/ready");
+        let client = Client::builder().no_proxy().timeout(HANG).build().unwrap();
+        let prometheus = Self { process, address, client, _folder: folder };
+        let is_ready = async || answer(prometheus.client.get(&ready)).await.status == 200;
+        eventually(HANG, "Prometheus to start", is_ready).await;
+        prometheus
+    }
+
+    /// Returns the current value of each series.
+    async fn query(&self, query: &str) -> Vec<f64> {
+        let url = format!("http://{}/api/v1/query", self.address);
+        let url = Url::parse_with_params(&url, [("query", query)]).unwrap();
+        let answer = answer(self.client.get(url)).await;
+        assert_eq!(answer.status, 200, "{query}: {}", answer.body);
+        let series = answer.body["data"]["result"].as_array().unwrap().iter();
+        series.map(|series| series["value"][1].as_str().unwrap().parse().unwrap()).collect()
+    }
+
+    async fn wait_for(&self, query: &str) {
+        eventually(HANG, query, async || !self.query(query).await.is_empty()).await;
+    }
+
+    /// Returns the values that a panel shows for all jobs and locks.
+    async fn panel(&self, title: &str) -> Vec<f64> {
+        let panel = panels().into_iter().find(|panel| panel["title"] == title).expect(title);
+        let mut values = Vec::new();
+        for target in panel["targets"].as_array().unwrap() {
+            let query = target["expr"].as_str().unwrap().replace("$__rate_interval", "1h");
+            values.extend(self.query(&query.replace("$job", ".*").replace("$lock", ".*")).await);
+        }
+        values
+    }
+}
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        self.process.kill().unwrap_or_default();
+        self.process.wait().map(drop).unwrap_or_default();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs Prometheus: run by .ci/full"]
+async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
+    let (fleet, database, provider) = (fleet().await, Database::sqlite(), Provider::start().await);
+    let mut command = command(&database);
+    command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_PROVIDER_TIMEOUT", "600s");
+    let services = [0, 1].map(|_| Service::start(&mut command));
+    let prometheus = Prometheus::scraping(&services).await;
+    prometheus.wait_for("sum(up) == 2").await;
+    let zeros = prometheus.query(r#"redlock_lost_total{reason="expired"}"#).await;
+    assert_eq!(zeros, [0.0; 2], "the first scrape has the zeros");
+    for panel in panels() {
+        let shown = prometheus.panel(panel["title"].as_str().unwrap()).await;
+        assert!(!shown.iter().any(|value| *value > 0.0), "{}: {shown:?}", panel["title"]);
+    }
+
+    // The provider never answers, so each payment holds its lock until that is lost.
+    let pay = async |number: usize| {
+        services[number % 2].pay(&format!("key-{number}"), "alice", 1).await.status
+    };
+    let crash = async {
+        provider.requests(10).await;
+        (0..3).for_each(|server| fleet.kill(server));
+    };
+    let (statuses, ()) = tokio::join!(join_all((0..10).map(pay)), crash);
+    assert_eq!((statuses, pay(10).await), (vec![500; 10], 503));
+    prometheus.wait_for("sum(redlock_lost_total) == 10").await;
+    prometheus.wait_for(r#"increase(redlock_acquire_total{outcome="unavailable"}[1h]) > 0"#).await;
+    prometheus.wait_for(r#"redlock_idempotency_total{outcome="unavailable"} > 0"#).await;
+
+    for title in [
+        "Lost locks",
+        "Lost locks by reason",
+        "Acquisitions",
+        "Acquisitions without a majority",
+        "Extensions",
+        "Server errors",
+        "Server errors by server",
+        "Requests with an idempotency key",
+    ] {
+        // No exact value is expected, because `increase` and `rate` extrapolate.
+        let shown = prometheus.panel(title).await;
+        assert!(shown.iter().any(|value| *value > 0.0), "{title}: {shown:?}");
+    }
+    for title in ["Time to acquire", "Hold time"] {
+        assert_eq!(prometheus.panel(title).await.len(), 6, "{title}: 3 quantiles of 2 instances");
+    }
+    assert_eq!(prometheus.panel("Unfinished requests").await, [0.0], "none is 15 minutes old");
+}
