@@ -9,8 +9,21 @@ use base16ct::lower::encode_string;
 use foldhash::fast::RandomState;
 use sha2::{Digest, Sha256};
 
-/// Random in each process. Otherwise clients could choose many keys with one hash.
-static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+#[cfg(feature = "__verify")]
+thread_local! {
+    /// Replaces the random seed of [`Key::process_hash`], so that a simulation is reproducible.
+    pub(crate) static HASH_SEED: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
+fn hash_of(bytes: &[u8]) -> u64 {
+    /// Random in each process. Otherwise clients could choose many keys with one hash.
+    static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+    #[cfg(feature = "__verify")]
+    if let Some(seed) = HASH_SEED.get() {
+        return foldhash::fast::FixedState::with_seed(seed).hash_one(bytes);
+    }
+    HASHER.hash_one(bytes)
+}
 
 /// The key of a lock. It is cheap to clone.
 ///
@@ -95,7 +108,7 @@ impl Key {
         }
         let digits = encode_string(&Sha256::digest(bytes));
         let key = Self::unchecked([Self::HASH_MARK, &digits].concat());
-        Self { name_hash: HASHER.hash_one(bytes), ..key }
+        Self { name_hash: hash_of(bytes), ..key }
     }
 
     /// Returns the bytes, without the configured prefix.
@@ -106,7 +119,7 @@ impl Key {
 
     fn unchecked(bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref();
-        let hash = HASHER.hash_one(bytes);
+        let hash = hash_of(bytes);
         Self { bytes: bytes.into(), hash, name_hash: hash }
     }
 

@@ -291,16 +291,6 @@ impl Config {
         self.server_deadline
     }
 
-    /// Whether this process learns at once that others have released a key.
-    pub(crate) fn gets_notifications(&self) -> bool {
-        let mut servers = self.all_groups().flat_map(CheckedGroup::servers).peekable();
-        // Simulated servers send no notifications. They are not in the configuration, so `all`
-        // alone would be true for them.
-        let are_known = self.memory || servers.peek().is_some();
-        let is_push = self.settings.wake_up == WakeUp::Push;
-        is_push && are_known && servers.all(CheckedServer::gets_notifications)
-    }
-
     /// The deadline for a new connection: TCP, TLS, login and the checks. These are up to eight
     /// round trips.
     pub(crate) fn connect_deadline(&self) -> Duration {

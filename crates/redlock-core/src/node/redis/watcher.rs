@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, SetOnce, oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::decode::describe;
 use crate::cause::Cause;
@@ -22,6 +23,7 @@ use crate::client::resp::Frame;
 use crate::client::{Client, PrimaryConnection};
 use crate::config::{Backoff, Config};
 use crate::key::Key;
+use crate::node::{KeyWatch, Watch};
 use crate::tasks::{TaskRuntime, reporter};
 
 /// Time before another `CLIENT TRACKING` after the server refused it.
@@ -48,7 +50,7 @@ pub(crate) struct Watcher {
     watched: Mutex<Watched>,
     /// Notified when a key is added to `watched`.
     added: Notify,
-    link: watch::Sender<Option<Link>>,
+    link: watch::Sender<Option<Arc<Link>>>,
     closed: SetOnce<()>,
     has_task: AtomicBool,
     /// Whether the server refused the last `CLIENT TRACKING`. Only the first refusal in a row is
@@ -57,17 +59,10 @@ pub(crate) struct Watcher {
 }
 
 /// The connection of a watcher, for the requests that wait.
-#[derive(Clone, Debug, Default)]
-struct Link {
-    reads: Arc<Reads>,
-    /// Set when a read was not answered in time.
-    broken: Arc<SetOnce<()>>,
-}
-
-/// Keys to read on the connection, at most one for each waiting request.
 #[derive(Debug, Default)]
-struct Reads {
-    queue: Mutex<VecDeque<Read>>,
+struct Link {
+    /// Keys to read on the connection, at most one for each watch.
+    reads: Mutex<VecDeque<Read>>,
     added: Notify,
 }
 
@@ -78,13 +73,12 @@ struct Read {
 }
 
 impl Link {
-    /// Reads whether the key is free, after which the server reports its next change. `None` if
-    /// there was no answer in time.
-    async fn is_free(&self, key: &Key, deadline: Duration) -> Option<bool> {
+    /// Reads whether the key is free, after which the server reports its next change.
+    fn is_free(&self, key: &Key) -> oneshot::Receiver<bool> {
         let (is_free, answer) = oneshot::channel();
-        self.reads.queue.lock().push_back(Read { key: key.clone(), is_free });
-        self.reads.added.notify_one();
-        timeout(deadline, answer).await.ok()?.ok()
+        self.reads.lock().push_back(Read { key: key.clone(), is_free });
+        self.added.notify_one();
+        answer
     }
 }
 
@@ -133,7 +127,7 @@ impl Watcher {
         self.added.notify_one();
         self.start();
         let link = self.link.subscribe();
-        KeyWatch { key: key.clone(), watcher: Arc::clone(self), link, changed }
+        Box::new(TrackedKey { key: key.clone(), watcher: Arc::clone(self), link, changed })
     }
 
     /// Starts the task, unless it runs.
@@ -182,9 +176,9 @@ impl Watcher {
         }
     }
 
-    /// Reads keys and receives notifications, until the connection breaks or is idle.
+    /// Reads keys and receives notifications, until the connection breaks, hangs or is idle.
     async fn serve(&self, mut connection: PrimaryConnection, link: &Link) {
-        let mut in_flight: VecDeque<Read> = VecDeque::new();
+        let mut in_flight: VecDeque<(Read, Instant)> = VecDeque::new();
         let idle = async {
             loop {
                 sleep(IDLE_TIMEOUT).await;
@@ -195,15 +189,16 @@ impl Watcher {
         };
         tokio::pin!(idle);
         loop {
+            let waited = in_flight.front().map(|(_, sent_at)| sent_at.elapsed());
+            let too_late = sleep(self.deadline.saturating_sub(waited.unwrap_or_default()));
             tokio::select! {
                 biased;
                 () = self.closed.wait() => return,
-                () = link.broken.wait() => return,
                 () = &mut idle => return,
-                () = link.reads.added.notified() => {
-                    for read in take(&mut *link.reads.queue.lock()) {
+                () = link.added.notified() => {
+                    for read in take(&mut *link.reads.lock()) {
                         connection.requests().command(2).arg("PTTL").arg(read.key.as_bytes());
-                        in_flight.push_back(read);
+                        in_flight.push_back((read, Instant::now()));
                     }
                 }
                 ready = poll_fn(|cx| connection.poll_reply(cx)) => {
@@ -213,12 +208,13 @@ impl Watcher {
                     match connection.take_reply() {
                         push @ Frame::Push(_) => self.notify(push),
                         reply => {
-                            let Some(read) = in_flight.pop_front() else { return };
+                            let Some((read, _)) = in_flight.pop_front() else { return };
                             // Fails if the request waits no longer.
                             let _sent_or_gone = read.is_free.send(reply == NO_KEY);
                         }
                     }
                 }
+                () = too_late, if waited.is_some() => return,
             }
         }
     }
@@ -248,42 +244,42 @@ impl Watcher {
 
 /// A watched key on one server.
 #[derive(Debug)]
-pub(crate) struct KeyWatch {
+struct TrackedKey {
     key: Key,
     watcher: Arc<Watcher>,
-    link: watch::Receiver<Option<Link>>,
+    link: watch::Receiver<Option<Arc<Link>>>,
     changed: Arc<Notify>,
 }
 
-impl KeyWatch {
-    /// Reads whether the key is free. Without a connection, waits for the next one and returns
-    /// `None`.
-    pub(crate) async fn is_free(&mut self) -> Option<bool> {
-        let link = self.link.borrow_and_update().clone();
-        if let Some(link) = link {
-            let is_free = link.is_free(&self.key, self.watcher.deadline).await;
-            if is_free.is_some() {
-                return is_free;
+impl Watch for TrackedKey {
+    fn is_free(&mut self) -> BoxFuture<'_, Option<bool>> {
+        Box::pin(async {
+            // The end of the connection drops its reads, and so ends the wait for an answer.
+            let read = self.link.borrow_and_update().as_ref().map(|link| link.is_free(&self.key));
+            if let Some(read) = read
+                && let Ok(is_free) = read.await
+            {
+                return Some(is_free);
             }
-            let _new_or_broken = link.broken.set(());
-        }
-        match self.link.changed().await {
-            Ok(()) => None,
-            Err(_) => pending().await,
-        }
+            match self.link.changed().await {
+                Ok(()) => None,
+                Err(_) => pending().await,
+            }
+        })
     }
 
-    /// Waits until the key may have changed since the last read.
-    pub(crate) async fn changed(&mut self) {
-        tokio::select! {
-            () = self.changed.notified() => {}
-            // A change is not reported while there is no connection.
-            _ = self.link.changed() => {}
-        }
+    fn changed(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            tokio::select! {
+                () = self.changed.notified() => {}
+                // A change is not reported while there is no connection.
+                _ = self.link.changed() => {}
+            }
+        })
     }
 }
 
-impl Drop for KeyWatch {
+impl Drop for TrackedKey {
     fn drop(&mut self) {
         let mut watched = self.watcher.watched.lock();
         let Some(requests) = watched.get_mut(self.key.as_bytes()) else { return };
@@ -322,8 +318,8 @@ impl Task {
             let pause = match connected {
                 Ok(connection) => {
                     watcher.is_refused.store(false, Ordering::Relaxed);
-                    let link = Link::default();
-                    watcher.link.send_replace(Some(link.clone()));
+                    let link = Arc::default();
+                    watcher.link.send_replace(Some(Arc::clone(&link)));
                     watcher.serve(connection, &link).await;
                     watcher.link.send_replace(None);
                     failed = 0;

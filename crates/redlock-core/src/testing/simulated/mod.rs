@@ -18,8 +18,10 @@ mod mutant;
 mod mutant_link;
 mod node;
 mod server;
+#[cfg(feature = "__verify")]
+mod watch;
 
-pub(crate) use self::client::Client;
+pub(crate) use self::client::{Client, Network};
 #[cfg(feature = "__verify")]
 pub use self::mutant::Mutant;
 pub(crate) use self::node::SimulatedNode;
