@@ -242,6 +242,12 @@ impl LockError {
         Self::new(ErrorKind::Contended, reason).with(|inner| inner.retry_after = free_in)
     }
 
+    /// The error of a reader that has to let a writer go first.
+    pub(crate) fn behind_writer(free_in: Option<Duration>) -> Self {
+        Self::new(ErrorKind::Contended, "a writer holds the key, or waits for its readers")
+            .with(|inner| inner.retry_after = free_in)
+    }
+
     /// The wait queue for this key is full. `retry_after` estimates when it has room again.
     pub(crate) fn queue_full(
         waiting: usize,

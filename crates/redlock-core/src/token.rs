@@ -16,10 +16,13 @@ pub(crate) const MAX_LABEL_LEN: usize = 64;
 /// in `ff1003`.
 const SLOT_MARKS: [(&str, &str); 2] = [("ff0", ""), ("ff1", "r")];
 
+/// The end of the token with which a writer holds the writer key.
+const WRITER_MARK: &str = "ff2000";
+
 /// The token of a lock, which is the value of its key on the servers. It is cheap to clone.
 ///
 /// A token is the label of the holder, a colon, and 128 random bits in hexadecimal, new for every
-/// attempt. For a permit or a reader, 24 of these bits name its slot instead.
+/// attempt. For a permit, a reader or a writer, 24 of these bits name its slot or role instead.
 /// Any process that has the token can extend and release the lock. A lock is handed off to another
 /// process in this way, and `Debug` hides the random half for the same reason.
 ///
@@ -59,8 +62,17 @@ impl Token {
             rest.strip_suffix(name.as_bytes()).is_some_and(|rest| rest.ends_with(b"#"))
         });
         let (Some((mark, _)), 1..=3) = (mark, number.len()) else { return self };
+        self.ending_in(format_args!("{mark}{:0>3}", String::from_utf8_lossy(number)))
+    }
+
+    /// Marks the token as that of a writer, to whom readers leave the free slots.
+    pub(crate) fn of_writer(self) -> Self {
+        self.ending_in(WRITER_MARK)
+    }
+
+    fn ending_in(self, six_digits: impl fmt::Display) -> Self {
         let kept = self.0.get(..self.0.len().saturating_sub(6)).unwrap_or_default();
-        Self(format!("{kept}{mark}{:0>3}", String::from_utf8_lossy(number)).into())
+        Self(format!("{kept}{six_digits}").into())
     }
 
     /// The slot that the token names, such as `3` or `r3`. Only a hint, because a random token can
@@ -96,6 +108,12 @@ pub(crate) fn label_of(raw: &[u8]) -> Option<&str> {
     let is_random = random.len() == 32
         && random.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
     (is_random && is_label(label)).then_some(label)
+}
+
+/// Whether the value of a key has the [mark of a writer](Token::of_writer). Only a hint, because a
+/// random token can end like this too.
+pub(crate) fn is_of_writer(raw: &[u8]) -> bool {
+    raw.ends_with(WRITER_MARK.as_bytes())
 }
 
 /// Whether `label` has 1 to [`MAX_LABEL_LEN`] visible ASCII characters and no colon.

@@ -137,26 +137,29 @@ pub(crate) struct Vote {
     pub(crate) counter: Option<Counter>,
     /// The kind of a refusal or a failure.
     pub(crate) cause: Option<CauseKind>,
+    /// Whether a read has found the token of a writer.
+    pub(crate) is_writer: bool,
 }
 
 impl Vote {
     pub(crate) const fn granted(counter: Option<Counter>) -> Self {
-        Self { answer: ServerAnswer::Granted, counter, cause: None }
+        Self { answer: ServerAnswer::Granted, counter, cause: None, is_writer: false }
     }
 
     pub(crate) fn refused(Cause { kind, message }: Cause) -> Self {
-        Self { answer: ServerAnswer::Refused(message), counter: None, cause: Some(kind) }
+        Self { cause: Some(kind), ..ServerAnswer::Refused(message).into() }
     }
 
     pub(crate) fn failed(Cause { kind, message }: Cause) -> Self {
-        Self { answer: ServerAnswer::Failed(message), counter: None, cause: Some(kind) }
+        Self { cause: Some(kind), ..ServerAnswer::Failed(message).into() }
     }
 }
 
 impl From<ServerAnswer> for Vote {
     fn from(answer: ServerAnswer) -> Self {
         let has_cause = matches!(answer, ServerAnswer::Refused(_) | ServerAnswer::Failed(_));
-        Self { answer, counter: None, cause: has_cause.then_some(CauseKind::Other) }
+        let cause = has_cause.then_some(CauseKind::Other);
+        Self { answer, counter: None, cause, is_writer: false }
     }
 }
 

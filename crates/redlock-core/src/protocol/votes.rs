@@ -84,6 +84,7 @@ pub(crate) struct Tally {
     /// The counts of each group. The second group exists only while the key moves in a resharding.
     counts: [Counts; 2],
     verdict: Option<Verdict>,
+    has_writer: bool,
 }
 
 /// The number of answers of one group.
@@ -127,6 +128,7 @@ impl Tally {
             counts: [Counts::default(); 2],
             // Without servers no answer would ever arrive.
             verdict: (voters.count() == 0).then_some(Verdict::Unavailable),
+            has_writer: false,
         }
     }
 
@@ -135,7 +137,7 @@ impl Tally {
     /// The verdict is returned as soon as no missing answer can change it. From then on it stays
     /// the same.
     pub(crate) fn record(&mut self, server: usize, vote: impl Into<Vote>) -> Option<Verdict> {
-        let Vote { answer, counter, cause } = vote.into();
+        let Vote { answer, counter, cause, is_writer } = vote.into();
         let Some(slot @ ServerAnswer::NoAnswer) = self.answers.get_mut(server) else {
             return self.verdict;
         };
@@ -151,6 +153,7 @@ impl Tally {
             ServerAnswer::NoAnswer => return self.verdict,
         }
         *slot = answer;
+        self.has_writer |= is_writer;
         self.causes.extend(cause.map(|cause| (server, cause)));
         if let Some(counter) = counter {
             self.record_counter(server, counter);
@@ -212,6 +215,11 @@ impl Tally {
         });
         // The key is free if it is free in both groups.
         Majority::of_all(is_free).map(Majority::opposite)
+    }
+
+    /// Whether any server has the token of a writer. Only for commands that read the key.
+    pub(crate) const fn has_writer(&self) -> bool {
+        self.has_writer
     }
 
     /// The indexes of the servers that an error should report. If two groups vote, that is the
@@ -295,6 +303,16 @@ mod tests {
 
     fn verdict_of(answers: &[ServerAnswer]) -> Option<Verdict> {
         tally(answers).verdict()
+    }
+
+    #[test]
+    fn one_answer_with_the_token_of_a_writer_shows_the_writer() {
+        let mut tally = Tally::new(3.into());
+        for (server, is_writer) in [false, true, false].into_iter().enumerate() {
+            let held = ServerAnswer::Held { label: None, remaining: None };
+            tally.record(server, Vote { is_writer, ..held.into() });
+            assert_eq!(tally.has_writer(), server > 0);
+        }
     }
 
     #[test]

@@ -1,0 +1,109 @@
+//! Reads which slots are held, and makes the error of a request that has got none.
+
+use std::time::Duration;
+
+use super::{SlotKey, Slots};
+use crate::error::{ErrorKind, LockError};
+use crate::protocol::op::Op;
+use crate::protocol::votes::Majority;
+use crate::report::Holding;
+use crate::request::acquisition::Acquisition;
+use crate::token::Token;
+
+impl Acquisition<'_> {
+    /// Returns the slots that may be free. Those that are known to be free come last.
+    pub(super) async fn read_free<'k>(
+        &self,
+        keys: Vec<&'k SlotKey>,
+        denials: &mut Denials,
+    ) -> Vec<&'k SlotKey> {
+        let context = self.context;
+        let read = |(_, key): &&SlotKey| {
+            let (group, full_key) = context.locate(key);
+            (group, group.post(Op::Inspect, &full_key, &Token::none()))
+        };
+        // All are enqueued before the first answer is awaited.
+        let rounds: Vec<_> = keys.iter().map(read).collect();
+        let mut free = Vec::new();
+        for (slot, (group, round)) in keys.into_iter().zip(rounds) {
+            match round.held().await {
+                Majority::No => free.push(slot),
+                Majority::Undecided => {
+                    denials.undecided.push(slot.0);
+                    free.insert(0, slot);
+                }
+                Majority::Yes => {
+                    denials.voted = true;
+                    denials.held.push(Holding::of(&group.report(&round)).free_in);
+                }
+            }
+        }
+        free
+    }
+}
+
+/// Whether it is worth trying another slot after this error, or the same slot later.
+pub(super) fn is_temporary(error: &LockError) -> bool {
+    matches!(error.kind(), ErrorKind::Contended | ErrorKind::Unavailable | ErrorKind::Expired)
+}
+
+/// Why no slot was acquired.
+#[derive(Debug, Default)]
+pub(super) struct Denials {
+    /// For each held slot, the time until it is free, if that is known.
+    held: Vec<Option<Duration>>,
+    /// Whether the servers reported the holder of any slot, which shows that they are available. A
+    /// slot that this process holds is denied without asking them.
+    voted: bool,
+    /// Whether the holder of a slot is unknown, because servers did not answer the read in time.
+    has_unread_holder: bool,
+    /// The last error other than contention, such as an outage.
+    failure: Option<LockError>,
+    /// Whether that error concerns all slots, so that no other is worth a try.
+    pub(super) is_outage: bool,
+    /// The slots on whose state no majority agreed, as in a group that is down.
+    pub(super) undecided: Vec<u32>,
+}
+
+impl Denials {
+    pub(super) fn add(&mut self, error: LockError, groups: usize) {
+        if error.is_contended() {
+            self.voted |= !error.servers().is_empty();
+            self.has_unread_holder |= error.has_unread_holder();
+            self.held.push(error.retry_after());
+        } else {
+            self.is_outage = groups == 1 && !error.servers().iter().any(|one| one.is_occupied());
+            self.failure = Some(error);
+        }
+    }
+
+    /// The time until the first slot is free, if this process holds another one for `ours`.
+    pub(super) fn first_free_in(&self, ours: Duration) -> Duration {
+        self.held.iter().copied().flatten().fold(ours, Duration::min)
+    }
+
+    /// Chooses the error when no slot was acquired. If the servers reported any slot as held, they
+    /// are available, so `failure` is ignored. Otherwise `failure` is returned if there is one,
+    /// even if this process holds some slots, because those are denied without asking the servers.
+    ///
+    /// In all other cases the error is `Contended`, with the shortest known time until a slot is
+    /// free.
+    pub(super) fn into_error(self, slots: &Slots) -> LockError {
+        match self.failure {
+            Some(error) if !self.voted => error,
+            _ => {
+                let first = self.held.iter().copied().flatten().min();
+                LockError::slots_held(self.held.len(), slots.count as usize, first)
+                    .with_unread_holder(self.has_unread_holder && first.is_none())
+            }
+        }
+    }
+
+    /// The error for a writer. It needs all slots, so a retry may succeed only when the last one is
+    /// free.
+    pub(super) fn into_error_of_writer(self, slots: &Slots) -> LockError {
+        let last = self.held.iter().copied().max().flatten();
+        let last = last.filter(|_| self.held.iter().all(Option::is_some));
+        LockError::slots_held(self.held.len(), slots.count as usize, last)
+    }
+}

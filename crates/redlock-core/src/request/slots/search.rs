@@ -1,0 +1,286 @@
+//! The search for a free slot, which the first request of a slot queue makes for all of them.
+//!
+//! The search is one loop. It *scans* the slots on the servers, and then waits until a slot is
+//! released or the next scan is due. If a scan finds several free slots, the request passes the
+//! others to the requests behind it. Each scan also leaves its result in the queue, as the answer
+//! for requests whose time runs out.
+
+use std::future::pending;
+use std::time::Duration;
+
+use futures_util::future::join;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, sleep};
+
+use super::denials::{Denials, is_temporary};
+use super::writer::Turn;
+use super::{SlotKey, Slots};
+use crate::config::WakeUp;
+use crate::error::LockError;
+use crate::guard::Guard;
+use crate::lock::fairness::{LONG_PAUSE, freed, poll_interval};
+use crate::lock::ticket::Ticket;
+use crate::lock::waiters::{WaitOutcome, Waiting};
+use crate::request::acquisition::{Acquisition, or_closed};
+
+/// The most slots that a waiting request watches for a release. If the key has more, a random
+/// subset is watched.
+const MAX_WATCHED: usize = 256;
+
+/// The time between two scans while notifications announce free slots.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// The time between two scans otherwise.
+const MIN_PAUSE: Duration = LONG_PAUSE;
+
+/// How long a request waits for a slot from this process before it turns to the servers. While
+/// requests pass slots on to each other, one usually arrives within this time.
+const USUAL_WAIT: Duration = Duration::from_millis(5);
+
+/// The search of one request.
+pub(super) struct Search<'a> {
+    request: &'a Acquisition<'a>,
+    slots: &'a Slots,
+    keys: &'a [SlotKey],
+    /// Dropped first, so that the next request does not find the writer key held.
+    turn: Turn<'a>,
+    /// The ticket of the slot queue, which keeps the other requests waiting.
+    queue: Ticket,
+}
+
+impl<'a> Search<'a> {
+    /// Searches until the request has a slot, or until `patience` is over.
+    pub(super) async fn run(
+        request: &Acquisition<'_>,
+        slots: &Slots,
+        queue: Ticket,
+        patience: Duration,
+    ) -> Result<Guard, LockError> {
+        let began = Instant::now();
+        let left = || patience.saturating_sub(began.elapsed());
+        let keys = &slots.keys();
+        let turn = if slots.writer.is_some() { Turn::Unknown } else { Turn::Open };
+        let mut search = Search { request, slots, keys, queue, turn };
+        // Requests that get a permit from this process make no scan. That saves many reads, but
+        // the permits that others release would stay unused if it went on for long.
+        let was_full = search.queue.contended_within(MIN_PAUSE) && search.turn.is_ours();
+        let (mut pause, mut watch) = (if was_full { USUAL_WAIT } else { Duration::ZERO }, None);
+        loop {
+            if let Some(guard) = search.wait(pause.min(left()), watch).await? {
+                return Ok(guard);
+            }
+            let scanning = Instant::now();
+            let error = match search.scan().await {
+                Err(error) if is_temporary(&error) => error,
+                decided => return decided,
+            };
+            search.queue.failed(&error);
+            search.turn.end();
+            if left().is_zero() {
+                return Err(error);
+            }
+            pause = search.until_next_scan(&error);
+            // During an outage the slots are free, and each watch would cause an attempt.
+            watch = error.is_contended().then(|| poll_interval() + scanning.elapsed());
+        }
+    }
+
+    /// Waits up to `pause` for a released slot, and locks it. `None` means that a scan is due.
+    /// With `watch`, the slots are watched on the servers, which have that time for each answer.
+    async fn wait(
+        &mut self,
+        pause: Duration,
+        watch: Option<Duration>,
+    ) -> Result<Option<Guard>, LockError> {
+        if pause.is_zero() {
+            return Ok(None);
+        }
+        self.register();
+        let Self { request, slots, keys, .. } = *self;
+        let is_push = request.context.config.settings.wake_up == WakeUp::Push;
+        let watches = watch.is_some() && is_push && self.turn.is_ours();
+        let silence = watch.unwrap_or_default();
+        let waiting = async {
+            let ticket = tokio::select! {
+                biased;
+                ticket = released(&mut self.queue.next_slot) => ticket,
+                () = self.turn.comes() => return Ok(None),
+                locked = request.watch(slots, keys, silence), if watches => {
+                    // More slots may be free, so let the next request scan.
+                    return Ok(locked?.inspect(|_| self.queue.succeeded()));
+                }
+                () = sleep(pause) => return Ok(None),
+            };
+            let locked = unless_temporary(request.take_over(slots, ticket).await)?;
+            // The other slots are still held, but an outage is over.
+            if locked.is_some() && !self.queue.contended_within(Duration::MAX) {
+                self.queue.succeeded();
+            }
+            Ok(locked)
+        };
+        or_closed(&request.context.closing, waiting).await?
+    }
+
+    /// Reads which slots are free, and tries them until it has one.
+    async fn scan(&mut self) -> Result<Guard, LockError> {
+        let Self { request, slots, keys, .. } = *self;
+        let waiters = &request.context.waiters;
+        let mut denials = Denials::default();
+        self.register();
+        // Slots that this process uses are not read, so a flood of requests causes no commands
+        // while it holds all permits.
+        let (others, ours): (Vec<_>, Vec<_>) =
+            keys.iter().partition(|(_, key)| waiters.is_free(key));
+        let turn = self.turn.update(request, slots, others.is_empty());
+        let (turn, mut free) = join(turn, request.read_free(others, &mut denials)).await;
+        // Leave the slots that this process releases to a writer, or to the requests behind.
+        if !self.turn.is_ours() || !free.is_empty() {
+            self.queue.next_slot = None;
+        }
+        turn?;
+        let mut locked = request.try_each(slots, &mut free, &mut denials).await?;
+        // An attempt on one of our own slots tells why it is not free, and so may wait for the
+        // ticket that was passed to this very request. Both are therefore awaited together.
+        let mut untried = ours.clone();
+        while locked.is_none() && !untried.is_empty() && !denials.is_outage {
+            self.register();
+            locked = tokio::select! {
+                biased;
+                ticket = released(&mut self.queue.next_slot) => {
+                    unless_temporary(request.take_over(slots, ticket).await)?
+                }
+                locked = request.try_each(slots, &mut untried, &mut denials) => locked?,
+            };
+        }
+        let Some(guard) = locked else { return Err(denials.into_error(slots)) };
+        free.retain(|(number, _)| !denials.undecided.contains(number));
+        self.share(free.into_iter().chain(ours), denials.first_free_in(guard.remaining()));
+        Ok(guard)
+    }
+
+    /// Passes free slots to the requests behind this one, and records whether any is left over.
+    fn share(&mut self, free: impl Iterator<Item = &'a SlotKey>, free_in: Duration) {
+        let waiters = &self.request.context.waiters;
+        self.queue.next_slot = None;
+        for (number, key) in free.filter(|(_, key)| waiters.is_free(key)) {
+            if !waiters.is_wanted(&self.slots.queue) {
+                return self.queue.succeeded();
+            }
+            waiters.offer(key, self.slots.slot(*number), &self.request.params);
+        }
+        self.queue.failed(&LockError::slots_held(self.keys.len(), self.keys.len(), Some(free_in)));
+    }
+
+    /// Asks for the next slot that this process releases, if it is the request's turn.
+    fn register(&mut self) {
+        if self.turn.is_ours() && self.queue.next_slot.is_none() {
+            let Acquisition { context, params, .. } = self.request;
+            let Slots { queue, writer, .. } = self.slots;
+            self.queue.next_slot = Some(context.waiters.next_slot(queue, params, writer.is_some()));
+        }
+    }
+
+    /// The time until the next scan.
+    ///
+    /// A request can't rely on notifications, which may be lost, and which pools don't get. Queued
+    /// requests that give up also get the error of the last scan, so that error must not report an
+    /// outage or a `retry_after` that is already over.
+    fn until_next_scan(&self, error: &LockError) -> Duration {
+        let Acquisition { context, key, .. } = self.request;
+        // A reader is notified of either the slots or the writer key, and needs both unless it is
+        // behind a writer.
+        let misses_changes =
+            self.slots.writer.is_some() && !context.waiters.has_writer(&self.slots.queue);
+        // Nothing announces the end of an outage, and only that of a quarantine is known.
+        let may_end_soon = !error.is_contended() && !error.is_quarantined();
+        if misses_changes || may_end_soon || !self.request.gets_notifications(context.locate(key).0)
+        {
+            return MIN_PAUSE;
+        }
+        error.retry_after().unwrap_or(MAX_PAUSE).clamp(MIN_PAUSE, MAX_PAUSE)
+    }
+}
+
+/// Waits for the ticket of a slot that this process has released. Further ones go to the requests
+/// behind. Cancel safe.
+async fn released(next_slot: &mut Option<Waiting>) -> Ticket {
+    if let Some(waiting) = next_slot {
+        let outcome = waiting.await;
+        *next_slot = None;
+        if let WaitOutcome::Ticket(ticket) = outcome {
+            return ticket;
+        }
+    }
+    pending().await
+}
+
+fn unless_temporary(locked: Result<Guard, LockError>) -> Result<Option<Guard>, LockError> {
+    match locked {
+        Err(error) if is_temporary(&error) => Ok(None),
+        decided => decided.map(Some),
+    }
+}
+
+impl Acquisition<'_> {
+    /// Makes one attempt on each of `untried`, until one succeeds. Cancel safe.
+    async fn try_each(
+        &self,
+        slots: &Slots,
+        untried: &mut Vec<&SlotKey>,
+        denials: &mut Denials,
+    ) -> Result<Option<Guard>, LockError> {
+        while let Some((number, key)) = untried.last().copied().filter(|_| !denials.is_outage) {
+            let asks_servers = self.context.waiters.is_free(key);
+            let locked = self.on_slot(slots, key, *number).run().await;
+            untried.pop();
+            let error = match locked {
+                Err(error) if is_temporary(&error) => error,
+                decided => return decided.map(Some),
+            };
+            let has_lost_race = asks_servers && error.is_contended();
+            denials.add(error, self.context.groups.len());
+            // The winner may have taken all of them, and one read is faster than many attempts.
+            if has_lost_race {
+                *untried = self.read_free(untried.clone(), denials).await;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Locks a slot when another process has released it. `None` if a scan is due, because of an
+    /// outage or because a watched server has not answered within `silence`.
+    async fn watch(
+        &self,
+        slots: &Slots,
+        keys: &[SlotKey],
+        silence: Duration,
+    ) -> Result<Option<Guard>, LockError> {
+        sleep(USUAL_WAIT).await;
+        let context = self.context;
+        let located: Vec<_> =
+            keys.iter().take(MAX_WATCHED).map(|(_, key)| context.locate(key)).collect();
+        let backoffs: Vec<_> = located.iter().map(|(_, key)| context.contention.of(key)).collect();
+        let watch = |index: usize| {
+            let (group, full_key) = &located[index];
+            let watch = fastrand::choice(group.nodes()).and_then(|node| node.watch(full_key));
+            let freed = freed(watch, &backoffs[index], silence);
+            async move { freed.await.then_some(index) }
+        };
+        let mut watches: FuturesUnordered<_> = (0..located.len()).map(watch).collect();
+        while let Some(Some(index)) = watches.next().await {
+            let (number, key) = &keys[index];
+            let locked = self.on_slot(slots, key, *number).run().await;
+            backoffs[index].attempted(locked.is_ok());
+            match locked {
+                Err(error) if error.is_contended() => watches.push(watch(index)),
+                // During an outage the slot stays free, so poll instead of watching it.
+                Err(error) if is_temporary(&error) => {
+                    sleep(MIN_PAUSE).await;
+                    break;
+                }
+                decided => return decided.map(Some),
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,151 @@
+//! Writers, and their turns with readers.
+//!
+//! A reader locks one slot. A writer locks the *writer key*, and then all slots.
+//!
+//! - Readers could starve a writer by taking each slot that becomes free. So their search reads the
+//!   writer key too, and takes nothing while a writer has it.
+//! - A series of writers could starve the readers. So a reader that finds the writer key held
+//!   queues for it too. It keeps that key for one scan only. If that finds no slot, other readers
+//!   have them all, and readers that passed the key around while they waited would shut writers out.
+//!
+//! Readers must not wait for each other, so they have to tell these two holders apart. The writer
+//! [marks its token](Token::of_writer) for that. A mark on readers would not do, because those of
+//! released versions have none.
+
+use std::future::pending;
+use std::iter::once;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, try_join_all};
+
+use super::Slots;
+use super::denials::Denials;
+use crate::error::LockError;
+use crate::guard::Guard;
+use crate::key::Key;
+use crate::protocol::op::Op;
+use crate::protocol::votes::{Majority, Tally};
+use crate::report::Holding;
+use crate::request::acquisition::Acquisition;
+use crate::token::Token;
+
+impl Acquisition<'_> {
+    /// Locks the key for a writer: first the writer key, and then the slots of all readers.
+    ///
+    /// Two writers can't deadlock, because only the holder of the writer key acquires slots. It
+    /// waits for all slots at the same time and keeps those that it has, so that readers can't
+    /// starve it. If it loses the writer key, it gives up, because another writer may acquire slots
+    /// then.
+    pub(crate) async fn run_on_all(&self, slots: &Slots) -> Result<Vec<Guard>, LockError> {
+        let context = self.context;
+        let began = context.now();
+        let key = slots.writer.as_ref().unwrap_or(self.key);
+        let mut first = Acquisition { key, ..self.clone() };
+        // A writer that does not wait for readers does not hold them back either.
+        first.params.is_writer = !self.retry().patience().is_zero();
+        let first = first.run().await?;
+        let wait = self.wait.map(|wait| wait.saturating_sub(context.now().since(began)));
+        let keys = slots.keys();
+        if wait == Some(Duration::ZERO) {
+            // A writer that does not wait fails if any slot is held. Find that out by reading,
+            // because a doomed attempt would briefly take the free slots away from new readers.
+            let mut denials = Denials::default();
+            if self.read_free(keys.iter().collect(), &mut denials).await.len() < keys.len() {
+                return Err(denials.into_error_of_writer(slots));
+            }
+        }
+        let all = keys.iter();
+        let all: Vec<Acquisition<'_>> = all
+            .map(|(number, key)| Acquisition {
+                wait,
+                tries_once: false,
+                ..self.on_slot(slots, key, *number)
+            })
+            .collect();
+        let others = tokio::select! {
+            biased;
+            reason = first.lost() => return Err(LockError::lost_while_waiting(reason)),
+            acquired = try_join_all(all.iter().map(Acquisition::run)) => acquired?,
+        };
+        Ok(once(first).chain(others).collect())
+    }
+}
+
+/// Where a request that searches for a slot stands among the writers.
+pub(super) enum Turn<'a> {
+    /// The writer key was free at the last scan, or the slots are permits.
+    Open,
+    /// The next scan has to tell.
+    Unknown,
+    /// The reader waits for the writer key.
+    Wanted(BoxFuture<'a, Result<Guard, LockError>>),
+    /// The reader holds the writer key.
+    Taken { _writer_key: Guard },
+}
+
+impl<'a> Turn<'a> {
+    /// Whether the request may take a released slot without reading the writer key first.
+    pub(super) const fn is_ours(&self) -> bool {
+        matches!(self, Self::Open | Self::Taken { .. })
+    }
+
+    /// Reads the writer key, and fails if the free slots belong to a writer. Sends nothing if this
+    /// process uses the writer key, and `uses_all` slots.
+    pub(super) async fn update(
+        &mut self,
+        reader: &Acquisition<'a>,
+        slots: &'a Slots,
+        uses_all: bool,
+    ) -> Result<(), LockError> {
+        let Some(key) = &slots.writer else { return Ok(()) };
+        let waiters = &reader.context.waiters;
+        if matches!(self, Self::Taken { .. }) {
+            waiters.set_writer(&slots.queue, false);
+            return Ok(());
+        }
+        if uses_all && !waiters.is_free(key) {
+            self.want(reader, key);
+            return Ok(());
+        }
+        let (group, full_key) = reader.context.locate(key);
+        let round = group.post(Op::Inspect, &full_key, &Token::none());
+        let is_held = round.held().await == Majority::Yes;
+        match is_held {
+            true => self.want(reader, key),
+            false => *self = Self::Open,
+        }
+        let has_writer = is_held && round.inspect(Tally::has_writer);
+        waiters.set_writer(&slots.queue, has_writer);
+        match has_writer {
+            true => Err(LockError::behind_writer(Holding::of(&group.report(&round)).free_in)),
+            false => Ok(()),
+        }
+    }
+
+    /// Prepares the wait for the writer key `key`, which [`comes`](Self::comes) begins.
+    fn want(&mut self, reader: &Acquisition<'a>, key: &'a Key) {
+        if !matches!(self, Self::Wanted(_)) {
+            let (wait, renews, max_hold) = (Some(reader.retry().patience()), true, None);
+            let turn =
+                Acquisition { key, callers_key: key, wait, renews, max_hold, ..reader.clone() };
+            *self = Self::Wanted(Box::pin(async move { turn.run().await }));
+        }
+    }
+
+    /// Waits until the reader gets the writer key, and forever if it does not. Cancel safe.
+    pub(super) async fn comes(&mut self) {
+        if let Self::Wanted(locking) = self {
+            *self = locking.await.map_or(Self::Unknown, |_writer_key| Self::Taken { _writer_key });
+        }
+        if !matches!(self, Self::Taken { .. }) {
+            pending().await
+        }
+    }
+
+    /// Releases the writer key after a scan that has found no slot.
+    pub(super) fn end(&mut self) {
+        if self.is_ours() {
+            *self = Self::Open;
+        }
+    }
+}
