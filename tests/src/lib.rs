@@ -12,7 +12,7 @@
 //! | part | test program: modules |
 //! |---|---|
 //! | `protocol/` | unit tests and properties beside the code; the models |
-//! | `lock/`, `request/` | `servers`: `lease`, `permits`, `readers_and_writers`, `hand_off`, `orphans`, `release_notifications`, `mutual_exclusion`; `library`: `min_hold`, `wait_queue`, `retries`, `standby`; `api`: `jobs`, `long_holds` |
+//! | `lock/`, `request/` | `servers`: `lease`, `permits`, `readers_and_writers`, `hand_off`, `orphans`, `release_notifications`, `mutual_exclusion`; `library`: `progress`, `min_hold`, `wait_queue`, `retries`, `standby`; `api`: `jobs`, `long_holds` |
 //! | `election/` | `library`: `election` |
 //! | `quarantine/`, `recovery/`, `fencing/` | `servers`: `guarded_mode`, `quarantine_scenarios`, `resharding`, `time_without_locks` |
 //! | `node/lane/` | `servers`: `batches`, `late_commands`, `refused_releases`, `server_failures`; `library`: `runtimes`, `own_thread`, `release_at_exit`; the simulator |
@@ -20,6 +20,7 @@
 //! | `node/memory/`, `testing/` | `servers`: `differential`; `api` |
 //! | `config/` | `library`: `settings`; `servers`: `secrets` |
 //! | `tower-redlock` | `http` and `idempotency`, over real sockets |
+//! | metrics, also those of the core | `http` and `idempotency`: `metrics` |
 //! | `redlock-cli` | `cli`, which runs the program |
 //! | `deploy/` | `cli`: `deployment`; `servers`: `documented_config_files` |
 //! | everything together | `faults`; `project`: `simulation`, `released_versions`; `service` |
@@ -50,4 +51,4 @@ pub use verify::checker::{
     Acquisition, CounterResets, Event, Fence, History, Hold, Ledger, Overlap, Stamp, TokenConflict,
     TokenVerdict, Verdict, check, check_tokens,
 };
-pub use verify::{differential, model, simulation};
+pub use verify::{differential, model, progress, simulation};

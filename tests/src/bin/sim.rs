@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
+use redlock_tests::progress::Workload;
 use redlock_tests::simulation::{Mistake, Simulation};
 
 /// Clients lock keys on simulated servers that fail. Exits with 1 if two clients held a key at the
@@ -32,10 +33,16 @@ struct Options {
     /// Print all events.
     #[arg(long)]
     trace: bool,
+    /// Check instead that waiting requests are served, and answered in time.
+    #[arg(long, conflicts_with_all = ["servers", "mutant", "json"])]
+    progress: bool,
 }
 
 fn main() -> ExitCode {
     let wanted = Options::parse();
+    if wanted.progress {
+        return check_progress(&wanted);
+    }
     let began = Instant::now();
     let (mut runs, mut holds, mut faults, mut trace) = (0, 0, 0, 0);
     let mut failed = Vec::new();
@@ -78,4 +85,23 @@ fn main() -> ExitCode {
         true => ExitCode::FAILURE,
         false => ExitCode::SUCCESS,
     }
+}
+
+fn check_progress(wanted: &Options) -> ExitCode {
+    let (mut requests, mut failed) = (0, 0);
+    for seed in wanted.from..wanted.from + wanted.seeds {
+        let workload = Workload::of_seed(seed);
+        let mut run = workload.run(seed);
+        if wanted.trace {
+            println!("{:?}", Workload { requests: Vec::new(), ..workload });
+            run.calls.sort_by_key(|call| call.answered_at);
+            run.calls.iter().for_each(|call| println!("{call:?}"));
+        }
+        let violations = run.violations();
+        violations.iter().for_each(|violation| println!("seed {seed}: {violation}"));
+        requests += run.calls.len();
+        failed += usize::from(!violations.is_empty());
+    }
+    println!("{} runs, {requests} requests, {failed} runs failed", wanted.seeds);
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

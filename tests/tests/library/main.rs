@@ -13,6 +13,7 @@ mod moved_name;
 mod other_libraries;
 mod own_thread;
 mod permit_flood;
+mod progress;
 mod recipes;
 mod release_at_exit;
 mod retries;

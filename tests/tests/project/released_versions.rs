@@ -7,9 +7,10 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
+use redlock_core::Redlock;
 use redlock_tests::{
     CounterResets, Event, Fleet, HANG, History, RedisServer, check, check_tokens, clean_command,
-    eventually,
+    eventually, plain_config,
 };
 use tempfile::TempDir;
 
@@ -234,6 +235,28 @@ async fn version_0_2_7_and_this_version_take_over_the_servers_of_each_other() {
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn locks_of_version_0_2_7_and_of_this_version_exclude_each_other() {
     exclude_each_other(&released("fab66fd7")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
+    let (fleet, histories) = (Fleet::start(1).await, TempDir::new().unwrap());
+    let process = || Redlock::new(plain_config(fleet.urls()).build().unwrap());
+    let (ours, theirs) = (process(), process());
+    let mut held = Vec::new();
+    for _ in 0..32 {
+        held.push(theirs.lock("catalog").read().wait(HANG).await.unwrap());
+    }
+    let reader = Peer::start("--read", &released("fab66fd7"), &fleet, &histories);
+    let has_its_turn = async || fleet[0].get("catalog#w").await.is_some();
+    eventually(HANG, "the reader to lock the writer key", has_its_turn).await;
+    // It is killed, so it keeps that key and takes no slot.
+    drop(reader);
+    held.pop().unwrap().release().await;
+    for _ in 0..20 {
+        ours.try_lock("catalog").read().await.unwrap().release().await;
+    }
+    assert!(has_its_turn().await);
 }
 
 /// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one

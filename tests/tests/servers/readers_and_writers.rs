@@ -131,6 +131,23 @@ async fn a_writer_that_does_not_wait_takes_nothing_from_readers() {
 }
 
 #[tokio::test]
+async fn readers_leave_free_slots_to_the_writer_that_has_the_writer_key() {
+    let fleet = Fleet::start(1).await;
+    let (readers, writer) = (process(&fleet).await, process(&fleet).await);
+    let mut guards = writer.lock("catalog").label("import").write().await.unwrap().into_iter();
+    let writer_key = guards.next().unwrap();
+    assert_eq!(readers.inspect("catalog#w").await.unwrap().holder.as_deref(), Some("import"));
+    let read = || readers.try_lock("catalog").read();
+    assert!(read().await.unwrap_err().is_contended());
+    for slot in guards {
+        slot.release().await;
+    }
+    assert!(read().await.unwrap_err().is_contended());
+    writer_key.release().await;
+    read().await.unwrap().release().await;
+}
+
+#[tokio::test]
 async fn no_writer_gets_the_key_while_another_becomes_a_reader() {
     let fleet = Fleet::start(3).await;
     let (ours, theirs) = (process(&fleet).await, process(&fleet).await);

@@ -306,6 +306,30 @@ async fn a_waiter_polls_servers_if_the_user_may_not_use_key_notifications() {
     drop(acquired(waiting).await);
 }
 
+/// The pauses of the retries double, so only polls can make that many attempts.
+#[tokio::test]
+async fn a_waiter_polls_a_server_that_accepts_no_connection_for_notifications() {
+    let fleet = Fleet::start(1).await;
+    foreign_lock(&fleet).await;
+    let config = settings(fleet.urls()).retry_interval(Duration::from_millis(50), NEVER);
+    let redlock = Redlock::new(config.build().unwrap());
+    all_answer(&redlock).await;
+    let redis = fleet[0].connection().await;
+    let ask = async |words: &[&str]| {
+        cmd(words[0]).arg(&words[1..]).query_async::<String>(&mut redis.clone()).await.unwrap()
+    };
+    ask(&["CONFIG", "SET", "maxclients", "1"]).await;
+    let waiting = wait(&redlock);
+    eventually(HANG, "25 attempts", async || {
+        let stats = ask(&["INFO", "commandstats"]).await;
+        let calls = stats.split(['\n', ',']).find_map(|one| one.strip_prefix("cmdstat_set:calls="));
+        calls.unwrap().parse::<u32>().unwrap() >= 25
+    })
+    .await;
+    ask(&["FLUSHALL"]).await;
+    drop(acquired(waiting).await);
+}
+
 /// Every second, the busy process leaves the key to others for a tenth of a second. In real time,
 /// each stall between two of its locks would count as a pause, and start that second again.
 #[tokio::test]
