@@ -58,6 +58,7 @@ pub mod default_mode {}
 /// [`LockRequest`](crate::LockRequest), [`Lease`](crate::Lease), [`fencing`](crate::fencing).
 pub mod timing {}
 
+/// [waiting]: crate::guide::timing#waiting
 #[doc = include_str!("sharing.md")]
 ///
 /// ## In the API
