@@ -9,10 +9,12 @@
 //! # In SQL
 //!
 //! Add a column to the table that the lock protects, such as `fence BIGINT NOT NULL DEFAULT 0`.
-//! Check and set it in the statement that writes:
+//! If the new value depends on what you read, [set it as you
+//! read](crate::guide::default_mode#fencing-tokens). Otherwise, check and set it in the statement
+//! that writes:
 //!
 //! ```sql
-//! UPDATE accounts SET balance = $balance, fence = $token
+//! UPDATE reports SET total = $total, fence = $token
 //!  WHERE id = $id AND fence <= $token
 //! ```
 //!
@@ -29,9 +31,6 @@
 //! - **Use `<=`, not `<`.** No two locks of a key have the same token, so an equal token belongs to
 //!   the same lock, which may write more than once. The token rejects late writes, not duplicate
 //!   ones. For those, use a unique key.
-//! - **Write before you read.** If the new value depends on what is read, set `fence` first, in the
-//!   same transaction or in an earlier one. Until then an earlier holder can still write, even
-//!   between the read and the write of the later holder.
 //! - **Use one column for each lock.** Tokens of different keys can't be compared. A row that is
 //!   written under the lock of an account and under the lock of a payment needs two columns.
 //! - **Keep the row.** A deleted row takes its fence with it, and a late insert would not be

@@ -62,7 +62,8 @@ impl RecentNames {
             tracing::warn!(
                 name,
                 "one name is locked in two ways that do not exclude each other: hashed, as by a \
-                 key function, and unchanged; pass `Key::hashed(…)` to `lock` and `lock_all`"
+                 key function, and unchanged; pass `Key::hashed(…)` to `lock` and `lock_all`, \
+                 and deploy that as a change of the key (UPGRADING.md)"
             );
         }
         if new & READ_WRITE != 0 {
@@ -70,7 +71,7 @@ impl RecentNames {
                 name,
                 "one name is locked in two ways that do not exclude each other: by an ordinary \
                  lock, and by a reader or writer; replace the ordinary lock with `.write()` or \
-                 `Locked<_, Write>`"
+                 `Locked<_, Write>`, and deploy that as a change of the key (UPGRADING.md)"
             );
         }
     }

@@ -50,7 +50,8 @@
 //! use tower_redlock::{fencing, key};
 //!
 //! async fn withdraw(Extension(token): Extension<FencingToken>) {
-//!     // UPDATE accounts SET …, fence = $token WHERE id = $id AND fence <= $token
+//!     // UPDATE accounts SET fence = $token WHERE id = $id AND fence <= $token RETURNING …
+//!     // UPDATE accounts SET … WHERE id = $id AND fence = $token
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]

@@ -1,7 +1,7 @@
 //! One name that is locked in two ways: the warnings, and the steps that lead back to one way.
 
 use axum::routing::post;
-use axum::{BoxError, Router, extract::Path};
+use axum::{Router, extract::Path};
 use http::{Request, StatusCode, request::Parts};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use redlock_core::{Key, Redlock};
@@ -46,9 +46,10 @@ async fn withdraw(scope: LockScope, request: tonic::Request<String>) -> Result<(
     Ok(())
 }
 
-async fn lock_both(scope: &LockScope, name: &str) -> Result<(), BoxError> {
+async fn lock_both(scope: &LockScope, name: &str) -> Result<(), Rejection> {
     // The recipe begins.
-    scope.lock_all([Key::new(name)?, Key::hashed(name)]).await?;
+    let old = Key::new(name).unwrap_or_else(|_| Key::hashed(name));
+    scope.lock_all([old, Key::hashed(name)]).await?;
     // The recipe ends.
     Ok(())
 }

@@ -71,7 +71,7 @@ async fn spend(
         Ok(written) if written.rows_affected() == 1 => StatusCode::OK.into_response(),
         Ok(_) => {
             tracing::warn!(id, "the write was refused, because the account has another writer");
-            nothing_done(record, StatusCode::CONFLICT) // never after a call of a provider
+            nothing_done(record, StatusCode::CONFLICT) // never after another write or a charge
         }
         Err(error) => {
             tracing::error!(%error, id, "the write has failed, but may have been committed");

@@ -80,8 +80,8 @@ struct Spending {
     check: Check,
     loads_from: PgPool,
     writes_to: PgPool,
-    /// Lets requests write only when this many have loaded.
-    loaded: Arc<Barrier>,
+    /// Lets requests write only when this many have loaded, and end only when all have written.
+    in_step: Arc<Barrier>,
 }
 
 impl Spending {
@@ -91,9 +91,11 @@ impl Spending {
             return StatusCode::SERVICE_UNAVAILABLE;
         };
         let (spent, version) = (row.get::<i64, _>("spent"), row.try_get("version"));
-        self.loaded.wait().await;
+        self.in_step.wait().await;
         let write = query(write).bind(spent + 1).bind(7_i64).bind(version.unwrap_or(token));
-        match write.execute(&self.writes_to).await.unwrap().rows_affected() {
+        let written = write.execute(&self.writes_to).await.unwrap();
+        self.in_step.wait().await;
+        match written.rows_affected() {
             0 => StatusCode::CONFLICT,
             _ => StatusCode::OK,
         }
@@ -168,8 +170,8 @@ impl Bank {
     }
 
     fn work(&self, check: Check, at_once: usize) -> Spending {
-        let loaded = Arc::new(Barrier::new(at_once));
-        Spending { check, loads_from: self.pool.clone(), writes_to: self.pool.clone(), loaded }
+        let in_step = Arc::new(Barrier::new(at_once));
+        Spending { check, loads_from: self.pool.clone(), writes_to: self.pool.clone(), in_step }
     }
 
     async fn number(&self, statement: &'static str) -> i64 {
