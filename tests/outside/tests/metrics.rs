@@ -32,7 +32,8 @@ fn assert_is_exported(name: &'static str, render: impl Fn() -> String) {
         assert!(page.lines().any(|shown| shown == line), "{line}\n{page}");
     }
     for name in ["redlock_server_errors_total{", "redlock_fallback_total{"] {
-        assert!(page.contains(name), "{name}\n{page}");
+        let has_counted = |line: &str| line.starts_with(name) && !line.ends_with(" 0");
+        assert!(page.lines().any(has_counted), "{name}\n{page}");
     }
 }
 

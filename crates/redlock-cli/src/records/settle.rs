@@ -70,8 +70,8 @@ pub(super) struct Settle {
     /// status if they are webhooks. This can't be undone. For a declined payment, use
     /// --done --status 402, but only if your search at the provider shows all of its charges
     ///
-    /// A new charge takes time to appear in a search, so the request's latest attempt must have
-    /// begun at least that long before your search. `records list` prints the time of that attempt.
+    /// If a new charge takes an hour to appear in a search, the request's latest attempt must have
+    /// begun an hour before your search. `records list` prints the time of that attempt.
     /// Retries get a 410 after a decline too, so clients must not take a 410 for "paid".
     #[arg(long)]
     done: bool,

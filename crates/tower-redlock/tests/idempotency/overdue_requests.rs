@@ -85,3 +85,23 @@ async fn old_unfinished_requests_in_redis_are_counted_and_logged_when_their_numb
     let connect = async || RedisRecords::connect(&fleet.urls()[0]).await.unwrap().key_prefix("");
     assert_counted([connect().await.keep_expired(), connect().await]).await;
 }
+
+#[tokio::test]
+async fn a_first_count_that_has_failed_is_repeated_after_a_second() {
+    own_process!();
+    let log = Log::listen(tracing::Level::DEBUG);
+    let fleet = Fleet::start(1).await;
+    let records = RedisRecords::connect(&fleet.urls()[0]).await.unwrap();
+    let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), 1, u32::MAX.into());
+    records.begin(&id(1), attempt, Existing::Keep, None).await.unwrap();
+    for (permission, line) in
+        [("-@scripting", "could not list its unfinished"), ("+@all", "more than 15 minutes ago")]
+    {
+        fleet[0].run(&["ACL", "SETUSER", "default", permission]).await;
+        let _found_or_refused = records.peek(&id(0)).await;
+        eventually(HANG, line, async || !log.lines(line).is_empty()).await;
+        pause();
+        advance(Duration::from_secs(1)).await;
+        resume();
+    }
+}

@@ -1,6 +1,6 @@
 //! Several processes, their lock servers, their settings and their end.
 
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::symlink;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -98,10 +98,11 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
 async fn lock_servers_of_the_service_start_under_a_locale_that_is_not_installed() {
     needs(Optional::Valkey);
     let programs = tempfile::tempdir().unwrap();
-    let server = programs.path().join("redis-server");
-    std::fs::write(&server, "#!/bin/sh\nexec valkey-server \"$@\"\n").unwrap();
-    std::fs::set_permissions(&server, PermissionsExt::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", programs.path().display(), std::env::var("PATH").unwrap());
+    let path = std::env::var("PATH").unwrap();
+    let mut valkey = std::env::split_paths(&path).map(|folder| folder.join("valkey-server"));
+    symlink(valkey.find(|file| file.exists()).unwrap(), programs.path().join("redis-server"))
+        .unwrap();
+    let path = format!("{}:{path}", programs.path().display());
     for variable in ["LANG", "LC_COLLATE", "LC_ALL"] {
         let database = Database::sqlite();
         let mut command = command(&database);

@@ -32,9 +32,30 @@ static BY_STORE: Mutex<BTreeMap<u64, Vec<RecordId>>> = Mutex::new(BTreeMap::new(
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
     schedule: Mutex<Cleanup>,
+    first: Arc<Mutex<FirstCount>>,
     share: Arc<Share>,
     /// The damage that the last count has found, so that only a change is logged.
     damage: Arc<Mutex<Option<Damage>>>,
+}
+
+/// The tries of the first count. After a crash, the store may come back later than this process.
+#[derive(Debug, Default)]
+struct FirstCount {
+    has_succeeded: bool,
+    tries: u32,
+    next: Option<Instant>,
+}
+
+impl FirstCount {
+    /// Whether to try now. The pauses double from a second on, to spare an overloaded store.
+    fn is_due(&mut self) -> bool {
+        if self.has_succeeded || self.next.is_some_and(|next| Instant::now() < next) {
+            return false;
+        }
+        self.next = Some(Instant::now() + Duration::from_secs(1 << self.tries));
+        self.tries = (self.tries + 1).min(6);
+        true
+    }
 }
 
 /// The key of one store in [`BY_STORE`].
@@ -42,17 +63,20 @@ pub(crate) struct Overdue {
 struct Share(u64);
 
 impl Overdue {
-    /// Starts a task that counts the overdue requests, at most once a minute. The first call
-    /// counts at once, because a process may get no request after its first minute.
+    /// Starts a task that counts the overdue requests, once a minute. The first count does not wait
+    /// for that, because a process may get no request after its first minute.
     pub(crate) fn count_if_due(&self, store: &(impl RecordStore + Clone)) {
         let mut schedule = self.schedule.lock();
-        schedule.next.get_or_insert_with(Instant::now);
+        if self.first.lock().is_due() {
+            schedule.next = Some(Instant::now());
+        }
         schedule.start_if_due(|| {
             let (store, share) = (store.clone(), Arc::clone(&self.share));
-            let known = Arc::clone(&self.damage);
+            let (known, first) = (Arc::clone(&self.damage), Arc::clone(&self.first));
             async move {
                 match Readable::of(in_time(store.unfinished(LIMIT)).await) {
                     Ok(Readable { attempts, damage }) => {
+                        first.lock().has_succeeded = true;
                         if mem::replace(&mut *known.lock(), damage.clone()) != damage {
                             damage.iter().for_each(Damage::warn);
                         }

@@ -55,6 +55,10 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
         let records = RedisRecords::connect(&address.url()).await.unwrap();
         let app = work.app(layer(&records).on_unfinished(policy));
         assert!(records.find(&id(1)).await.unwrap().is_none());
+        // The lookup has started a count, which would reconnect. These calls end after it.
+        for _ in 0..2 {
+            records.unfinished(1).await.unwrap();
+        }
         address.lead_new_connections_to(&[next]);
         address.cut().await;
         // The store sees the end of its connection while it is idle, so no call fails.
