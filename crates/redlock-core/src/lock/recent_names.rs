@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::key::Key;
+use crate::tasks::reporter;
 
 /// The number of entries, which take 32 KiB together. A name replaces any other name in its entry,
 /// so a mistake is found if its two locks are close in time, which is also when it does harm.
@@ -59,7 +60,7 @@ impl RecentNames {
         let new = differences & !self.warned.fetch_or(differences, Ordering::Relaxed);
         let name = (!lock_name.is_empty()).then_some(lock_name);
         if new & HASHED != 0 {
-            tracing::warn!(
+            reporter::warn!(
                 name,
                 "one name is locked in two ways that do not exclude each other: hashed, as by a \
                  key function, and unchanged; pass `Key::hashed(…)` to `lock` and `lock_all`, \
@@ -67,7 +68,7 @@ impl RecentNames {
             );
         }
         if new & READ_WRITE != 0 {
-            tracing::warn!(
+            reporter::warn!(
                 name,
                 "one name is locked in two ways that do not exclude each other: by an ordinary \
                  lock, and by a reader or writer; replace the ordinary lock with `.write()` or \
