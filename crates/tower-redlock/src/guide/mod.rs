@@ -89,6 +89,7 @@ pub mod client {}
 /// [the error responses](crate#error-responses).
 pub mod grpc {}
 
+/// [outages]: redlock_core::guide::servers#monitoring
 /// [stale]: crate::guide::keys#lock-then-load
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller

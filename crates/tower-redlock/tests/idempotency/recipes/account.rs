@@ -22,11 +22,13 @@ use sqlx::SqlitePool;
 use tower_redlock::{LockResource, Locked, idempotency::PendingRecord};
 
 #[derive(serde::Deserialize)]
-struct AccountId(i64);
+struct AccountId {
+    account: i64,
+}
 
 impl LockResource for AccountId {
     fn lock_key(&self) -> Key {
-        Key::hashed(format!("account:{}", self.0))
+        Key::hashed(format!("account:{}", self.account))
     }
 }
 
@@ -42,7 +44,7 @@ impl FromRequestParts<SqlitePool> for Account {
 
     async fn from_request_parts(parts: &mut Parts, pool: &SqlitePool) -> Result<Self, Response> {
         let locked = parts.extract::<Locked<Path<AccountId>>>().await;
-        let Path(AccountId(id)) = locked.map_err(IntoResponse::into_response)?.into_inner();
+        let id = locked.map_err(IntoResponse::into_response)?.account;
 
         let load = sqlx::query_as(
             "UPDATE accounts SET version = version + 1 WHERE id = $1 RETURNING spent, version",
@@ -120,7 +122,7 @@ impl Bank {
     }
 
     fn routes(&self) -> Router {
-        Router::new().route("/{id}", post(spend)).with_state(self.pool.clone())
+        Router::new().route("/{account}", post(spend)).with_state(self.pool.clone())
     }
 
     fn locks(&self) -> RedlockLayer {
@@ -199,7 +201,7 @@ async fn a_refused_write_is_logged_and_its_retry_books_once() {
         pass().await;
         spend(pool, record, account).await
     };
-    let app = Router::new().route("/{id}", post(slow)).with_state(bank.pool.clone());
+    let app = Router::new().route("/{account}", post(slow)).with_state(bank.pool.clone());
     let app = app.layer(bank.once());
     let with_another_key = bank.routes().layer(bank.locks().tenant(|_: &Parts| "acme"));
     let overtake = async {
