@@ -12,7 +12,8 @@ use sha2::{Digest, Sha256};
 #[cfg(feature = "__verify")]
 thread_local! {
     /// Replaces the random seed of [`Key::process_hash`], so that a simulation is reproducible.
-    pub(crate) static HASH_SEED: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+    pub(crate) static HASH_SEED: std::cell::Cell<Option<u64>> =
+        const { std::cell::Cell::new(None) };
 }
 
 fn hash_of(bytes: &[u8]) -> u64 {

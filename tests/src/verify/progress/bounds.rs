@@ -47,7 +47,10 @@ impl Run {
             let ((time, bound), call) = beyond.max_by_key(|(measured, _)| *measured)?;
             Some(format!("{what} {time} ms, above the bound of {bound} ms: {call:?}"))
         };
-        let has_failed = |call: &&Call| matches!(call.answer, Answer::Refused(kind) if kind != ErrorKind::Contended);
+        let has_failed = |call: &&Call| match call.answer {
+            Answer::Refused(kind) => kind != ErrorKind::Contended,
+            _ => false,
+        };
         let violations = [
             worst("late by", &|call| (lateness(call), margin + lost_races(call.request.kind))),
             worst("unused for", &|call| (timeline.unused(call), margin)),

@@ -6,7 +6,7 @@
 //!   writer key too, and takes nothing while a writer has it.
 //! - A series of writers could starve the readers. So a reader that finds the writer key held
 //!   queues for it too. It keeps that key for one scan only. If that finds no slot, other readers
-//!   have them all, and readers that passed the key around while they waited would shut writers out.
+//!   have them all, and readers that passed the key around meanwhile would shut writers out.
 //!
 //! Readers must not wait for each other, so they have to tell these two holders apart. The writer
 //! [marks its token](Token::of_writer) for that. A mark on readers would not do, because those of
