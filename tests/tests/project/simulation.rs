@@ -133,5 +133,7 @@ fn the_simulation_detects_every_deliberate_mistake() {
     }
 }
 
+/// A change of any timing outdates these, and the search then takes minutes. `sim --mutant` prints
+/// the new seed.
 const FOUND_BY: [u64; Mistake::ALL.len()] =
-    [1, 20, 624, 1, 1, 20, 12, 45, 45, 0, 248, 1, 2, 0, 1, 0, 7, 4];
+    [1, 5, 4, 2, 2, 7, 34, 4, 185, 1, 129, 2, 2, 0, 1, 2, 9, 4];
