@@ -47,6 +47,7 @@ pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender
     println!("{READY}");
     let history = job.folder.join(HISTORY).join(&job.name);
     let history = Arc::new(History::to_file(&history).expect("a history"));
+    all_clients_ready(job, stop).await;
     let (tasks, keys) = (job.options.tasks, job.options.keys);
     let hot = job.options.hot.unwrap_or(keys).min(keys);
     let holder = |number| Holder {
@@ -72,6 +73,15 @@ pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender
         tally.merge(&task.await.expect("a holder"));
     }
     tally
+}
+
+/// Waits until each of the first clients has begun its history, or until `stop` is set. On a busy
+/// machine, the load of early clients would keep the others from getting an answer in time.
+async fn all_clients_ready(job: &Job, stop: &watch::Sender<bool>) {
+    let ready = || job.folder.join(HISTORY).read_dir().expect("the histories").count();
+    while ready() < job.options.clients && !*stop.borrow() {
+        sleep(Duration::from_millis(10)).await;
+    }
 }
 
 struct Holder {
