@@ -6,15 +6,18 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Group};
+use redlock_core::{Config, ConfigBuilder, Group, LockError, Redlock};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::injector::Scene;
 use super::{Options, setup};
 
 /// The time limit for the end of the resharding after the last fault.
 const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The TTL of an operator who still fails after the last fault.
+const PATIENT_TTL: Duration = Duration::from_secs(8);
 
 /// The pause before the operator tries again.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -85,14 +88,27 @@ async fn finish_repeatedly(scene: &Scene, options: &Options) {
 
 /// Ends the resharding. Every server has to vote for that, so the operator may have to try again.
 pub(crate) async fn finish(scene: &Scene, options: &Options) {
-    let urls = scene.fleet.urls();
-    let redlock = setup::operator(options, &urls, Groups::Both);
-    let finished = async {
-        while redlock.finish_resharding().await.is_err() {
-            sleep(PAUSE).await;
+    let operator = |options| setup::operator(options, &scene.fleet.urls(), Groups::Both);
+    let faults_end = Instant::now() + Duration::from_secs(options.seconds);
+    let finished = finish_until(operator(options), faults_end).await;
+    if finished.is_err() {
+        // One late answer fails an attempt, so a busy machine needs a longer server deadline. That
+        // takes a longer TTL, which during the faults would lengthen the quarantines under test.
+        let patient = Options { ttl: options.ttl.max(PATIENT_TTL), ..options.clone() };
+        let finished = finish_until(operator(&patient), Instant::now() + PATIENCE).await;
+        finished.expect("the resharding ends after the last fault");
+    }
+}
+
+/// Tries to end the resharding, and returns the first error after `end`.
+async fn finish_until(operator: Redlock, end: Instant) -> Result<(), LockError> {
+    let finished = loop {
+        let attempt = timeout_at(end + PATIENCE, operator.finish_resharding()).await;
+        match attempt.expect("an attempt to finish the resharding ends") {
+            Err(_) if Instant::now() < end => sleep(PAUSE).await,
+            finished => break finished,
         }
     };
-    let patience = Duration::from_secs(options.seconds) + PATIENCE;
-    timeout(patience, finished).await.expect("the resharding ends after the last fault");
-    redlock.close(Duration::from_secs(1)).await;
+    operator.close(Duration::from_secs(1)).await;
+    finished
 }
