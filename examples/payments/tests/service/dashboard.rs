@@ -8,6 +8,7 @@ use redlock_tests::{HANG, clean_command, eventually, free_port};
 use reqwest::{Client, Url};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tower_redlock::idempotency::{Attempt, Existing, Fingerprint, RecordStore, SqlRecords};
 
 use crate::support::{Database, Provider, Service, answer, command, fleet};
 
@@ -99,6 +100,11 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
         assert!(!shown.iter().any(|value| *value > 0.0), "{}: {shown:?}", panel["title"]);
     }
 
+    let records = SqlRecords::new(database.pool().await);
+    let interrupted = Attempt::new(Fingerprint::from_bytes([0; 32]), 1, u32::MAX.into());
+    let id = "0".repeat(64).parse().unwrap();
+    records.begin(&id, interrupted, Existing::Keep, None).await.unwrap();
+
     // The provider never answers, so each payment holds its lock until that is lost.
     let pay = async |number: usize| {
         services[number % 2].pay(&format!("key-{number}"), "alice", 1).await.status
@@ -130,5 +136,6 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
     for title in ["Time to acquire", "Hold time"] {
         assert_eq!(prometheus.panel(title).await.len(), 6, "{title}: 3 quantiles of 2 instances");
     }
-    assert_eq!(prometheus.panel("Unfinished requests").await, [0.0], "none is 15 minutes old");
+    prometheus.wait_for("count(redlock_idempotency_unfinished > 0) == 2").await;
+    assert_eq!(prometheus.panel("Unfinished requests").await, [1.0], "both count the old request");
 }
