@@ -267,6 +267,9 @@ pub async fn run_client(job: &str) {
         Client::Locks => locks::lock(&redlock, &job, &stop).await,
         Client::Http => service::serve(&redlock, &job, stop.subscribe()).await,
     };
+    if job.options.may_leave_locks() {
+        orphans::wait_for_slow_servers(&redlock).await;
+    }
     let closed = redlock.close(Duration::from_secs(10)).await;
     tally.add(report::UNRELEASED, closed.unreleased);
     let at = Stamp::now();

@@ -3,6 +3,8 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use redlock_core::Redlock;
+use redlock_core::status::{CauseKind, ServerAnswer, ServerReport};
 use redlock_tests::{Fleet, Stamp};
 use tokio::time::{Instant, sleep};
 
@@ -11,6 +13,9 @@ const ROUND_TRIPS: Duration = Duration::from_millis(100);
 
 /// Additional time for keys to expire on a busy machine.
 const SLACK: Duration = Duration::from_secs(1);
+
+/// The time limit for slow servers to answer a client that is about to end.
+const CATCH_UP: Duration = Duration::from_secs(10);
 
 /// A key that no client holds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +53,24 @@ impl Exempt {
         // Servers count in whole milliseconds.
         let ttl = self.ttl + Duration::from_millis(1);
         left <= ttl && self.ended.get(label).is_some_and(|ended| asked + left > *ended + ttl)
+    }
+}
+
+/// Waits until no server is too slow to answer this client, which has then sent its releases.
+///
+/// `close` gives up on a release after one TTL. If a slow server has run the acquisition late, its
+/// key outlives that, although the client has made no mistake.
+pub(crate) async fn wait_for_slow_servers(redlock: &Redlock) {
+    let is_slow = |server: &ServerReport| {
+        matches!(server.answer, ServerAnswer::TimedOut | ServerAnswer::NoAnswer)
+            || server.cause() == Some(CauseKind::TimedOut)
+    };
+    let deadline = Instant::now() + CATCH_UP;
+    while let Ok(groups) = redlock.health().await
+        && groups.iter().flat_map(|group| &group.servers).any(is_slow)
+        && Instant::now() < deadline
+    {
+        sleep(ROUND_TRIPS / 10).await;
     }
 }
 
