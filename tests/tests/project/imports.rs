@@ -166,7 +166,7 @@ fn modules_import_only_what_the_architecture_allows() {
 fn only_code_that_the_application_calls_logs_directly() {
     let core = root().join("crates/redlock-core/src");
     let of_callers =
-        ["config", "protocol", "redlock", "request", "telemetry.rs", "tasks/reporter.rs"];
+        ["config", "protocol", "redlock", "request", "telemetry/mod.rs", "tasks/reporter.rs"];
     let macros = ["event", "error", "warn", "info", "debug", "trace"]
         .map(|name| format!("tracing::{name}!"));
     let mut direct = files("rs");

@@ -93,7 +93,7 @@ async fn warnings_of(ways: &[&str], id: &str) -> [usize; 3] {
 #[test]
 fn the_manual_has_the_hashed_keys_that_are_tested() {
     let pages = [
-        include_str!("../../src/lock/scope.rs"),
+        include_str!("../../src/lock/scope/mod.rs"),
         include_str!("../../src/guide/grpc.md"),
         include_str!("../../../../UPGRADING.md"),
     ];

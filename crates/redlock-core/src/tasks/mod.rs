@@ -7,9 +7,9 @@
 //! | thread or task | job | started by | ended by |
 //! |---|---|---|---|
 //! | thread `redlock-standby` | renews leases while the runtime is blocked | the first request for a lock (`lock/standby.rs`) | the drop of the last `Redlock` and guard |
-//! | thread `redlock` | runs the tasks of the core | `Redlock::new` with `own_thread` (`tasks.rs`) | the drop of its last task and handle |
+//! | thread `redlock` | runs the tasks of the core | `Redlock::new` with `own_thread` (`tasks/mod.rs`) | the drop of its last task and handle |
 //! | thread `redlock-cluster` | confirms the owner of the slot | the first connection to a cluster (`client/primary/cluster/check.rs`) | 3 s without such a connection |
-//! | thread `redlock-lookup` | resolves one host name | a connection, or the check of its name (`client/lookup.rs`) | the answer of the resolver, even if its caller has given up |
+//! | thread `redlock-lookup` | resolves one host name | a connection, or the check of its name (`client/lookup/mod.rs`) | the answer of the resolver, even if its caller has given up |
 //! | thread `redlock-release` | sends the last releases of a lane | the end of the lane's runtime (`node/lane/shutdown.rs`) | the last reply, or 250 ms |
 //! | thread `redlock-report` | calls the subscriber or the recorder | the first event or metric of one of the threads above (`tasks/reporter.rs`) | the end of that thread |
 //! | driver of a lane | owns one connection | the first command, or the opener (`node/lane/mod.rs`) | closing, after the last release; while kept keys are renewed, the drop of their guards |

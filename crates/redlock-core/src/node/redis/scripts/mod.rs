@@ -30,38 +30,38 @@ macro_rules! script {
 /// Deletes each key that holds its token, and returns `1` if all did. Otherwise it returns an
 /// answer for each key. The answer for a key of another holder has its remaining TTL, which times
 /// the next attempt. An error on one key does not end the script.
-pub(crate) static RELEASE: Script = script!("scripts/release.lua");
+pub(crate) static RELEASE: Script = script!("release.lua");
 
 /// Returns the holder of each key.
-pub(crate) static READ: Script = script!("scripts/read.lua");
+pub(crate) static READ: Script = script!("read.lua");
 
 /// Releases a key and sets it for the next lock. It is always sent by `EVAL`: if it had to be
 /// resent after `NOSCRIPT`, later commands on the key could overtake it.
-pub(crate) static HAND_OFF: Script = script!("scripts/hand_off.lua");
+pub(crate) static HAND_OFF: Script = script!("hand_off.lua");
 
 /// Extends a key by `PEXPIRE`, because a server that is out of memory refuses `SET`.
-pub(crate) static EXTEND: Script = script!("scripts/extend.lua");
+pub(crate) static EXTEND: Script = script!("extend.lua");
 
 /// Runs any operation on locks that have [entries](super::entries). Handshakes do not load it,
 /// because most servers never need it.
 pub(crate) static WITH_ENTRIES: Script = script!(text: WITH_ENTRIES_CODE.as_str());
 
 static WITH_ENTRIES_CODE: LazyLock<String> =
-    LazyLock::new(|| behind(&[ENTRIES], include_str!("scripts/with_entries.lua")));
+    LazyLock::new(|| behind(&[ENTRIES], include_str!("with_entries.lua")));
 
 /// Shared Lua functions, which `behind` puts in front of the scripts that use them.
-const ENTRIES: &str = include_str!("scripts/entries.lua");
-const SWEEP: &str = include_str!("scripts/sweep.lua");
+const ENTRIES: &str = include_str!("entries.lua");
+const SWEEP: &str = include_str!("sweep.lua");
 
 /// Tries the commands that the other scripts run.
-pub(crate) static PREFLIGHT: Script = script!("scripts/preflight.lua");
+pub(crate) static PREFLIGHT: Script = script!("preflight.lua");
 
 /// The quarantine script returns and changes the state of a server: whether it votes.
 pub(crate) static QUARANTINE: Script = script!(text: QUARANTINE_CODE.as_str());
 
 /// The quarantine script without its comments, which would otherwise be sent in each handshake.
 static QUARANTINE_CODE: LazyLock<String> =
-    LazyLock::new(|| behind(&[ENTRIES, SWEEP], include_str!("../../quarantine/quarantine.lua")));
+    LazyLock::new(|| behind(&[ENTRIES, SWEEP], include_str!("../../../quarantine/quarantine.lua")));
 
 /// Puts functions in front of a script, on its first line.
 fn behind(functions: &[&str], script: &str) -> String {
