@@ -44,6 +44,7 @@ mod plan;
 mod processes;
 mod report;
 mod resharding;
+mod restart;
 mod setup;
 mod single_server;
 
@@ -75,6 +76,7 @@ use plan::Plan;
 pub use plan::{Fault, Kind};
 use processes::{Ended, Job, Processes};
 pub use report::{Report, Tally};
+pub use restart::Restart;
 
 /// The first argument of a client process. A job follows it: see [`run_client`].
 pub const CLIENT: &str = "client";

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use clap::Parser;
-use redlock_faults::{CLIENT, Options, run, run_client};
+use redlock_faults::{CLIENT, Options, Restart, run, run_client};
 
 #[tokio::main]
 async fn main() -> Result<ExitCode, Box<dyn Error>> {
@@ -17,6 +17,15 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
         return Ok(ExitCode::SUCCESS);
     }
     let options = Options::parse();
+    if let Some(instances) = options.instances {
+        let restart = Restart::run(&options, instances.get()).await;
+        println!("{}", serde_json::to_string_pretty(&restart)?);
+        if !restart.has_passed() {
+            eprintln!("violation: not all instances served within {} s", options.seconds);
+            return Ok(ExitCode::FAILURE);
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
     if options.kinds().is_empty() && options.full_cache.is_none() && !options.has_overload() {
         return Err(
             "no kind of fault is left: --only names none that suits the other options".into()

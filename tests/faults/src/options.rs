@@ -1,5 +1,6 @@
 //! The options of a run.
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ use super::Kind;
 /// has to find overlaps.
 ///
 /// Host names: `--name --seconds 120`. With `--guard off` it has to find overlaps.
+///
+/// New connections and their time limits: `--instances 200`, and `--instances 64 --cpu 15`.
 ///
 /// Queues, tasks and memory: `--growth --seconds 300`.
 ///
@@ -132,6 +135,23 @@ pub struct Options {
     /// The number of hot keys: every fourth task uses only these. By default all keys are hot.
     #[arg(long, help_heading = "Clients that lock")]
     pub hot: Option<usize>,
+
+    /// Instead of other faults, start this many instances of a service on one server with TLS, and
+    /// then restart the server. Prints the time until all serve and their handshakes, and fails if
+    /// that time exceeds `--seconds`.
+    #[arg(long, help_heading = "A restart under many instances")]
+    #[arg(conflicts_with_all = ["client", "clients", "cluster", "full_cache", "growth", "name"])]
+    #[arg(conflicts_with_all = ["only", "reshard", "servers", "ttl"])]
+    pub instances: Option<NonZeroUsize>,
+    /// The share of a core that the server may use.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
+    #[arg(default_value_t = 100, requires = "instances")]
+    #[arg(help_heading = "A restart under many instances")]
+    pub cpu: u8,
+    /// The `max_ttl` of the instances, and so the length of the quarantine.
+    #[arg(long, value_parser = parse_duration, default_value = "30s", requires = "instances")]
+    #[arg(help_heading = "A restart under many instances")]
+    pub max_ttl: Duration,
 
     /// Also fail if a renewed lock was lost. Its holder keeps it while the only server loses its
     /// data.
