@@ -36,7 +36,7 @@ const DEFAULT_SERVER_DEADLINES: RangeInclusive<Duration> =
 /// | [`max_retry`](Self::max_retry) | 3 retries |
 /// | [`retry_interval`](Self::retry_interval) | 50 ms to 3 s |
 /// | [`reconnection_interval`](Self::reconnection_interval) | 100 ms to 750 ms |
-/// | [`server_deadline`](Self::server_deadline) | a twentieth of the TTL, 5 ms to 50 ms; 500 ms for a single server |
+/// | [`server_deadline`](Self::server_deadline) | 500 ms, but at most an eighth of the TTL |
 /// | [`pool_size`](Self::pool_size) | 1 connection to each server |
 /// | [`key_prefix`](Self::key_prefix) | none; `{locks}:` for a Redis Cluster |
 /// | [`label`](Self::label) | host name and process id |
@@ -257,13 +257,13 @@ impl ConfigBuilder {
     /// Sets the time that a server has to answer. It must be at least 1 ms and less than half of
     /// the TTL.
     ///
-    /// Make it longer than the round trip to the farthest server that a majority needs. Opening a
-    /// connection takes several round trips, so it may take eight times the deadline, but at least
-    /// 1 and at most 4 seconds.
+    /// Make it longer than the round trip to the farthest server that a majority needs, plus the
+    /// 200 ms after which TCP repeats a lost packet. Opening a connection takes several round
+    /// trips, so it may take eight times a deadline that you set, but at least 1 and at most 4
+    /// seconds. That limit grows while a server accepts connections and does not answer them.
     ///
-    /// Default: a twentieth of the TTL, but at least 5 ms and at most 50 ms. The default is longer
-    /// in two cases: 500 ms if there is only one server, and four round trips for a distant server.
-    /// These longer defaults are limited to an eighth of the TTL.
+    /// Default: 500 ms, or four round trips for a distant server, but at most an eighth of the TTL.
+    /// Limits such as the shortest TTL count with the smaller [`Config::server_deadline`].
     pub fn server_deadline(mut self, deadline: Duration) -> Self {
         self.server_deadline = Some(deadline);
         self

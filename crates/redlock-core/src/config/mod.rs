@@ -284,8 +284,9 @@ impl Config {
         (self.settings.reconnection_interval.base, self.settings.reconnection_interval.cap)
     }
 
-    /// Returns the time that one server has to answer. By default, a single or distant server gets
-    /// [more time](ConfigBuilder::server_deadline).
+    /// Returns the time that one server has to answer, if it was set. Otherwise it returns a
+    /// twentieth of the TTL, from 5 ms to 50 ms. Limits such as the shortest TTL count with that
+    /// value, while a server gets [more time](ConfigBuilder::server_deadline).
     #[must_use]
     pub fn server_deadline(&self) -> Duration {
         self.server_deadline

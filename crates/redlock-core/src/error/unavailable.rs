@@ -48,8 +48,9 @@ impl LockError {
             true => none_confirmed.into(),
             false if servers.iter().all(|server| server.answer == ServerAnswer::TimedOut) => {
                 format!(
-                    "{none_voted} (package `redlock-cli`); if it finds no problem, the runtime that first used this \
-                     `Redlock` is blocked or idle: set `own_thread`"
+                    "{none_voted} (package `redlock-cli`); if it finds no problem, the network \
+                     loses packets, or the runtime that first used this `Redlock` is blocked or \
+                     idle and it needs `own_thread`"
                 )
             }
             false => format!("{none_voted} (package `redlock-cli`)"),

@@ -106,17 +106,19 @@ impl<C: Connector> Driver<C> {
         let lane = Arc::clone(&self.lane);
         // Pending releases are sent without waiting for a command.
         let mut reconnects = lane.mailbox.has_pending() || self.connects_early;
+        let mut has_hung = false;
         loop {
             if self.failures == 0 && !reconnects && !lane.wait_for_work().await {
                 return;
             }
-            let connected = lane.connect().await;
+            let connected = lane.connect(has_hung).await;
             let connected_at = Instant::now();
             let served = match connected {
                 Ok(link) => self.serve(link).await,
                 Err(failure) => Err(failure),
             };
             let Err(failure) = served else { return };
+            has_hung = matches!(failure, Failure::Hung);
             let pause = lane.reconnection.delay(self.failures.saturating_sub(1));
             // A connection that broke while idle is replaced at once, and is no failure of the
             // server. If it broke soon after it was opened, it does count, to avoid a busy loop.
