@@ -495,6 +495,7 @@ impl ConfigBuilder {
             longest_server_deadline: self.longest_server_deadline(),
             ttl: whole_millis(ttl),
             groups,
+            hash_ring: Arc::default(),
             previous: Vec::new(),
             max_ttl: whole_millis(max_ttl),
             key_prefix: self.effective_key_prefix().as_bytes().into(),

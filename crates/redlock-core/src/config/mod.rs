@@ -24,7 +24,7 @@ mod settings;
 pub(crate) mod text;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub(crate) use self::backoff::Backoff;
@@ -108,6 +108,8 @@ pub(crate) const MAX_CONNECT_DEADLINE: Duration = Duration::from_secs(4);
 #[derive(Clone)]
 pub struct Config {
     pub(crate) groups: Vec<CheckedGroup>,
+    /// The ring of `groups`, from its first use on.
+    hash_ring: Arc<OnceLock<Ring>>,
     /// The groups before a resharding. Empty unless keys move to other groups.
     pub(crate) previous: Vec<CheckedGroup>,
     pub(crate) ttl: Duration,
@@ -402,8 +404,6 @@ impl Config {
 
     /// Returns the name of the group that owns `key`, without contacting a server.
     ///
-    /// It is for tools and tests: each call computes the whole ring.
-    ///
     /// ```
     /// use redlock_core::config::Group;
     /// use redlock_core::Config;
@@ -420,8 +420,13 @@ impl Config {
     /// [`InvalidKey`] if no lock can have this key.
     pub fn group_of(&self, key: impl IntoKey) -> Result<&str, InvalidKey> {
         let key = key.into_key()?;
-        let names: Vec<&str> = self.groups.iter().map(CheckedGroup::name).collect();
-        Ok(names[Ring::new(self.settings.ring, &names).group_of(key.as_bytes())])
+        let ring = self.hash_ring.get_or_init(|| self.ring_of(&self.groups));
+        Ok(self.groups[ring.group_of(key.as_bytes())].name())
+    }
+
+    pub(crate) fn ring_of(&self, groups: &[CheckedGroup]) -> Ring {
+        let names: Vec<&str> = groups.iter().map(CheckedGroup::name).collect();
+        Ring::new(self.settings.ring, &names)
     }
 }
 
