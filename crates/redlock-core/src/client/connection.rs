@@ -14,7 +14,6 @@ use super::error::error_code;
 use super::login_renewal::LoginRenewal;
 use super::lookup::addresses;
 use super::opening::OpenedStream;
-use super::patience::Patience;
 use super::resp::{Frame, Requests, Scan};
 use super::stream::Stream;
 use crate::cause::{Cause, CauseKind};
@@ -50,13 +49,9 @@ pub(crate) struct Connection<S = Stream> {
 
 impl Connection {
     /// Connects, logs in and selects the database.
-    pub(crate) async fn open(
-        server: &CheckedServer,
-        deadline: Duration,
-        patience: &Patience,
-    ) -> Result<Self, Cause> {
-        let opened = OpenedStream::begin(server.clone(), deadline, patience).await?;
-        let mut time = opened.time.clone();
+    pub(crate) async fn open(server: &CheckedServer, deadline: Duration) -> Result<Self, Cause> {
+        let opened = OpenedStream::begin(server.clone(), deadline).await?;
+        let mut time = opened.time;
         time.limit(Self::log_in_over(opened)).await
     }
 
@@ -70,16 +65,7 @@ impl Connection {
             Some(address) => vec![address],
             None => addresses(server).await?,
         };
-        Self::open_over(Stream::connect(server, &addresses).await?, server, login).await
-    }
-
-    /// Begins TLS if it is configured, and logs in. The login is not renewed.
-    pub(super) async fn open_over(
-        stream: Stream,
-        server: &CheckedServer,
-        login: Option<&Login>,
-    ) -> Result<Self, Cause> {
-        let mut connection = Self::over(stream.with_tls(server).await?);
+        let mut connection = Self::over(Stream::open(server, &addresses).await?);
         connection.log_in(server, login).await?;
         Ok(connection)
     }

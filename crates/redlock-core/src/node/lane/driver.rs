@@ -111,7 +111,6 @@ impl<C: Connector> Driver<C> {
             if self.failures == 0 && !reconnects && !lane.wait_for_work().await {
                 return;
             }
-            let due_at = Instant::now() + lane.connect_deadline;
             let connected = lane.connect(has_hung).await;
             let connected_at = Instant::now();
             let served = match connected {
@@ -142,8 +141,7 @@ impl<C: Connector> Driver<C> {
             };
             lane.open_breaker(&cause);
             self.failures = self.failures.saturating_add(1);
-            // The extra time that a slow server got counts as a pause.
-            if !lane.pause(pause.saturating_sub(connected_at - due_at)).await {
+            if !lane.pause(pause).await {
                 return;
             }
         }
