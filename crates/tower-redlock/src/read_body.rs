@@ -175,6 +175,8 @@ where
     }
 
     fn call(&mut self, request: Request<In>) -> Self::Future {
+        #[cfg(feature = "axum")]
+        let request = crate::lock::discard_unread(request);
         let Self { mut inner, settings } = self.clone();
         Box::pin(async move {
             let (parts, body) = request.into_parts();

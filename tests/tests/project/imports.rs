@@ -56,6 +56,7 @@ const LOCK: &[Module<'_>] = &[
     ("access", ""),
     ("last_warning", ""),
     ("timer", ""),
+    ("unread", ""),
 ];
 
 /// The modules of `tower-redlock/src/idempotency`.

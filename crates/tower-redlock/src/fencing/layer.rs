@@ -189,6 +189,8 @@ where
     }
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
+        #[cfg(feature = "axum")]
+        let request = crate::lock::discard_unread(request);
         // Calls the instance that was polled ready, because its clone may not be ready.
         let unready = self.inner.clone();
         let mut ready = mem::replace(&mut self.inner, unready);

@@ -70,6 +70,8 @@ where
     }
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
+        #[cfg(feature = "axum")]
+        let request = lock::discard_unread(request);
         let Self { inner, lock, settings, store } = self.clone();
         lock.register_metrics();
         Outcome::register();

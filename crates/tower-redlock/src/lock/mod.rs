@@ -19,6 +19,8 @@ mod slow_holder;
 mod state;
 mod timer;
 mod unavailable;
+#[cfg(feature = "axum")]
+mod unread;
 mod warnings;
 
 pub(crate) use self::access::Access;
@@ -38,3 +40,5 @@ pub(crate) use self::shutdown::{ServerStops, Shutdown};
 #[cfg(feature = "serve")]
 pub(crate) use self::state::Registry;
 pub use self::unavailable::OnUnavailable;
+#[cfg(feature = "axum")]
+pub(crate) use self::unread::discard_unread;

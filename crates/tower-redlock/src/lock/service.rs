@@ -56,6 +56,8 @@ where
     }
 
     fn call(&mut self, request: Request<ReqBody>) -> Self::Future {
+        #[cfg(feature = "axum")]
+        let request = super::unread::discard_unread(request);
         let (parts, body) = request.into_parts();
         let (settings, inner) = (Arc::clone(&self.settings), self.inner.clone());
         settings.register_metrics();

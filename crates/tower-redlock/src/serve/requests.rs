@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TrackedFuture;
 use tower_service::Service;
 
-use crate::lock::ServerStops;
+use crate::lock::{ServerStops, discard_unread};
 use crate::read_body::ServiceStops;
 
 /// The extra time to read a request body after the shutdown's deadline for uploads. The client may
@@ -114,7 +114,8 @@ impl<S: Service<Request>> Service<Request> for TrackRequests<S> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: Request) -> Self::Future {
+    fn call(&mut self, request: Request) -> Self::Future {
+        let mut request = discard_unread(request);
         let Requests { handlers, late, stops } = &self.requests;
         request.extensions_mut().insert(stops.clone());
         let request = match request.body().is_end_stream() {

@@ -1,0 +1,94 @@
+//! Discards the rest of a request body after an early answer.
+//!
+//! If an incomplete body is dropped, hyper closes its HTTP/1 connection. A proxy that is still
+//! sending then misses the answer, and takes the instance for broken.
+
+use std::any::Any;
+use std::mem;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use http::{Request, Version, header::EXPECT};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
+
+use crate::BoxError;
+
+/// How long a client may go on sending a body that nobody reads.
+const DISCARD_WAIT: Duration = Duration::from_secs(1);
+
+/// Marks a request whose body is wrapped, so that the waits of several layers don't add up.
+#[derive(Clone)]
+struct Wrapped;
+
+/// Makes the body of an HTTP/1 request discard its rest when it is dropped. Only axum's body can be
+/// wrapped without changing the type that the inner service gets.
+pub(crate) fn discard_unread<B: 'static>(request: Request<B>) -> Request<B> {
+    let (mut parts, mut body) = request.into_parts();
+    if let Some(body) = <dyn Any>::downcast_mut::<Body>(&mut body)
+        && parts.version <= Version::HTTP_11
+        && !body.is_end_stream()
+        && parts.extensions.insert(Wrapped).is_none()
+    {
+        let is_arriving = !parts.headers.contains_key(EXPECT);
+        *body = Body::new(DiscardOnDrop { body: mem::take(body), is_arriving });
+    }
+    Request::from_parts(parts, body)
+}
+
+struct DiscardOnDrop {
+    body: Body,
+    /// False after the end or an error, and while the client waits for `100 Continue`, which hyper
+    /// sends at the first poll.
+    is_arriving: bool,
+}
+
+impl http_body::Body for DiscardOnDrop {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        self.is_arriving = !matches!(frame, Poll::Ready(None | Some(Err(_))));
+        // `Body` wraps the error again, and axum finds that of a size limit only two levels deep.
+        frame.map_err(axum::Error::into_inner)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for DiscardOnDrop {
+    fn drop(&mut self) {
+        if self.is_arriving
+            && !self.body.is_end_stream()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            // The connection owns this task: when it closes, the body ends with an error.
+            let rest = discard(mem::take(&mut self.body));
+            runtime.spawn(async { timeout(DISCARD_WAIT, rest).await });
+        }
+    }
+}
+
+async fn discard(mut body: Body) {
+    loop {
+        for _ in 0..256 {
+            let Some(Ok(_)) = body.frame().await else { return };
+        }
+        // Lets the deadline pass even if the body is always ready and a test has paused the clock.
+        sleep(Duration::from_millis(1)).await;
+    }
+}
