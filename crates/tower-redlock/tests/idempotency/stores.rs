@@ -4,6 +4,8 @@
 mod network;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]
 mod round_trips;
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod silent_connections;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -19,6 +19,7 @@ pub(super) struct Network {
     unanswered: AtomicUsize,
     held: AtomicUsize,
     calls_until_loss: AtomicUsize,
+    pings_until_silence: AtomicUsize,
 }
 
 impl Network {
@@ -82,6 +83,21 @@ impl Network {
         has_id && self.calls_until_loss.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
     }
 
+    /// Lets a connection to PostgreSQL go silent at this ping. The next ping has the number 1.
+    pub(super) fn go_silent_at(&self, ping: usize) {
+        self.pings_until_silence.store(ping, SeqCst);
+    }
+
+    pub(super) fn has_gone_silent(&self) -> bool {
+        self.pings_until_silence.load(SeqCst) == 0
+    }
+
+    fn goes_silent_at(&self, request: &[u8]) -> bool {
+        // A ping is the message `Sync`, alone or after the `Query` of a rollback.
+        matches!(request, [b'S', 0, 0, 0, 4] | [b'Q', .., b'S', 0, 0, 0, 4])
+            && self.pings_until_silence.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
+    }
+
     async fn forward(
         self: Arc<Self>,
         mut client: TcpStream,
@@ -94,6 +110,9 @@ impl Network {
             tokio::select! {
                 read = client.read(&mut request) => {
                     let length @ 1.. = read? else { return Ok(()) };
+                    if self.goes_silent_at(&request[..length]) {
+                        return io::copy(&mut client, &mut io::sink()).await.map(drop);
+                    }
                     unanswered.get_or_insert_with(|| Counted::among(&self.unanswered));
                     is_lost |= self.loses_reply_to(&request[..length]);
                     server.write_all(&request[..length]).await?;

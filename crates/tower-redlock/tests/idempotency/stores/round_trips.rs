@@ -25,7 +25,7 @@ async fn redis(network: &Arc<Network>) -> (RedisServer, String) {
     (server, format!("redis://127.0.0.1:{port}/"))
 }
 
-async fn postgres(network: &Arc<Network>) -> (Postgres, String, SqlRecords) {
+pub(super) async fn postgres(network: &Arc<Network>) -> (Postgres, String, SqlRecords) {
     let server = Postgres::start();
     let socket = server.socket();
     let port = network.relay(move || UnixStream::connect(socket.clone())).await;

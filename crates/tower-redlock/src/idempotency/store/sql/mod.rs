@@ -90,6 +90,9 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text \
 ///   answer for four seconds, the store closes the idle connections of the pool, so that a retry
 ///   gets a new one. [`connect`](Self::connect) also closes connections that have been idle for a
 ///   minute; set `idle_timeout` for that on your own pool.
+/// - SQLx pings a connection that returns to its pool. After the store's statements, that ping and
+///   the pool's `after_release` get four seconds, and then the connection is closed. After your own
+///   statements they have no limit, so dead connections can still fill a shared pool.
 /// - After a failover, pooled connections may lead to a server that has become read-only. The store
 ///   closes these connections and repeats its statement on a new connection. While the whole
 ///   database is read-only, which some providers enforce when its disk is full, stored responses
