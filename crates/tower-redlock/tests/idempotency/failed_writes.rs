@@ -12,7 +12,8 @@ use http::{Response, StatusCode};
 use redlock_core::Safety::{Guarded, Plain};
 use redlock_core::{Config, Redlock, Safety};
 use redlock_tests::own_process;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
+use tower_redlock::Disconnect;
 use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
 use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, Unfinished};
 
@@ -40,6 +41,10 @@ fn layer<T: RecordStore + Clone>(
 fn slow_store() -> (Arc<TestStore>, Gate) {
     let gate = Gate::default();
     (Arc::new(TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() }), gate)
+}
+
+fn silent_store() -> TestStore {
+    TestStore { begin_is_silent: true.into(), ..TestStore::default() }
 }
 
 async fn attempts(store: &TestStore) -> usize {
@@ -74,6 +79,93 @@ async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_f
             assert_eq!((attempts(&store).await, work.times()), (1, 1), "{case}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocked() {
+    let requests: [fn() -> Builder; 3] =
+        [|| keyed("k"), || with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
+    for request in requests {
+        for patience in [SECOND, 10 * SECOND] {
+            let (store, work) = (Arc::new(silent_store()), Work::ungated());
+            let layer = layer(&store, Guarded, Refuse);
+            let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
+            let app = work.app(layer.clone());
+            _ = timeout(patience, send(&app, request(), "")).await;
+            assert_eq!((attempts(&store).await, work.times()), (1, 0));
+            store.begin_is_silent.store(false, SeqCst);
+            sleep(29 * SECOND).await;
+            assert_eq!(attempts(&store).await, 0);
+            sleep(2 * SECOND).await;
+            assert_eq!(send(&app, request(), "").await.status(), 201);
+            layer.detached().finished().await;
+            assert!(is_replayed(&send(&app, request(), "").await));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_a_reply_keeps_the_trace_of_an_earlier_handler() {
+    for safety in [Guarded, Plain] {
+        for is_unseen in [false, true] {
+            let (store, work, redlock) = (Arc::new(silent_store()), Work::ungated(), locks(safety));
+            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
+            interrupt(&work.app(first), keyed("k")).await;
+            sleep(SECOND).await;
+            store.finds_nothing.store(is_unseen, SeqCst);
+            let retry = IdempotencyLayer::new(redlock, Arc::clone(&store));
+            let app = work.app(retry.clone().on_unfinished(PassToHandler));
+            assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+            retry.detached().finished().await;
+            assert_eq!(attempts(&store).await, 1, "{safety:?}, unseen: {is_unseen}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_a_reply_keeps_the_trace_of_a_later_handler() {
+    for safety in [Guarded, Plain] {
+        // The removal arrives after the retry has begun.
+        let store = Arc::new(TestStore { abort_delay: 25 * SECOND, ..silent_store() });
+        let layer = layer(&store, safety, PassToHandler);
+        let app = Work::ungated().app(layer.clone());
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+        store.begin_is_silent.store(false, SeqCst);
+        sleep(31 * SECOND).await;
+        interrupt(&app, keyed("k")).await;
+        layer.detached().finished().await;
+        assert_eq!(attempts(&store).await, 1, "{safety:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_attempt_is_removed_and_only_a_very_late_one_costs_a_second_call() {
+    for (seconds, calls) in [(14, 1), (16, 2), (100, 2)] {
+        let (store, gate) = slow_store();
+        let app = Work::ungated().app(layer(&store, Guarded, Refuse));
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+        sleep(seconds * SECOND).await;
+        gate.open();
+        sleep(SECOND).await;
+        assert_eq!((attempts(&store).await, store.aborts.load(SeqCst)), (0, calls), "{seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_removals_are_tried_once_and_do_not_crowd_out_a_response() {
+    // The limit on repeated writes is shared by the whole process.
+    own_process!();
+    let store = Arc::new(TestStore { abort_fails: true.into(), ..silent_store() });
+    let app = Work::ungated().app(layer(&store, Guarded, Refuse).shared_between_callers());
+    join_all((0..1000).map(|key| send(&app, keyed(&key.to_string()), ""))).await;
+    sleep(20 * SECOND).await;
+    store.begin_is_silent.store(false, SeqCst);
+    store.save_fails.store(true, SeqCst);
+    assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+    store.save_fails.store(false, SeqCst);
+    sleep(60 * SECOND).await;
+    assert!(is_replayed(&send(&app, keyed("k"), "").await));
+    assert_eq!(store.aborts.load(SeqCst), 1000);
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,6 +26,10 @@ pub(crate) struct TestStore {
     pub(crate) begin_hangs: AtomicBool,
     /// Attempts are stored after this gate.
     pub(crate) begin_gate: Option<Gate>,
+    /// The write of an attempt is applied, and never answered.
+    pub(crate) begin_is_silent: AtomicBool,
+    /// The number of calls of `abort`.
+    pub(crate) aborts: AtomicUsize,
     pub(crate) abort_fails: AtomicBool,
     /// Attempts are removed after this time.
     pub(crate) abort_delay: Duration,
@@ -84,6 +88,9 @@ impl RecordStore for TestStore {
             return Ok(WriteResult::Superseded);
         }
         let written = self.records.begin(id, attempt, existing, token).await?;
+        if self.begin_is_silent.load(Ordering::SeqCst) {
+            std::future::pending::<()>().await;
+        }
         fail_if(&self.begin_fails).map(|()| written)
     }
 
@@ -109,6 +116,7 @@ impl RecordStore for TestStore {
         id: &RecordId,
         token: Option<FencingToken>,
     ) -> Result<WriteResult, BoxError> {
+        self.aborts.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(self.abort_delay).await;
         fail_if(&self.abort_fails)?;
         self.answer(self.records.abort(id, token).await?)
