@@ -24,6 +24,8 @@ mod operator_steps;
 #[cfg(all(feature = "bb8-redis", feature = "metrics", feature = "sqlite"))]
 mod overdue_requests;
 mod overload;
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod packet_loss;
 #[cfg(feature = "postgres")]
 mod postgresql;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
