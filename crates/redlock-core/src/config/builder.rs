@@ -33,7 +33,7 @@ const DEFAULT_SERVER_DEADLINES: RangeInclusive<Duration> =
 /// | [`ttl`](Self::ttl) | 10 s, or `max_ttl` if that is shorter |
 /// | [`max_ttl`](Self::max_ttl) | 30 s |
 /// | [`drift_factor`](Self::drift_factor) | 0.01 |
-/// | [`max_retry`](Self::max_retry) | 3 retries |
+/// | [`max_retry`](Self::max_retry) | 3 retries; the HTTP layers retry only during their `wait` |
 /// | [`retry_interval`](Self::retry_interval) | 50 ms to 3 s |
 /// | [`reconnection_interval`](Self::reconnection_interval) | 100 ms to 750 ms |
 /// | [`server_deadline`](Self::server_deadline) | 500 ms, but at most an eighth of the TTL |
@@ -189,7 +189,8 @@ impl ConfigBuilder {
 impl ConfigBuilder {
     /// Sets how often a request tries again if the key is held or too few servers answer in time.
     /// Requests with a [`wait`](crate::LockRequest::wait) ignore this setting, and try until their
-    /// time is up.
+    /// time is up. The HTTP layers of `tower-redlock` always ignore it: they retry only during
+    /// their `wait`, which is zero by default.
     ///
     /// Each retry follows a pause of [`retry_interval`](Self::retry_interval), even if the servers
     /// are known to be down, because they may recover during the pause.

@@ -185,6 +185,9 @@ impl RedlockLayer {
     }
 
     /// Sets how long a request waits for its lock. Default: zero, which responds with 423 at once.
+    ///
+    /// The layer retries only during this time, and ignores
+    /// [`max_retry`](redlock_core::ConfigBuilder::max_retry).
     pub fn wait(self, wait: Duration) -> Self {
         self.set(|settings| settings.wait = wait)
     }

@@ -7,8 +7,8 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::{Router, response::Response, routing::post};
 use futures_util::future::join_all;
 use http::{HeaderMap, Method, StatusCode, header::COOKIE, request::Parts};
-use redlock_core::{Key, LockError, Redlock, testing::Cluster};
-use redlock_tests::assert_printed;
+use redlock_core::{Config, Key, LockError, Redlock, testing::Cluster};
+use redlock_tests::{Fleet, HANG, LONG_TTL, assert_printed, eventually, provision};
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
 use tower::{ServiceBuilder, limit::GlobalConcurrencyLimitLayer};
@@ -71,8 +71,6 @@ async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> R
 
 #[tokio::test(start_paused = true)]
 async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
-    use redlock_core::Config;
-
     use super::faulty as redeem;
 
     // The recipe begins.
@@ -91,6 +89,7 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
         tracing_subscriber::fmt().init(); // the log says why locks fail
         let config = Config::from_env()?.build()?; // without Redis: Config::memory().build()?
         let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
+        println!("listening on http://{}", listener.local_addr()?);
         // Serves until SIGTERM or Ctrl-C, and then lets running requests finish.
         tower_redlock::serve(listener, app(config.clone())?, config).await?;
         Ok(())
@@ -98,6 +97,43 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
     // The recipe ends.
 
     assert_survives(&app(Config::memory().build().unwrap())?, "/accounts/7/redeem").await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_whole_router_of_the_main_readme_locks_only_the_routes_before_its_layer()
+-> Result<(), Box<dyn std::error::Error>> {
+    let fleets = [Fleet::start(3).await, Fleet::start(3).await];
+    let groups = fleets.each_ref().map(Fleet::urls);
+    let patient = Config::cluster(groups.clone()).ttl(LONG_TTL).max_ttl(LONG_TTL);
+    let other = Redlock::new(patient.server_deadline(HANG).build()?);
+    provision(&other).await;
+    let ([first, second], redeem) = (groups, faulty);
+    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
+    // The recipe begins.
+    let config = Config::cluster([first, second]).build()?;
+    let app = Router::new()
+        .route("/accounts/{account}/redeem", post(redeem))
+        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
+        .route("/health", axum::routing::get("ok"));
+    // The recipe ends.
+    let get = async |path| status_of(&app, Request::get(path), "").await;
+    // A busy machine can miss the default deadline of the servers.
+    let gets = async |path, status| {
+        let send = async || status_of(&app, Request::post(path), "").await == Some(status);
+        eventually(HANG, path, send).await;
+    };
+    let _held = other.lock("account:7").wait(HANG).await?;
+    gets("/accounts/7/redeem", 423).await;
+    assert_eq!((get("/health").await, get("/unknown").await), (Some(200), Some(404)));
+    let merged = app.clone().merge(Router::new().route("/later/{account}", post(faulty)));
+    assert_eq!(status_of(&merged, Request::post("/later/7"), "").await, Some(200));
+
+    fleets.iter().for_each(|fleet| fleet.kill(0));
+    gets("/accounts/8/redeem", 200).await;
+    fleets.iter().for_each(|fleet| fleet.kill(1));
+    gets("/accounts/9/redeem", 503).await;
+    assert_eq!(get("/health").await, Some(200));
     Ok(())
 }
 
@@ -143,7 +179,10 @@ async fn the_closure_of_the_main_readme_runs_no_request_without_its_lock() {
     // The recipe ends.
     let redlock = Redlock::in_memory();
     let lock = RedlockLayer::new(redlock.clone(), account);
-    let app = Router::new().route("/", post(faulty).route_layer(lock));
+    let routes = Router::new().route("/", post(faulty));
+    let (whole, app) = (routes.clone().layer(lock.clone()), routes.route_layer(lock));
+    assert_eq!(status_of(&whole, Request::post("/unknown"), "").await, Some(400));
+    assert_eq!(status_of(&app, Request::post("/unknown"), "").await, Some(404));
     let _held = redlock.lock("account:7").await.unwrap();
     assert_eq!(status_of(&app, Request::post("/"), "").await, Some(400));
     for (id, status) in [("7", 423), ("07", 423), ("8", 200), ("", 400), ("7, 8", 400), ("é", 400)]
