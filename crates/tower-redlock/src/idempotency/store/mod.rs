@@ -55,6 +55,18 @@ pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 
 /// before it expires. The comparison and the write must be atomic. With
 /// [`Safety::Plain`](redlock_core::Safety::Plain) locks have no token. Treat a missing token as
 /// zero.
+///
+/// # Large expiries
+///
+/// With `keep_for(Duration::MAX)`, [`Attempt::expires_at`] and [`Record::expires_at`] are
+/// `u64::MAX`. **Clamp them to the latest time that your database can store.** A cast with `as i64`
+/// gives -1, so the `Entry` expires at once and each retry runs the handler again.
+///
+/// ```
+/// # let expires_at = u64::MAX;
+/// let expires_at = i64::try_from(expires_at).unwrap_or(i64::MAX);
+/// # assert_eq!(expires_at, i64::MAX);
+/// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't store the responses of an `IdempotencyLayer`",
     label = "not a `RecordStore`",
@@ -263,7 +275,8 @@ pub struct Attempt {
     /// [`Recovery::lock`](super::Recovery::lock) then stores the latest time at which the attempt
     /// can have begun.
     pub latest_at: Option<u64>,
-    /// The expiry in seconds since the Unix epoch.
+    /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
+    /// [clamp it](RecordStore#large-expiries).
     pub expires_at: u64,
 }
 

@@ -30,7 +30,8 @@ pub struct Record {
     pub body: Option<Bytes>,
     /// The trailers of the response.
     pub trailers: HeaderMap,
-    /// The expiry in seconds since the Unix epoch.
+    /// The expiry in seconds since the Unix epoch. It can be `u64::MAX`, so a store has to
+    /// [clamp it](super::RecordStore#large-expiries).
     pub expires_at: u64,
 }
 
