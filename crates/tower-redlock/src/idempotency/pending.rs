@@ -139,6 +139,9 @@ impl PendingRecord {
     ///
     /// async fn pay(record: PendingRecord) -> Result<StatusCode, StatusCode> {
     ///     let work = record.begin_work();
+    ///     if record.unfinished_since().is_some() {
+    ///         return Err(StatusCode::CONFLICT); // or look up the charge of the earlier attempt
+    ///     }
     ///     let is_approved = charge().await?; // after an error, the card may be charged
     ///     let status = if is_approved { StatusCode::CREATED } else { StatusCode::PAYMENT_REQUIRED };
     ///     Ok(work.finish(status)) // both answers of the provider are final
@@ -151,9 +154,10 @@ impl PendingRecord {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_core::Redlock::in_memory();
-    /// # let layer = IdempotencyLayer::new(redlock, MemoryRecords::new());
+    /// # let layer = IdempotencyLayer::new(redlock, MemoryRecords::new()).shared_between_callers();
+    /// # let layer = layer.on_unfinished(tower_redlock::idempotency::Unfinished::PassToHandler);
     /// # let app = Router::new().route("/", post(pay)).layer(layer);
-    /// # for status in [StatusCode::GATEWAY_TIMEOUT, StatusCode::CONFLICT] {
+    /// # for status in [504, 409, 409] {
     /// #     let request = Request::post("/").header("idempotency-key", "1");
     /// #     let response = app.clone().oneshot(request.body(Body::empty())?).await?;
     /// #     assert_eq!(response.status(), status);
@@ -225,6 +229,10 @@ impl PendingRecord {
     /// use tower_redlock::idempotency::PendingRecord;
     ///
     /// async fn pay(record: PendingRecord) -> Response {
+    ///     if record.unfinished_since().is_some() {
+    ///         // The earlier attempt may have charged, so this one must not.
+    ///         return record.leave_unfinished(StatusCode::CONFLICT.into_response());
+    ///     }
     ///     // the payment provider did not answer
     ///     record.leave_unfinished(StatusCode::GATEWAY_TIMEOUT.into_response())
     /// }
@@ -235,9 +243,10 @@ impl PendingRecord {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_core::Redlock::in_memory();
-    /// # let layer = IdempotencyLayer::new(redlock, MemoryRecords::new());
+    /// # let layer = IdempotencyLayer::new(redlock, MemoryRecords::new()).shared_between_callers();
+    /// # let layer = layer.on_unfinished(tower_redlock::idempotency::Unfinished::PassToHandler);
     /// # let app = Router::new().route("/", post(pay)).layer(layer);
-    /// # for status in [StatusCode::GATEWAY_TIMEOUT, StatusCode::CONFLICT] {
+    /// # for status in [504, 409, 409] {
     /// #     let request = Request::post("/").header("idempotency-key", "1");
     /// #     let response = app.clone().oneshot(request.body(Body::empty())?).await?;
     /// #     assert_eq!(response.status(), status);

@@ -6,6 +6,8 @@ mod account;
 #[cfg(feature = "postgres")]
 mod checked_writes;
 mod client;
+#[cfg(feature = "postgres")]
+mod interrupted_commits;
 mod locks;
 mod readme_provider;
 mod recovery;

@@ -7,89 +7,12 @@ use redlock_tests::{Fleet, HANG, Log, assert_printed, own_process, plain_config}
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
 use tempfile::TempDir;
 use tower_redlock::RedlockLayer;
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
 use tracing::Level;
 
 use crate::support::{Gate, send};
 
-// The recipe begins.
-use axum::RequestPartsExt;
-use axum::extract::{FromRequestParts, Path, State};
-use axum::http::{StatusCode, request::Parts};
-use axum::response::{IntoResponse, Response};
-use redlock_core::Key;
-use sqlx::SqlitePool;
-use tower_redlock::{LockResource, Locked, idempotency::PendingRecord};
-
-#[derive(serde::Deserialize)]
-struct AccountId {
-    account: i64,
-}
-
-impl LockResource for AccountId {
-    fn lock_key(&self) -> Key {
-        Key::hashed(format!("account:{}", self.account))
-    }
-}
-
-/// A row that was loaded under its lock. The layer holds the lock until the response is ready.
-struct Account {
-    id: i64,
-    spent: i64,
-    version: i64,
-}
-
-impl FromRequestParts<SqlitePool> for Account {
-    type Rejection = Response;
-
-    async fn from_request_parts(parts: &mut Parts, pool: &SqlitePool) -> Result<Self, Response> {
-        let locked = parts.extract::<Locked<Path<AccountId>>>().await;
-        let id = locked.map_err(IntoResponse::into_response)?.account;
-
-        let load = sqlx::query_as(
-            "UPDATE accounts SET version = version + 1 WHERE id = $1 RETURNING spent, version",
-        );
-        match load.bind(id).fetch_optional(pool).await {
-            Ok(Some((spent, version))) => Ok(Self { id, spent, version }),
-            Ok(None) => Err(StatusCode::NOT_FOUND.into_response()),
-            Err(error) => {
-                tracing::error!(%error, "the account could not be loaded");
-                let record = parts.extract::<Option<PendingRecord>>().await.ok().flatten();
-                Err(nothing_done(record, StatusCode::SERVICE_UNAVAILABLE))
-            }
-        }
-    }
-}
-
-async fn spend(
-    State(pool): State<SqlitePool>,
-    record: Option<PendingRecord>,
-    Account { id, spent, version }: Account,
-) -> Response {
-    let write = sqlx::query(
-        "UPDATE accounts SET spent = $1, version = version + 1 WHERE id = $2 AND version = $3",
-    );
-    match write.bind(spent + 1).bind(id).bind(version).execute(&pool).await {
-        Ok(written) if written.rows_affected() == 1 => StatusCode::OK.into_response(),
-        Ok(_) => {
-            tracing::warn!(id, "the write was refused, because the account has another writer");
-            nothing_done(record, StatusCode::CONFLICT) // never after another write or a charge
-        }
-        Err(error) => {
-            tracing::error!(%error, id, "the write has failed, but may have been committed");
-            StatusCode::INTERNAL_SERVER_ERROR.into_response()
-        }
-    }
-}
-
-/// Lets an `IdempotencyLayer` run the retry of a request that has had no effect anywhere.
-fn nothing_done(record: Option<PendingRecord>, status: StatusCode) -> Response {
-    match record {
-        Some(record) => record.discard(status.into_response()),
-        None => status.into_response(),
-    }
-}
-// The recipe ends.
+include!("account/printed.rs");
 
 /// A lock server, and a database with the account 7.
 struct Bank {
@@ -155,7 +78,7 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 
 #[test]
 fn the_guide_has_the_account_that_is_tested() {
-    assert_printed(include_str!("../../../src/guide/keys.md"), include_str!("account.rs"));
+    assert_printed(include_str!("../../../src/guide/keys.md"), include_str!("account/printed.rs"));
 }
 
 #[tokio::test]
@@ -224,9 +147,56 @@ async fn a_write_that_is_committed_but_ends_in_an_error_is_not_repeated() {
          BEGIN SELECT RAISE(FAIL, 'the reply is lost'); END",
     )
     .await;
-    let app = bank.routes().layer(bank.once());
+    let app = bank.routes().layer(bank.once().on_unfinished(Unfinished::PassToHandler));
     assert_eq!(status(&app, "/7").await, 500);
     bank.run("DROP TRIGGER fail").await;
-    assert_eq!(status(&app, "/7").await, 500);
+    assert_eq!(status(&app, "/7").await, 409);
+
+    // No refusal of a retry makes the layer forget the first attempt.
+    let other = bank.redlock();
+    let held = other.lock("account:7").wait(HANG).await.unwrap();
+    assert_eq!(status(&app, "/7").await, 423);
+    held.release().await;
+    for (damage, refusal, repair) in [
+        ("ALTER TABLE accounts RENAME TO gone", 503, "ALTER TABLE gone RENAME TO accounts"),
+        ("UPDATE accounts SET id = 8", 404, "UPDATE accounts SET id = 7"),
+    ] {
+        bank.run(damage).await;
+        assert_eq!(status(&app, "/7").await, refusal);
+        bank.run(repair).await;
+        assert_eq!(status(&app, "/7").await, 409);
+    }
     assert_eq!(bank.spent().await, 1);
+}
+
+/// The version of such a load was never stored, so the next writer raises the row to that version.
+#[tokio::test]
+async fn a_load_whose_commit_fails_overwrites_no_update() {
+    let (bank, gate) = (Bank::start().await, Gate::default());
+    // A deferred constraint fails in the commit, after the statement has returned its row.
+    bank.run(
+        "CREATE TABLE orphans
+             (id PRIMARY KEY, parent REFERENCES orphans DEFERRABLE INITIALLY DEFERRED);
+         CREATE TRIGGER fail AFTER UPDATE ON accounts BEGIN INSERT INTO orphans VALUES (1, 2); END",
+    )
+    .await;
+    let pass = gate.handler();
+    let slow = async move |pool, record, account: Result<Account, Response>| {
+        pass().await;
+        match account {
+            Ok(account) => spend(pool, record, account).await,
+            Err(response) => response,
+        }
+    };
+    let app = Router::new().route("/{account}", post(slow)).with_state(bank.pool.clone());
+    let app = app.layer(bank.once());
+    let overtake = async {
+        gate.entered().await;
+        bank.run("DROP TRIGGER fail").await;
+        bank.run("UPDATE accounts SET spent = spent + 10, version = version + 1").await;
+        gate.open();
+    };
+    let first = tokio::join!(status(&app, "/7"), overtake).0;
+    let retry = status(&app, "/7").await;
+    assert_eq!((first.as_u16(), retry.as_u16(), bank.spent().await), (503, 200, 11));
 }

@@ -20,6 +20,8 @@ use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
 
 use crate::support::send;
 
+const GUIDE: &str = include_str!("../../../src/guide/keys.md");
+
 /// A time limit that only a jump of the clock reaches.
 const LIMIT: Duration = HANG.saturating_mul(2);
 
@@ -41,6 +43,8 @@ const SCHEMA: &str = "
 enum Check {
     Nothing,
     Version,
+    ForUpdate,
+    ForUpdateInTransaction,
     Fence,
     FenceOnlyInWrite,
 }
@@ -56,7 +60,12 @@ impl Check {
             Self::FenceOnlyInWrite => {
                 select("UPDATE accounts SET spent = $1, fence = $3 WHERE id = $2 AND fence <= $3")
             }
-            Self::Version => printed(include_str!("../../../src/guide/keys.md")),
+            Self::Version => printed(GUIDE),
+            Self::ForUpdate | Self::ForUpdateInTransaction => {
+                let load = GUIDE.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
+                let [_, write] = printed(GUIDE);
+                [load.into(), write]
+            }
             Self::Fence => {
                 let page = include_str!("../../../../redlock-core/src/guide/default_mode.md");
                 let [load, write] = printed(&page.replace("balance", "spent"));
@@ -87,13 +96,27 @@ struct Spending {
 impl Spending {
     async fn run(self, token: i64) -> StatusCode {
         let [load, write] = self.check.statements().map(AssertSqlSafe);
-        let Ok(row) = query(load).bind(7_i64).bind(token).fetch_one(&self.loads_from).await else {
-            return StatusCode::SERVICE_UNAVAILABLE;
+        let mut transaction = match self.check {
+            Check::ForUpdateInTransaction => Some(self.writes_to.begin().await.unwrap()),
+            _ => None,
         };
+        let load = query(load).bind(7_i64).bind(token);
+        let row = match &mut transaction {
+            Some(transaction) => load.fetch_one(&mut **transaction).await,
+            None => load.fetch_one(&self.loads_from).await,
+        };
+        let Ok(row) = row else { return StatusCode::SERVICE_UNAVAILABLE };
         let (spent, version) = (row.get::<i64, _>("spent"), row.try_get("version"));
         self.in_step.wait().await;
         let write = query(write).bind(spent + 1).bind(7_i64).bind(version.unwrap_or(token));
-        let written = write.execute(&self.writes_to).await.unwrap();
+        let written = match transaction {
+            Some(mut transaction) => {
+                let written = write.execute(&mut *transaction).await.unwrap();
+                transaction.commit().await.unwrap();
+                written
+            }
+            None => write.execute(&self.writes_to).await.unwrap(),
+        };
         self.in_step.wait().await;
         match written.rows_affected() {
             0 => StatusCode::CONFLICT,
@@ -156,13 +179,13 @@ async fn connect(server: &Postgres) -> PgPool {
     .await
 }
 
-struct Bank {
-    pool: PgPool,
-    server: Postgres,
+pub(super) struct Bank {
+    pub(super) pool: PgPool,
+    pub(super) server: Postgres,
 }
 
 impl Bank {
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let server = Postgres::start();
         let pool = connect(&server).await;
         raw_sql(SCHEMA).execute(&pool).await.unwrap();
@@ -174,18 +197,18 @@ impl Bank {
         Spending { check, loads_from: self.pool.clone(), writes_to: self.pool.clone(), in_step }
     }
 
-    async fn number(&self, statement: &'static str) -> i64 {
+    pub(super) async fn number(&self, statement: &'static str) -> i64 {
         query_scalar(statement).fetch_one(&self.pool).await.unwrap()
     }
 
     /// Returns the number of booked requests, and resets the account.
-    async fn take_booked(&self) -> i64 {
+    pub(super) async fn take_booked(&self) -> i64 {
         let booked = self.number("SELECT spent FROM accounts").await;
         query("UPDATE accounts SET spent = 0, fence = 0").execute(&self.pool).await.unwrap();
         booked
     }
 
-    async fn blocks(&self, statements: i64) {
+    pub(super) async fn blocks(&self, statements: i64) {
         eventually(HANG, "statements wait in the database", async || {
             self.number("SELECT count(*) FROM pg_locks WHERE NOT granted").await == statements
         })
@@ -196,9 +219,14 @@ impl Bank {
 #[tokio::test]
 async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
     let bank = Bank::start().await;
-    for (check, booked) in
-        [(Check::Nothing, 1), (Check::FenceOnlyInWrite, 1), (Check::Version, 2), (Check::Fence, 2)]
-    {
+    for (check, booked) in [
+        (Check::Nothing, 1),
+        (Check::FenceOnlyInWrite, 1),
+        (Check::Version, 2),
+        (Check::ForUpdate, 2),
+        (Check::ForUpdateInTransaction, 2),
+        (Check::Fence, 2),
+    ] {
         for (path, status) in
             [("/disconnect/ab", None), ("/timeout/ab", Some(504)), ("/limit/ab", Some(500))]
         {
@@ -239,7 +267,9 @@ async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
         ["/usual/a%20b", "/unhashed/a%20b"],
         ["/usual/ab", "/writer/ab"],
     ] {
-        for (check, unbooked) in [(Check::Nothing, 200), (Check::Version, 409)] {
+        for (check, unbooked) in
+            [(Check::Nothing, 200), (Check::Version, 409), (Check::ForUpdate, 409)]
+        {
             let statuses = twenty_requests(&fleet, bank.work(check, 2), paths).await;
             assert_eq!(statuses, [[200; 10], [unbooked; 10]].concat(), "{check:?} {paths:?}");
             assert_eq!(bank.take_booked().await, 10, "{check:?} {paths:?}");
@@ -256,12 +286,27 @@ async fn a_version_refuses_no_write_under_one_key() {
 }
 
 #[tokio::test]
+async fn a_load_for_update_books_every_request_and_leaves_the_version_to_the_write() {
+    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    for (check, paths) in [
+        (Check::ForUpdate, ["/usual/ab"; 2]),
+        (Check::ForUpdateInTransaction, ["/usual/ab", "/usual/AB"]),
+    ] {
+        assert_eq!(twenty_requests(&fleet, bank.work(check, 1), paths).await, [200; 20]);
+        assert_eq!(bank.take_booked().await, 20, "{check:?}");
+    }
+    assert_eq!(bank.number("SELECT version FROM accounts").await, 40);
+}
+
+#[tokio::test]
 async fn a_load_that_raises_the_version_fails_on_a_replica() {
     let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
     let standby = bank.server.start_standby();
     let replica = connect(&standby).await;
     query("SELECT pg_wal_replay_pause()").execute(&replica).await.unwrap();
-    for (check, status, booked) in [(Check::Nothing, 200, 1), (Check::Version, 503, 0)] {
+    for (check, status, booked) in
+        [(Check::Nothing, 200, 1), (Check::Version, 503, 0), (Check::ForUpdate, 503, 0)]
+    {
         let work = Spending { loads_from: replica.clone(), ..bank.work(check, 1) };
         assert_eq!(twenty_requests(&fleet, work, ["/usual/ab"; 2]).await, [status; 20]);
         assert_eq!(bank.take_booked().await, booked, "{check:?}");
