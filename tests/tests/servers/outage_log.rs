@@ -106,6 +106,7 @@ async fn a_quarantine_logs_one_line_per_server_with_its_reason_and_one_at_its_en
     );
     let open = eventually(HANG, "the servers to vote", async || of_each(&log, OPEN, 3)).await;
     assert!(open.iter().all(|line| line.contains("counters=\"set by the clock\"")), "{open:?}");
+    assert!(open.iter().all(|line| line.contains("is over, so it can grant locks")), "{open:?}");
     assert_eq!(log.text().lines().count(), 6, "{}", log.text());
     redlock.try_lock("order").await.unwrap().release().await;
 }

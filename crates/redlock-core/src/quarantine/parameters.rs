@@ -264,7 +264,9 @@ impl GuardParameters {
                  `previous` to the groups of those processes, with an `epoch` that is larger than theirs"
             );
         }
-        let step = "use the same settings in all processes (`redlock doctor` shows other options)";
+        let step = "use the same settings in all processes; raise `epoch` (REDLOCK_EPOCH) only if \
+                    the others have stopped for good, because this server then locks out any that \
+                    still run (`redlock doctor` shows other options)";
         let (theirs, their_readers) = split_max_readers(theirs);
         let (ours, our_readers) = split_max_readers(ours);
         let readers = match our_readers == their_readers {

@@ -57,3 +57,20 @@ async fn a_password_in_place_of_the_user_is_reported_without_the_password() {
     let placed = misplaced.replace("s3cret@", ":s3cret@");
     assert_eq!(locks(Server::from(placed)).await, "Released");
 }
+
+#[tokio::test]
+async fn a_wrong_password_is_not_blamed_on_a_missing_colon() {
+    let server = RedisServer::options().unix_socket().password("s3cret").start().await;
+    let port = server.port();
+    for wrong in [
+        Server::from(format!("redis://:guess@127.0.0.1:{port}")),
+        Server::from(format!("redis://default:guess@127.0.0.1:{port}")),
+        Server::from(format!("redis://nobody:s3cret@127.0.0.1:{port}")),
+        Server::from(format!("unix://{}?pass=guess", server.unix_path().display())),
+        Server::new("127.0.0.1").port(port).auth("guess"),
+    ] {
+        let refused = locks(wrong).await;
+        assert!(refused.contains("check username and password"), "{refused}");
+        assert!(!refused.contains("colon"), "{refused}");
+    }
+}

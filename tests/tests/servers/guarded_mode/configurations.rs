@@ -64,6 +64,7 @@ async fn a_list_that_adds_two_servers_to_one_in_use_gets_no_lock() {
         })
         .await;
         assert!(error.contains("use the same settings"), "{error}");
+        assert!(error.contains("(REDLOCK_EPOCH) only if the others have stopped"), "{error}");
     }
 }
 

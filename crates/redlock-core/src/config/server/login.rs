@@ -123,7 +123,9 @@ impl CheckedServer {
             _ if self.has_pool() => {
                 "set the username and the password in the pool, and not on its `Server`".into()
             }
-            Password::Fixed(_) => {
+            Password::Fixed(Some(_)) => "check username and password".into(),
+            // `redis://secret@host` names a user, and no password.
+            Password::Fixed(None) => {
                 "check username and password; in a URL, write a colon before the password".into()
             }
             Password::File(path) => format!(
