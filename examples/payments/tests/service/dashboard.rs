@@ -83,6 +83,22 @@ impl Drop for Prometheus {
     }
 }
 
+/// Without thresholds, Grafana shows each number in green below 80, and in red from there on.
+#[test]
+fn a_number_on_the_dashboard_is_green_unless_it_shows_a_fault() {
+    for panel in panels().iter().filter(|panel| panel["type"] == "stat") {
+        let (title, field) = (panel["title"].as_str().unwrap(), &panel["fieldConfig"]["defaults"]);
+        let steps = field["thresholds"]["steps"].as_array().expect(title);
+        let is_green = |value: f64| {
+            let step = steps.iter().rfind(|step| step["value"].as_f64().unwrap_or(0.0) <= value);
+            step.unwrap()["color"] == "green"
+        };
+        let few = if field["unit"] == "percentunit" { 1e-6 } else { 1.0 };
+        let is_healthy = title == "Held locks";
+        assert_eq!([0.0, few, 1e6].map(is_green), [true, is_healthy, is_healthy], "{title}");
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs Prometheus: run by .ci/full"]
 async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
