@@ -49,8 +49,9 @@ pub(crate) async fn charge(
     faults: Faults,
 ) -> Result<Response> {
     // ANCHOR: charge
-    // An interrupted attempt may have charged the account. The provider would ignore
-    // a second charge with the same id, but only while it remembers that id.
+    // An interrupted attempt may have charged the account. If it was declined, this
+    // demo charges again, and relies on a provider that never forgets a payment id.
+    // Real providers forget, so in your own service, treat a decline as final.
     let was_charged = record.unfinished_since().is_some() && provider.has_charge(&payment).await?;
     let response = if was_charged || provider.charge(&payment, faults).await? {
         payment.status = "charged".into();

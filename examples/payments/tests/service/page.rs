@@ -241,6 +241,7 @@ async fn the_page_shows_that_the_retry_finds_the_charge_of_an_interrupted_paymen
     }
     see(&browser, "balance", "alice has €998.01 after 1 charge").await;
     see(&browser, "interrupt-code", "has_charge").await;
+    see(&browser, "interrupt-code", "treat a decline as final").await;
     assert_readable_code(&browser).await;
 
     // A payment that never reaches the provider is not shown as interrupted.
