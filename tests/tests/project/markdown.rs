@@ -155,7 +155,7 @@ fn the_tests_that_the_cases_name_exist() {
 /// A new user should not have to know what an old version did.
 #[test]
 fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
-    let old = ["0.2.0", "0.2.1", "0.2.2", "0.2.3", "0.2.4", "0.2.5", "0.2.6", "0.2.7"];
+    let old = ["0.2.0", "0.2.1", "0.2.2", "0.2.3", "0.2.4", "0.2.5", "0.2.6", "0.2.7", "0.2.8"];
     let exceptions = [
         "UPGRADING.md",
         "CHANGELOG.md",

@@ -239,6 +239,18 @@ async fn locks_of_version_0_2_7_and_of_this_version_exclude_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn version_0_2_8_and_this_version_take_over_the_servers_of_each_other() {
+    take_over_the_servers_of_each_other(&released("3d288785")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_8_and_of_this_version_exclude_each_other() {
+    exclude_each_other(&released("3d288785")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
     let (fleet, histories) = (Fleet::start(1).await, TempDir::new().unwrap());
     let process = || Redlock::new(plain_config(fleet.urls()).build().unwrap());
@@ -295,6 +307,12 @@ async fn locks_of_version_0_2_6_and_of_this_version_exclude_each_other_through_e
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn locks_of_version_0_2_7_and_of_this_version_exclude_each_other_through_evictions() {
     exclude_each_other_through_evictions(&released("fab66fd7")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn locks_of_version_0_2_8_and_of_this_version_exclude_each_other_through_evictions() {
+    exclude_each_other_through_evictions(&released("3d288785")).await;
 }
 
 async fn exclude_each_other_through_evictions(released: &Path) {
