@@ -22,7 +22,13 @@ env:
 
 jobs:
   check:
-    name: checks
+    name: ${{ matrix.stage }}
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [lint, test, verify, full]
+        exclude:
+          - stage: ${{ github.event_name == 'pull_request' && 'full' || 'none' }}
     # The tests need Chromium and its driver. This image includes both, and Ubuntu has no packages of
     # them that `.ci/install` could install.
     runs-on: ubuntu-24.04
@@ -34,9 +40,15 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # `.ci/run` builds the released versions
+          fetch-depth: 0 # `.ci/run test` builds the released versions
       - name: Install Rust
         run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt --no-self-update
+      - uses: Swatinem/rust-cache@v2
+        # No pull request waits for `.ci/full`, and its many builds would displace the other caches.
+        if: matrix.stage != 'full'
+        with:
+          key: ${{ matrix.stage }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - name: Install cargo-nextest
         # `.config/nextest.toml` keeps the tests that need a whole core apart.
         uses: taiki-e/install-action@v2
@@ -48,9 +60,10 @@ jobs:
       - name: Keep packages from starting servers
         # Redis and Valkey would compete for one port. The tests start their own servers.
         run: printf '#!/bin/sh\nexit 101\n' | sudo install --mode 755 /dev/stdin /usr/sbin/policy-rc.d
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.stage }}
+        if: matrix.stage != 'full'
       - run: .ci/full
-        if: github.event_name != 'pull_request'
+        if: matrix.stage == 'full'
 
   libraries:
     name: libraries on ${{ matrix.os }}
