@@ -31,6 +31,10 @@ const READ_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     /// The key to lock
+    ///
+    /// The key is used unchanged, whereas a lock layer hashes a name such as "room:Blue Room", so
+    /// the two would not exclude each other. To share a lock with a layer, choose a name of at most
+    /// 128 visible ASCII characters, without spaces.
     key: String,
     /// Time to live of the lock: if this machine fails, the key is free after this time
     /// [default: $REDLOCK_TTL, or 10s]

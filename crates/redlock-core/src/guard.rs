@@ -55,6 +55,9 @@ impl Released {
 ///
 /// A guard dereferences to its [`Lease`], which shows how long the lock is valid.
 ///
+/// Await [`release`](Self::release) before a long computation. After a `drop`, the task that sends
+/// the release may have to wait for your thread, and the commands for other keys wait with it.
+///
 /// # At the end of `main`
 ///
 /// If the process ends before the release has reached the servers, the key stays locked for its

@@ -49,6 +49,10 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 ///
 /// A gRPC request gets a gRPC status instead; see [the table](crate::guide::grpc).
 ///
+/// The `Debug` output and the error's `source` can contain the addresses of servers, so they are
+/// for your log only. If your framework sends `Debug` to clients, as Leptos may for a failed
+/// extractor, convert the rejection yourself and send its [`detail`](Self::detail).
+///
 /// # Errors of the application
 ///
 /// The rules of this section are for a handler that has not called
