@@ -171,8 +171,6 @@ fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
         }
         // The comparison names this version of another library.
         let text = text.replace("distributed-lock-redis 0.2.0", "");
-        // The table of services says how old the last trial of KeyDB is.
-        let text = text.replace("last with version 0.2.0 of this library", "");
         // Whole numbers, so that the address 192.0.2.1 is no version.
         for number in text.split(|char: char| !char.is_ascii_digit() && char != '.') {
             if old.contains(&number.trim_matches('.')) {

@@ -32,7 +32,6 @@
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a
 // repository browser. The first definition of a link applies.
 
-/// [cut-off]: crate::guide::failovers#a-primary-that-is-cut-off
 /// [downtime]: crate::guide::servers#downtime
 /// [eviction]: crate::guide::eviction
 /// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
