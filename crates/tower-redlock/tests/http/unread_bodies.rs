@@ -27,7 +27,7 @@ use tower::{ServiceBuilder, ServiceExt};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{FenceLayer, LockResource, Locked, MemoryFences, ReadBodyLayer, RedlockLayer};
 
-const BODY: [u8; 30_000] = [b'x'; 30_000];
+const BODY: &[u8] = &[b'x'; 30_000];
 const SIZED: &str = "content-length: 30000";
 const CHUNKED: &str = "transfer-encoding: chunked";
 const DISCARD_WAIT: Duration = Duration::from_secs(1);
