@@ -5,7 +5,9 @@
 //! with a shorter `max_ttl` ends the quarantine.
 //!
 //! Each read may also run a step of the *sweep*, which removes expired entries (copies of locks)
-//! from the server record.
+//! from the server record. A step covers 1,024 of its 65,536 fields, and keeps the server busy for
+//! up to a few milliseconds. So the server allows only two steps per second, from all processes
+//! together. While each step frees 4 KB or more, it allows more, and a process makes ten.
 
 use std::convert::Infallible;
 use std::future::pending;
