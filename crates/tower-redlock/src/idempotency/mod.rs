@@ -173,7 +173,7 @@
 //! |---|---|
 //! | The request body is too large, ends with an error, or takes longer than [`max_request_wait`](IdempotencyLayer::max_request_wait). | 413, 400 or 408. Nothing was locked. |
 //! | The response body is too large, takes longer than [`max_response_wait`](IdempotencyLayer::max_response_wait), or ends with an error. | The response is sent unchanged, and only its status is stored. Duplicates are not handled, and get a 410 that names the status. A webhook gets the status itself. |
-//! | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. |
+//! | The store fails before the handler runs. | 503, and the request is not handled. If the store hangs, retries get a 423 for up to 30 seconds. If the attempt was stored and the layer can't remove it before the lock ends, the request counts as interrupted until it can. The layer tries for up to 2 minutes, but at most once with plain locks, so a [recovery](Recovery) may be needed. |
 //! | The store fails or is slow after the handler has run. | The layer keeps trying to store the response for up to 2 minutes; for a 5xx response, it tries only once. After 5 seconds, the response is sent without `Idempotency-Expires-In`. While the layer tries, it keeps the lock, so duplicates get a 423, though not beyond the limit of `finish_within` or `max_hold`. After that, the request counts as interrupted. |
 //! | The store is [overloaded](crate::guide::overload). | New requests wait for up to 15 seconds, and then get a 503. Requests that have begun are finished. |
 //! | The lock servers are unavailable. | 503. Stored responses are still replayed. |

@@ -187,7 +187,8 @@ impl RedlockLayer {
     /// Sets how long a request waits for its lock. Default: zero, which responds with 423 at once.
     ///
     /// The layer retries only during this time, and ignores
-    /// [`max_retry`](redlock_core::ConfigBuilder::max_retry).
+    /// [`max_retry`](redlock_core::ConfigBuilder::max_retry). With a wait, both requests of a double
+    /// click run, one after the other.
     pub fn wait(self, wait: Duration) -> Self {
         self.set(|settings| settings.wait = wait)
     }

@@ -11,6 +11,7 @@
 //! | cleanup | deletes expired records | a request, at most once a minute (`idempotency/store/cleanup.rs`) | the last expired record, or the drop of the store |
 //! | count | counts the requests that have been unfinished for 15 minutes | a request, at most once a minute (`idempotency/store/overdue.rs`) | the answer of the store, or 5 s |
 //! | ping of a SQL connection | waits for the answer to an abandoned statement | the drop of that statement (`idempotency/store/sql/run.rs`) | the answer, the close of the pool, or 10 s |
+//! | return of a SQL connection | gives it back to its pool, or closes it if it is silent | each answered statement on PostgreSQL (`idempotency/store/sql/run.rs`) | the pool's `after_release` and ping, or 4 s |
 
 use std::sync::Arc;
 

@@ -186,6 +186,9 @@ pub trait RecordStore: Send + Sync + 'static {
     /// handled again. Returns [`WriteResult::Superseded`] if the `Entry` is a record, has another
     /// token or is missing.
     ///
+    /// The layer may call this while the [`begin`](Self::begin) with the same token still runs, in
+    /// case only its reply was lost.
+    ///
     /// # Errors
     ///
     /// An error of the store. If the lock has a token, the layer tries again for up to two minutes.

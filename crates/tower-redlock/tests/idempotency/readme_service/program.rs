@@ -8,7 +8,7 @@ use axum::{Router, response::Response, routing::post};
 use redlock_core::{Config, Redlock};
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
 
-/// Runs once for each user and Idempotency-Key, and again only if it was interrupted.
+/// Runs once for each user, path and Idempotency-Key, and again only if it was interrupted.
 async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {
     let cents: u64 = cents.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
     // The same in all attempts. Some providers refuse more than 36 characters.
