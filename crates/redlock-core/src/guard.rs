@@ -11,6 +11,7 @@ use crate::lease::Lease;
 use crate::lease::{LeaseState, LostReason};
 use crate::lock::context::Context;
 use crate::protocol::votes::Majority;
+use crate::tasks::yielding::cooperate;
 use crate::telemetry::Release;
 use crate::token::Token;
 
@@ -128,6 +129,7 @@ impl Guard {
     /// If the future is dropped, the servers may or may not extend the key. The lease then keeps
     /// its old end, or the end of a shorter `ttl`.
     pub async fn extend(&self, ttl: Duration) -> Result<Duration, LockError> {
+        cooperate().await;
         self.context.check_process().map_err(LockError::of_held_lock)?;
         let extended = match self.context.config.usable_ttl(ttl) {
             Ok(ttl) => self.context.renewer.extend(&self.lease.0, ttl).await,

@@ -129,6 +129,11 @@ impl Proxy {
             .send_modify(|flow| (flow.requests, flow.replies) = (Treatment::Drop, Treatment::Drop));
     }
 
+    /// Accepts new connections at once, but forwards nothing of them for this time.
+    pub fn delay_handshakes(&self, delay: Duration) {
+        self.flow.send_modify(|flow| flow.handshake_delay = delay);
+    }
+
     /// Delays the requests of clients. The throughput stays the same.
     pub fn delay_requests(&self, delay: Duration) {
         self.flow.send_modify(|flow| flow.request_delay = delay);
@@ -157,6 +162,11 @@ impl Proxy {
         *self.upstreams.lock() = servers.iter().map(|server| server.port()).collect();
     }
 
+    /// Sends new connections to these ports of 127.0.0.1 in turn.
+    pub fn lead_new_connections_to_ports(&self, ports: &[u16]) {
+        *self.upstreams.lock() = ports.to_vec();
+    }
+
     /// Stops listening: new connections are refused, and open ones continue.
     pub async fn refuse(&self) {
         let acceptor = self.acceptor.lock().take();
@@ -173,6 +183,12 @@ impl Proxy {
             eventually(HANG, "the proxy's port", async || TcpListener::bind(self.address).await)
                 .await;
         *self.acceptor.lock() = Some(self.spawn_acceptor(listener));
+    }
+
+    /// The number of connections so far.
+    #[must_use]
+    pub fn accepted(&self) -> u64 {
+        self.counts.accepted.load(Ordering::SeqCst)
     }
 
     /// The number of open connections.
@@ -208,7 +224,11 @@ impl Proxy {
                 };
                 let mut connections = connections.lock();
                 while connections.try_join_next().is_some() {}
+                let delay = flow.borrow().handshake_delay;
                 connections.spawn(async move {
+                    if !delay.is_zero() {
+                        tokio::time::sleep(delay).await;
+                    }
                     if let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, upstream)).await {
                         pump::run(number, client, server, flow, &open.0).await;
                     }

@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use redis::cmd;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, RedisServer, eventually, own_process, provision};
+use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
+use tokio::time::timeout;
 use tracing::Level;
 
 /// The standby begins after half of this time, and has the other half to succeed.
@@ -56,6 +58,26 @@ fn a_handler_that_blocks_keeps_its_lock_when_the_server_is_flushed() {
         async |_| {},
         async |server| {
             server.run(&["FLUSHALL"]).await;
+            the_key_is_back(server).await;
+        },
+    );
+}
+
+/// An idle standby waits for the other connection, whose task is blocked here.
+#[test]
+fn a_handler_that_begins_to_block_during_an_outage_keeps_its_lock() {
+    blocks(
+        async |server| {
+            server.kill();
+            let bind = async || TcpListener::bind(("127.0.0.1", server.port())).await;
+            let port = eventually(HANG, "the port", bind).await;
+            // Two attempts with their probes, of which the standby makes at most one.
+            for _ in 0..4 {
+                drop(timeout(HANG, port.accept()).await.unwrap());
+            }
+        },
+        async |server| {
+            server.restart().await;
             the_key_is_back(server).await;
         },
     );

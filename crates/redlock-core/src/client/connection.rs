@@ -2,7 +2,6 @@
 //! knows nothing of failovers.
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use super::error::error_code;
 use super::login_renewal::LoginRenewal;
 use super::lookup::addresses;
 use super::opening::OpenedStream;
+use super::patience::Patience;
 use super::resp::{Frame, Requests, Scan};
 use super::stream::Stream;
 use crate::cause::{Cause, CauseKind};
@@ -49,23 +49,23 @@ pub(crate) struct Connection<S = Stream> {
 
 impl Connection {
     /// Connects, logs in and selects the database.
-    pub(crate) async fn open(server: &CheckedServer, deadline: Duration) -> Result<Self, Cause> {
-        let opened = OpenedStream::begin(server.clone(), deadline).await?;
-        let mut time = opened.time;
+    pub(crate) async fn open(
+        server: &CheckedServer,
+        deadline: Duration,
+        patience: &Patience,
+    ) -> Result<Self, Cause> {
+        let opened = OpenedStream::begin(server.clone(), deadline, patience).await?;
+        let mut time = opened.time.clone();
         time.limit(Self::log_in_over(opened)).await
     }
 
-    /// Connects to one of the addresses of the host name. The login is not renewed.
-    pub(crate) async fn open_at(
+    /// Begins TLS if it is configured, and logs in. The login is not renewed.
+    pub(super) async fn open_over(
+        stream: Stream,
         server: &CheckedServer,
-        at: Option<SocketAddr>,
         login: Option<&Login>,
     ) -> Result<Self, Cause> {
-        let addresses = match at {
-            Some(address) => vec![address],
-            None => addresses(server).await?,
-        };
-        let mut connection = Self::over(Stream::open(server, &addresses).await?);
+        let mut connection = Self::over(stream.with_tls(server).await?);
         connection.log_in(server, login).await?;
         Ok(connection)
     }

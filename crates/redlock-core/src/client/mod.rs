@@ -10,6 +10,7 @@ pub(crate) mod error;
 mod login_renewal;
 pub(crate) mod lookup;
 pub(crate) mod opening;
+pub(crate) mod patience;
 #[cfg(feature = "bb8-redis")]
 mod pool_database;
 #[cfg(feature = "bb8-redis")]

@@ -6,8 +6,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::lookup::{Route, route};
+use super::patience::{MAX_LIMIT, Patience, timed_out};
 use super::stream::Stream;
-use crate::cause::{Cause, CauseKind};
+use crate::cause::Cause;
 use crate::config::{CheckedServer, Login, MAX_CONNECT_DEADLINE};
 
 /// A stream to a server, and the login for it.
@@ -24,11 +25,19 @@ pub(crate) struct OpenedStream {
 
 impl OpenedStream {
     /// Connects first, so that no credentials are needed while the server is down.
-    pub(super) async fn begin(server: CheckedServer, deadline: Duration) -> Result<Self, Cause> {
-        let mut time = ConnectTime { whole: deadline, spent: Duration::ZERO };
+    pub(super) async fn begin(
+        server: CheckedServer,
+        deadline: Duration,
+        patience: &Patience,
+    ) -> Result<Self, Cause> {
+        let mut time =
+            ConnectTime { whole: deadline, most: MAX_CONNECT_DEADLINE, ..ConnectTime::default() };
         let route = route(&server).await?;
         let connecting = async { Ok(Stream::connect(&server, &route.addresses).await?) };
         let stream = time.limit(connecting).await?;
+        // Not sooner: a connection that nobody accepts costs the server nothing, and TCP repeats
+        // its first packet ever more slowly.
+        time.add_patience(patience, deadline);
         let peer = stream.peer()?;
         let beginning_tls = async { Ok(stream.with_tls(&server).await?) };
         let stream = time.limit(beginning_tls).await.map_err(Cause::without_tls)?;
@@ -39,22 +48,42 @@ impl OpenedStream {
 
 /// The time budget for opening one connection. Waits for Sentinels, the resolver and a credentials
 /// provider don't count, because they have their own deadlines.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectTime {
     whole: Duration,
+    /// The time up to which slow steps raise `whole`.
+    most: Duration,
     spent: Duration,
+    /// The duration of the latest step.
+    pub(crate) last_step: Duration,
+    /// Set once the connection is accepted, with the limit that it began with.
+    patience: Option<(Patience, Duration)>,
 }
 
 impl ConnectTime {
     /// The round trips that may follow a step, with some in reserve.
     const FURTHER_ROUND_TRIPS: u32 = 8;
 
-    pub(crate) const fn spent(self) -> Duration {
+    fn add_patience(&mut self, patience: &Patience, usual: Duration) {
+        let limit = patience.limit();
+        self.whole = self.whole.max(limit);
+        self.most = self.most.max(Self::FURTHER_ROUND_TRIPS * limit);
+        self.patience = Some((patience.clone(), limit.max(usual)));
+    }
+
+    /// The same budget for a connection that no caller waits for. It lasts longer if the server
+    /// keeps answering slowly, because a new attempt would repeat the handshakes.
+    pub(crate) fn in_background(&self) -> Self {
+        Self { most: Self::FURTHER_ROUND_TRIPS * MAX_LIMIT, ..self.clone() }
+    }
+
+    pub(crate) const fn spent(&self) -> Duration {
         self.spent
     }
 
     /// Ends a step of connecting that takes longer than the time that is left. A step that took
-    /// long shows that the server is there and far away, so the further steps get more time.
+    /// long shows that the server is there, but far away or busy, so the further steps get more
+    /// time.
     pub(crate) async fn limit<T>(
         &mut self,
         step: impl Future<Output = Result<T, Cause>>,
@@ -63,11 +92,16 @@ impl ConnectTime {
         let done = timeout(self.whole.saturating_sub(self.spent), step).await;
         let took = begun.elapsed();
         let done = done.map_err(|_| {
-            Cause::new(CauseKind::TimedOut, format!("no connection within {:?}", self.whole))
+            if let Some((patience, limit)) = &self.patience {
+                // One slow step must not make all later attempts long.
+                patience.missed(self.whole.min(2 * *limit));
+            }
+            timed_out("connection", self.whole)
         });
         self.spent += took;
-        let needed = self.spent + Self::FURTHER_ROUND_TRIPS * took;
-        self.whole = self.whole.max(needed.min(MAX_CONNECT_DEADLINE));
+        self.last_step = took;
+        let needed = self.spent + (Self::FURTHER_ROUND_TRIPS * took).min(MAX_LIMIT);
+        self.whole = self.whole.max(needed.min(self.most));
         done?
     }
 }

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::connection::Connection;
-use super::lookup::{Route, refresh, route};
+use super::lookup::{Route, addresses, refresh, route};
 use super::server_info::ServerInfo;
+use super::stream::Stream;
 use crate::cause::Cause;
 use crate::config::{CheckedServer, Endpoint, Login};
 
@@ -29,17 +31,28 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 /// it counts even if the caller stops waiting for an address that hangs. Failed connections are
 /// ignored.
 #[derive(Default)]
-pub(crate) struct Probes(Mutex<BTreeSet<Arc<str>>>);
+pub(crate) struct Probes {
+    run_ids: Mutex<BTreeSet<Arc<str>>>,
+    /// Has a receiver while a probe waits at an address that accepts connections.
+    accepted: watch::Sender<()>,
+}
 
 impl Probes {
     pub(crate) fn run_ids(&self) -> Vec<Arc<str>> {
-        self.0.lock().iter().cloned().collect()
+        self.run_ids.lock().iter().cloned().collect()
+    }
+
+    /// Waits until the only probes left are those of addresses that accept no connection.
+    pub(crate) async fn answered(&self) {
+        self.accepted.closed().await;
     }
 
     /// Opens extra connections to `server` and records their run ids, to find out whether several
     /// servers share its address.
     pub(crate) async fn ask_behind(&self, server: &CheckedServer, login: Option<&Login>) {
         let Ok(Route { addresses, .. }) = route(server).await else { return };
+        // The only address has just accepted the connection that is being checked.
+        let _accepted = (addresses.len() <= 1).then(|| self.accepted.subscribe());
         let tried = match addresses.len() {
             0 | 1 => vec![addresses.first().copied(); TRIES],
             _ => addresses.into_iter().take(MAX_ADDRESSES).map(Some).collect(),
@@ -72,8 +85,10 @@ impl Probes {
         addresses: Vec<Option<SocketAddr>>,
     ) {
         let ask = |address| async move {
-            let info = read_info(server, address, login, "server").await;
-            self.0.lock().extend(info.ok().and_then(|info| info.run_id()));
+            let Ok(stream) = connect_at(server, address).await else { return };
+            let _accepted = self.accepted.subscribe();
+            let info = read_info(stream, server, login, "server").await;
+            self.run_ids.lock().extend(info.ok().and_then(|info| info.run_id()));
         };
         join_all(addresses.into_iter().map(ask)).await;
     }
@@ -89,19 +104,28 @@ pub(crate) async fn info_at(
     let Endpoint::Tcp { port, .. } = server.endpoint else { return None };
     let asking = async {
         let login = server.login().await.ok()?;
-        read_info(server, Some(SocketAddr::new(address, port)), login.as_ref(), section).await.ok()
+        let stream = connect_at(server, Some(SocketAddr::new(address, port))).await.ok()?;
+        read_info(stream, server, login.as_ref(), section).await.ok()
     };
     timeout(PROBE_DEADLINE, asking).await.ok()?
 }
 
-/// Asks the server at one address, or at any address of its name.
+/// Connects to one address of the server, or to any address of its name.
+async fn connect_at(server: &CheckedServer, address: Option<SocketAddr>) -> Result<Stream, Cause> {
+    let addresses = match address {
+        Some(address) => vec![address],
+        None => addresses(server).await?,
+    };
+    Ok(Stream::connect(server, &addresses).await?)
+}
+
 async fn read_info(
+    stream: Stream,
     server: &CheckedServer,
-    address: Option<SocketAddr>,
     login: Option<&Login>,
     section: &str,
 ) -> Result<ServerInfo, Cause> {
-    let mut connection = Connection::open_at(server, address, login).await?;
+    let mut connection = Connection::open_over(stream, server, login).await?;
     connection.requests().command(2).arg("INFO").arg(section);
     Ok(ServerInfo::of(&connection.reply().await?))
 }

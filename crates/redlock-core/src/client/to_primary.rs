@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::connection::Connection;
 use super::lookup::{is_looking_up, slow_resolver};
 use super::opening::OpenedStream;
+use super::patience::Patience;
 use super::primary::check::{PrimaryCheck, while_checking};
 use super::primary::cluster::{self, ClusterFacts, OwnerNode, SharedCheck};
 use super::primary::{host_name, sentinel};
@@ -22,6 +23,8 @@ use crate::config::{CheckedServer, Endpoint};
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) server: CheckedServer,
+    pub(crate) patience: Patience,
+    patience_with_sentinels: Patience,
     /// Set for a cluster.
     cluster: Option<Arc<SharedCheck>>,
 }
@@ -45,25 +48,31 @@ pub(crate) struct PrimaryConnection {
 
 impl Client {
     pub(crate) fn new(server: CheckedServer) -> Self {
-        Self { cluster: server.is_cluster().then(|| SharedCheck::of(&server)), server }
+        Self {
+            cluster: server.is_cluster().then(|| SharedCheck::of(&server)),
+            server,
+            patience: Patience::default(),
+            patience_with_sentinels: Patience::default(),
+        }
     }
 
     /// Finds the primary, connects, logs in and selects the database.
     pub(crate) async fn connect(&self, deadline: Duration) -> Result<PrimaryConnection, Cause> {
         let connecting = self.begin(deadline).await?;
-        let (mut time, route) = (connecting.opened.time, connecting.opened.route.clone());
+        let (mut time, route) = (connecting.opened.time.clone(), connecting.opened.route.clone());
         let mut connection = time.limit(connecting.log_in()).await?;
         if connection.address_of_name().is_some() {
             connection.requests().command(2).arg("INFO").arg("server");
             let info = time.limit(async { Ok(ServerInfo::of(&connection.reply().await?)) }).await?;
             route.reached(info.run_id().as_ref())?;
         }
+        self.patience.reset();
         Ok(connection)
     }
 
     /// Finds the primary, and opens a stream to it. After the login, the caller must pass the
     /// server's run id to `Route::reached`, which refuses a different server at a last known
-    /// address.
+    /// address. Once the connection is ready, the caller resets `patience`.
     pub(crate) async fn begin(&self, deadline: Duration) -> Result<Connecting, Cause> {
         // Boxed, because the futures are large.
         let (mut check, owner) = match (&self.cluster, &self.server.endpoint) {
@@ -72,7 +81,8 @@ impl Client {
                 (Some(check), Some(owner))
             }
             (None, Endpoint::Sentinel { primary, .. }) => {
-                (Some(Box::pin(sentinel::locate(&self.server, primary)).await?), None)
+                let patience = &self.patience_with_sentinels;
+                (Some(Box::pin(sentinel::locate(&self.server, primary, patience)).await?), None)
             }
             (None, _) => (None, None),
         };
@@ -80,7 +90,8 @@ impl Client {
             Some(primary) => self.server.located_at(primary.host.clone(), primary.port),
             None => self.server.clone(),
         };
-        let opened = while_checking(&mut check, OpenedStream::begin(server, deadline)).await;
+        let opening = OpenedStream::begin(server, deadline, &self.patience);
+        let opened = while_checking(&mut check, opening).await;
         let opened = opened.map_err(|cause| match &check {
             Some(check) => check.explain(&cause),
             None => cause,

@@ -36,7 +36,7 @@ const DEFAULT_SERVER_DEADLINES: RangeInclusive<Duration> =
 /// | [`max_retry`](Self::max_retry) | 3 retries; the HTTP layers retry only during their `wait` |
 /// | [`retry_interval`](Self::retry_interval) | 50 ms to 3 s |
 /// | [`reconnection_interval`](Self::reconnection_interval) | 100 ms to 750 ms |
-/// | [`server_deadline`](Self::server_deadline) | 500 ms, but at most an eighth of the TTL |
+/// | [`server_deadline`](Self::server_deadline) | 500 ms, but at most an eighth of `ttl` |
 /// | [`pool_size`](Self::pool_size) | 1 connection to each server |
 /// | [`key_prefix`](Self::key_prefix) | none; `{locks}:` for a Redis Cluster |
 /// | [`label`](Self::label) | host name and process id |
@@ -97,7 +97,7 @@ impl ConfigBuilder {
 
     /// Sets the time to live (TTL) of a lock: how long the servers keep a key that is neither
     /// extended nor released. It is counted in whole milliseconds, must be longer than the clock
-    /// drift plus two [server deadlines](Self::server_deadline), and can be at most 365 days.
+    /// drift plus two [server deadlines](Config::server_deadline), and can be at most 365 days.
     ///
     /// If a process crashes, its keys stay locked for up to one TTL, so a short TTL frees them
     /// sooner. But with a short TTL, even a brief outage of the servers ends locks that are still
@@ -263,7 +263,7 @@ impl ConfigBuilder {
     /// trips, so it may take eight times a deadline that you set, but at least 1 and at most 4
     /// seconds. That limit grows while a server accepts connections and does not answer them.
     ///
-    /// Default: 500 ms, or four round trips for a distant server, but at most an eighth of the TTL.
+    /// Default: 500 ms, or four round trips for a distant server, but at most an eighth of `ttl`.
     /// Limits such as the shortest TTL count with the smaller [`Config::server_deadline`].
     pub fn server_deadline(mut self, deadline: Duration) -> Self {
         self.server_deadline = Some(deadline);

@@ -11,6 +11,7 @@ use crate::error::{ErrorKind, LockError};
 use crate::lease::{Lease, LeaseState};
 use crate::protocol::votes::majority;
 use crate::report::{ServerAnswer, ServerReport};
+use crate::tasks::yielding::cooperate;
 
 /// The role of one process in an [`Election`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -103,6 +104,7 @@ impl Leadership {
     ///
     /// If the future is dropped, the next call returns the change.
     pub async fn changed(&mut self) -> Result<Role, LockError> {
+        cooperate().await;
         loop {
             let role = match self.valid_term() {
                 Some(term) if self.role == Role::Leading => {

@@ -23,6 +23,7 @@ use crate::key::{IntoKey, InvalidKey, Key};
 use crate::lease::{Lease, LostReason};
 use crate::redlock::Redlock;
 use crate::request::{LockRequest, or_closed};
+use crate::tasks::yielding::cooperate;
 
 /// An election among all processes that use the same key. [`run`](Self::run) makes this process a
 /// candidate, and [`watch`](Self::watch) reports the leader.
@@ -158,6 +159,7 @@ impl Election {
     where
         F: Future<Output = T>,
     {
+        cooperate().await;
         let finishing = &self.redlock.context.finishing_jobs;
         loop {
             match or_closed(finishing, self.request().into_future()).await? {

@@ -20,6 +20,7 @@ use crate::lock::closing::{EndedLocks, KeptKeys};
 use crate::lock::held::HeldLock;
 use crate::lock::renewal::Extended;
 use crate::lock::standby::Standby;
+use crate::node::HeldLocks;
 use crate::panic::{caught, restarted};
 use crate::protocol::validity::{Due, LeaseState, LostReason};
 use crate::tasks::TaskRuntime;
@@ -225,6 +226,14 @@ impl Renewer {
         let next = if now < schedule.wakes_at { next.min(schedule.wakes_at) } else { next };
         schedule.wakes_at = next;
         Some(DueLocks { locks, next })
+    }
+}
+
+impl HeldLocks for Renewer {
+    fn need_standby(&self) -> bool {
+        let now = self.clock.now();
+        let needs = |lock: &Arc<HeldLock>| lock.validity.lock().needs_standby(now);
+        self.kept_keys.are_renewed() || self.schedule.lock().by_time.values().any(needs)
     }
 }
 

@@ -9,7 +9,8 @@
 //!
 //! The standby connects with the first lock that is renewed, and stays connected. By the time a
 //! renewal is overdue, the server may accept no more clients, or the process may have no file
-//! descriptor left.
+//! descriptor left. Only a server that is slow to connect
+//! [delays](crate::node::lane::standby_delay) that.
 
 use std::mem::replace;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -165,7 +166,7 @@ fn run_on_callers_runtime(renewer: &Arc<Renewer>) {
 }
 
 /// Runs the standby on this thread until it is closed. Its connections end with their runtime.
-fn run(renewer: &Renewer) {
+fn run(renewer: &Arc<Renewer>) {
     reporter::detach_this_thread();
     let mut is_logged = false;
     while !renewer.standby.is_closed.load(Ordering::Acquire) {
@@ -189,7 +190,7 @@ fn run(renewer: &Renewer) {
     }
 }
 
-async fn stand_by(renewer: &Renewer) {
+async fn stand_by(renewer: &Arc<Renewer>) {
     let standby = &renewer.standby;
     let mut renewals = FuturesUnordered::new();
     let mut kept_keys = FuturesUnordered::new();
@@ -198,7 +199,11 @@ async fn stand_by(renewer: &Renewer) {
     tokio::pin!(end_long_waits);
     while !standby.is_closed.load(Ordering::Acquire) {
         if standby.is_needed.load(Ordering::Acquire) && !replace(&mut is_connected, true) {
-            standby.nodes.iter().filter_map(Weak::upgrade).for_each(|node| node.connect_standby());
+            standby
+                .nodes
+                .iter()
+                .filter_map(Weak::upgrade)
+                .for_each(|node| node.connect_standby(Arc::<Renewer>::downgrade(renewer)));
         }
         let to_renew = renewer.kept_keys.take_to_renew().into_iter();
         kept_keys.extend(to_renew.map(|key| caught("a renewal", key.renew())));

@@ -372,6 +372,11 @@ impl Validity {
         }
     }
 
+    /// Whether the lease is renewed, and has used a tenth of its time. Most locks end sooner.
+    pub(crate) fn needs_standby(&self, now: Moment) -> bool {
+        self.overdue_at() != Moment::NEVER && self.remaining(now) < self.lowest_ttl.mul_f64(0.9)
+    }
+
     /// Begins a renewal by the standby, if one is overdue. It uses `lowest_ttl`, so that a delayed
     /// extension which arrives after it can't make the key expire before the renewed lease ends.
     pub(crate) fn renewing_on_standby(

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::pace::ReadPace;
 use super::promotion::Promotion;
 use super::state::{Report, ReportSlot, State, States};
 use crate::cause::{Cause, CauseKind};
@@ -54,6 +55,7 @@ pub(crate) struct GuardParameters {
     /// Lengthens the quarantine and the wait of reclaims if the server's host name has moved to a
     /// promoted replica.
     pub(crate) promotion: Arc<Promotion>,
+    pub(crate) pace: Arc<ReadPace>,
     pub(crate) clock: Arc<dyn Clock>,
     /// The states of the group, and the index of the server in it. Set by
     /// [`of_server`](Self::of_server).
@@ -106,6 +108,7 @@ impl GuardParameters {
                 false => millis(config.lifetimes().of(Duration::ZERO)),
             },
             promotion: Arc::default(),
+            pace: Arc::new(ReadPace::new(config.quarantine())),
             clock: Arc::clone(&config.clock),
             server: None,
             max_clock_skew,

@@ -9,6 +9,7 @@ use crate::protocol::votes::{ServerAnswer, Verdict};
 use crate::recovery::opener::opens_at_once;
 use crate::redlock::Redlock;
 use crate::report::GroupHealth;
+use crate::tasks::yielding::cooperate;
 use crate::token::Token;
 
 /// The time to live of a probe's key, in case its release is lost.
@@ -37,6 +38,7 @@ impl Redlock {
     ///
     /// Dropping the future may leave a key of this library on the servers for a second.
     pub async fn ready(&self) -> Result<(), LockError> {
+        cooperate().await;
         match self.probe_once().await {
             // Retry once: a restart or a backup of a server breaks the connection, but a new one is
             // opened at once.
@@ -84,6 +86,7 @@ impl Redlock {
     ///
     /// Dropping the future may leave a key of this library on the servers for a second.
     pub async fn health(&self) -> Result<Vec<GroupHealth>, LockError> {
+        cooperate().await;
         self.context.prepare()?;
         let (config, mut health) = (self.config(), Vec::with_capacity(self.context.groups.len()));
         for (claim, group) in self.probes()?.into_iter().zip(config.all_groups()) {

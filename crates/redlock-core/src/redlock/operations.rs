@@ -5,6 +5,7 @@ use crate::error::LockError;
 use crate::recovery::provision::provision;
 use crate::recovery::resharding;
 use crate::redlock::Redlock;
+use crate::tasks::yielding::cooperate;
 
 /// The result of [`Redlock::provision`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -55,6 +56,7 @@ impl Redlock {
     /// If the future is dropped, some servers may vote and others not. The others vote when their
     /// quarantine is over.
     pub async fn provision(&self) -> Result<Provisioned, LockError> {
+        cooperate().await;
         let context = &self.context;
         context.prepare()?;
         if !context.is_guarded() || !context.groups.iter().any(|group| group.may_lose_data()) {
@@ -107,6 +109,7 @@ impl Redlock {
     /// If the future is dropped, some servers may refuse processes with the previous groups
     /// already. Processes that have `previous` are not affected. Another call continues.
     pub async fn finish_resharding(&self) -> Result<(), LockError> {
+        cooperate().await;
         let context = &self.context;
         context.prepare()?;
         if context.config.previous.is_empty() {

@@ -24,6 +24,7 @@ use crate::lease::{Lease, LostReason};
 use crate::lock::attempt::AcquireParams;
 use crate::lock::context::Context;
 use crate::request::acquisition::Acquisition;
+use crate::tasks::yielding::cooperate;
 use crate::telemetry::register_lock;
 use crate::token::Token;
 
@@ -121,7 +122,8 @@ impl<K> LockRequest<K> {
     ///
     /// - The standby thread opens one more connection to each server when the process renews its
     ///   first lock, and keeps it. Allow for that in `maxclients`. The log has a warning if a
-    ///   server refuses the connection.
+    ///   server refuses the connection. If a server is slow to connect, the standby waits for up to
+    ///   five minutes, but only until a renewed lock has used a tenth of its time to live.
     /// - The standby thread restores a lost key only if there is a single server. With several
     ///   servers, blocking code loses its lock if a majority restarts or is flushed before the code
     ///   ends, even one server after the other.
@@ -443,6 +445,7 @@ impl LockRequest {
     /// If the future is dropped, the lock may be released, or stay for the rest of its time to
     /// live.
     pub async fn adopt(&self, token: &Token) -> Result<Guard, LockError> {
+        cooperate().await;
         let (key, params) = self.checked()?;
         if self.options.sharing != Sharing::Exclusive {
             let fix = "remove this option, because the token names the slot of its lock";

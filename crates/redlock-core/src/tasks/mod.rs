@@ -21,6 +21,7 @@
 //! | driver of a `SharedConnection` | owns the connection of `RedisRecords` | the first call (`client/shared/mod.rs`) | the drop of the store |
 
 pub(crate) mod reporter;
+pub(crate) mod yielding;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;

@@ -12,6 +12,7 @@ mod long_holds;
 mod provision;
 mod slots;
 mod testing;
+mod yielding;
 
 use std::time::Duration;
 

@@ -17,6 +17,7 @@ const QUEUE: usize = 1024;
 pub(super) struct Flow {
     pub(super) requests: Treatment,
     pub(super) replies: Treatment,
+    pub(super) handshake_delay: Duration,
     pub(super) request_delay: Duration,
     pub(super) reply_delay: Duration,
     /// Whether closing the connection of the client closes the one to the server and drops the

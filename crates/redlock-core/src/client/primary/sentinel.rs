@@ -20,8 +20,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::check::{Confirmed, INTERVAL, Primary, PrimaryCheck, Source, kind_without_majority};
 use crate::cause::{Cause, CauseKind};
 use crate::client::connection::Connection;
-use crate::client::lookup::blame_resolver;
+use crate::client::lookup::{addresses, blame_resolver};
+use crate::client::patience::{Patience, timed_out};
 use crate::client::resp::Frame;
+use crate::client::stream::Stream;
 use crate::clock::system_now;
 use crate::config::CheckedServer;
 use crate::tasks::reporter;
@@ -32,17 +34,28 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 /// The deadline for the answer of a Sentinel.
 const ANSWER_DEADLINE: Duration = Duration::from_millis(500);
 
+/// The most timeouts that make the queries to a Sentinel rarer.
+const MAX_TIMEOUTS: u8 = 15;
+
 /// Returns the check for a connection to the primary that a majority of the Sentinels names.
 pub(in crate::client) async fn locate(
     server: &CheckedServer,
     name: &str,
+    patience: &Patience,
 ) -> Result<PrimaryCheck, Cause> {
-    let sent_at = system_now();
     let mut sentinels = Sentinels::of(server, name);
-    let answers = sentinels.ask(|answers| answers.majority().is_some()).await;
+    let has_majority = |answers: &Answers| answers.majority().is_some();
+    let mut sent_at = system_now();
+    let mut answers = sentinels.ask(patience, has_majority).await;
+    // Slow connections have used up the time for which the answers count.
+    if has_majority(&answers) && system_now().since(sent_at) > CONNECT_DEADLINE {
+        sent_at = system_now();
+        answers = sentinels.ask(patience, has_majority).await;
+    }
     let Some(primary) = answers.majority().cloned() else {
         return Err(answers.describe(name));
     };
+    patience.reset();
     let confirmed = Confirmed::new(Some(sent_at));
     let watching = sentinels.watch(primary.clone(), Arc::clone(&confirmed));
     Ok(PrimaryCheck::new(Source::Sentinels(primary), confirmed, watching))
@@ -55,28 +68,38 @@ struct Sentinels {
     /// The name of the primary.
     name: String,
     sentinels: Vec<Sentinel>,
+    /// Whether a majority has agreed in the last query.
+    have_agreed: bool,
 }
 
 struct Sentinel {
     server: CheckedServer,
     /// Kept for the next query.
     connection: Option<Connection>,
+    /// The queries in a row that it has not answered in time.
+    timeouts: u8,
 }
 
 impl Sentinels {
     fn of(server: &CheckedServer, name: &str) -> Self {
         let sentinels = server.sentinels.iter();
-        let sentinels =
-            sentinels.map(|server| Sentinel { server: server.clone(), connection: None }).collect();
-        Self { server: server.address().into(), name: name.into(), sentinels }
+        let sentinels = sentinels
+            .map(|server| Sentinel { server: server.clone(), connection: None, timeouts: 0 })
+            .collect();
+        Self { server: server.address().into(), name: name.into(), sentinels, have_agreed: false }
     }
 
     /// Asks all Sentinels at the same time, until all have answered or `is_decided`. Closes the
     /// connections to those that have not answered.
-    async fn ask(&mut self, is_decided: impl Fn(&Answers) -> bool) -> Answers {
+    ///
+    /// While a majority agrees, a Sentinel is asked the less often the more timeouts it has had,
+    /// because each query then costs it a handshake.
+    async fn ask(&mut self, patience: &Patience, is_decided: impl Fn(&Answers) -> bool) -> Answers {
         let mut answers = Answers { asked: self.sentinels.len(), ..Answers::default() };
         let name = &*self.name;
-        let asking = self.sentinels.iter_mut().map(|sentinel| sentinel.primary(name));
+        let is_due = |one: &&mut Sentinel| !self.have_agreed || fastrand::u8(..=one.timeouts) == 0;
+        let asking =
+            self.sentinels.iter_mut().filter(is_due).map(|one| one.primary(name, patience));
         let mut asking: FuturesUnordered<_> = asking.collect();
         while !is_decided(&answers) {
             match asking.next().await {
@@ -86,6 +109,7 @@ impl Sentinels {
                 None => break,
             }
         }
+        self.have_agreed = answers.majority().is_some();
         answers
     }
 
@@ -106,7 +130,12 @@ impl Sentinels {
                 }
                 majority => majority.is_some(),
             };
-            let answers = self.ask(has_moved).await;
+            let may_skip = self.have_agreed;
+            // The limits must not grow here, or a slow Sentinel would delay the next query.
+            let answers = self.ask(&Patience::default(), has_moved).await;
+            if may_skip && !self.have_agreed {
+                next_round = Instant::now();
+            }
             if let Some(now) = answers.majority().filter(|now| **now != current) {
                 reporter::info!(
                     server = %self.server, from = %current, to = %now,
@@ -124,15 +153,17 @@ impl Sentinels {
 impl Sentinel {
     /// Returns the present primary. `None` if the Sentinel does not know its name. The error has
     /// the address of the Sentinel.
-    async fn primary(&mut self, name: &str) -> Result<Option<Primary>, Cause> {
+    async fn primary(&mut self, name: &str, patience: &Patience) -> Result<Option<Primary>, Cause> {
         let answer = async {
             let connection = match self.connection.take() {
                 Some(connection) => connection,
-                None => connect(&self.server).await?,
+                None => connect(&self.server, patience).await?,
             };
-            in_time(ANSWER_DEADLINE, "answer", self.request(connection, name)).await
+            patience.wait_for("answer", ANSWER_DEADLINE, self.request(connection, name)).await
         };
         let answer = answer.await;
+        let is_late = answer.as_ref().is_err_and(|cause| cause.kind == CauseKind::TimedOut);
+        self.timeouts = if is_late { MAX_TIMEOUTS.min(self.timeouts + 1) } else { 0 };
         answer.map_err(|cause| {
             let address = self.server.address();
             // Replace the usual advice for a failed login. It points to `user:password@` in the
@@ -167,23 +198,18 @@ impl Sentinel {
 /// Connects to a Sentinel within [`CONNECT_DEADLINE`], including the DNS lookup, so that it can't
 /// delay the next query to the other Sentinels for long. A slow lookup continues in the background,
 /// and the next query uses its result.
-async fn connect(sentinel: &CheckedServer) -> Result<Connection, Cause> {
+/// Only `patience` gives a Sentinel that has accepted the connection more time.
+async fn connect(sentinel: &CheckedServer, patience: &Patience) -> Result<Connection, Cause> {
+    let began = Instant::now();
     let connecting = async {
         let login = sentinel.login().await.map_err(Cause::other)?;
-        Connection::open_at(sentinel, None, login.as_ref()).await
+        Ok((Stream::connect(sentinel, &addresses(sentinel).await?).await?, login))
     };
-    let connected = in_time(CONNECT_DEADLINE, "connection", connecting).await;
-    connected.map_err(|cause| blame_resolver(sentinel, cause))
-}
-
-async fn in_time<T>(
-    deadline: Duration,
-    what: &str,
-    step: impl Future<Output = Result<T, Cause>>,
-) -> Result<T, Cause> {
-    let missing =
-        |_| Err(Cause::new(CauseKind::TimedOut, format!("no {what} within {deadline:?}")));
-    timeout(deadline, step).await.unwrap_or_else(missing)
+    let connected = timeout(CONNECT_DEADLINE, connecting).await;
+    let connected = connected.unwrap_or_else(|_| Err(timed_out("connection", CONNECT_DEADLINE)));
+    let (stream, login) = connected.map_err(|cause| blame_resolver(sentinel, cause))?;
+    let opening = Connection::open_over(stream, sentinel, login.as_ref());
+    patience.wait_for("connection", CONNECT_DEADLINE.saturating_sub(began.elapsed()), opening).await
 }
 
 /// Reads the epoch of the last failover from the description of a primary.

@@ -89,24 +89,24 @@ impl Route {
             Hint::Redirect(node) => {
                 self.owner = self.redirected(&node);
                 if let Some(owner) = &self.owner {
-                    return open(owner, MAX_CONNECT_DEADLINE).await;
+                    return self.open_to(owner, MAX_CONNECT_DEADLINE).await;
                 }
             }
             Hint::Elsewhere => self.seeds.rotate_left(1),
             Hint::None => {}
         }
         let deadline = if self.seeds.len() > 1 { SEED_DEADLINE } else { MAX_CONNECT_DEADLINE };
-        let mut opened = open(&self.seeds[0], deadline).await;
+        let mut opened = self.open_to(&self.seeds[0], deadline).await;
         for _ in 1..self.seeds.len() {
             if opened.is_err() {
                 self.seeds.rotate_left(1);
-                opened = open(&self.seeds[0], deadline).await;
+                opened = self.open_to(&self.seeds[0], deadline).await;
             }
         }
         // Try the target of the last redirect only after all seeds have failed, because its address
         // may belong to another server by now.
         match (opened, &self.owner) {
-            (Err(cause), Some(owner)) => open(owner, deadline).await.map_err(|_| cause),
+            (Err(cause), Some(owner)) => self.open_to(owner, deadline).await.map_err(|_| cause),
             (opened, _) => opened,
         }
     }
@@ -118,7 +118,7 @@ impl Route {
         let seeds: Vec<_> =
             seeds.map(|seed| self.client.server.located_at(seed.host.clone(), seed.port)).collect();
         for seed in &seeds {
-            let Ok(mut connection) = open(seed, SEED_DEADLINE).await else { continue };
+            let Ok(mut connection) = self.open_to(seed, SEED_DEADLINE).await else { continue };
             connection.requests().command(2).arg("CLUSTER").arg("NODES");
             match timeout(SEED_DEADLINE, connection.reply()).await {
                 Ok(Ok(Frame::Error(error)))
@@ -149,13 +149,18 @@ impl Route {
         };
         Some(self.client.server.located_at(host.into(), port.parse().ok()?))
     }
-}
 
-async fn open(server: &CheckedServer, deadline: Duration) -> Result<PrimaryConnection, Cause> {
-    let client = Client::new(server.clone());
-    // Boxed, because the futures are large.
-    match server.has_pool() {
-        true => Ok(Box::pin(client.begin(deadline)).await?.without_login()),
-        false => Box::pin(client.connect(deadline)).await,
+    async fn open_to(
+        &self,
+        server: &CheckedServer,
+        deadline: Duration,
+    ) -> Result<PrimaryConnection, Cause> {
+        let mut client = Client::new(server.clone());
+        client.patience = self.client.patience.clone();
+        // Boxed, because the futures are large.
+        match server.has_pool() {
+            true => Ok(Box::pin(client.begin(deadline)).await?.without_login()),
+            false => Box::pin(client.connect(deadline)).await,
+        }
     }
 }

@@ -111,7 +111,14 @@ impl<C: Connector> Driver<C> {
             if self.failures == 0 && !reconnects && !lane.wait_for_work().await {
                 return;
             }
-            let connected = lane.connect(has_hung).await;
+            if lane.is_standby && !lane.wait_for_other_lanes().await {
+                return;
+            }
+            let due_at = Instant::now() + lane.connect_deadline;
+            let connected = match lane.connector.standby_delay().filter(|_| !lane.is_standby) {
+                Some(delay) => delay.during(lane.connect_deadline, lane.connect(has_hung)).await,
+                None => lane.connect(has_hung).await,
+            };
             let connected_at = Instant::now();
             let served = match connected {
                 Ok(link) => self.serve(link).await,
@@ -141,7 +148,8 @@ impl<C: Connector> Driver<C> {
             };
             lane.open_breaker(&cause);
             self.failures = self.failures.saturating_add(1);
-            if !lane.pause(pause).await {
+            // The extra time that a slow server got counts as a pause.
+            if !lane.pause(pause.saturating_sub(connected_at - due_at)).await {
                 return;
             }
         }

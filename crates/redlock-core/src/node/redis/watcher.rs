@@ -140,10 +140,13 @@ impl Watcher {
     }
 
     async fn connect(&self) -> Result<PrimaryConnection, Failure> {
+        let began = Instant::now();
         let mut connection = self.client.connect(self.deadline).await?;
+        // Don't waste the handshake of a slow server.
+        let deadline = self.deadline.max(began.elapsed());
         connection.requests().command(3).arg("CLIENT").arg("TRACKING").arg("ON");
-        let Ok(tracks) = timeout(self.deadline, connection.reply()).await else {
-            let cause = format!("no answer to CLIENT TRACKING within {:?}", self.deadline);
+        let Ok(tracks) = timeout(deadline, connection.reply()).await else {
+            let cause = format!("no answer to CLIENT TRACKING within {deadline:?}");
             return Err(Failure::Down(Cause::other(cause)));
         };
         match tracks? {

@@ -25,6 +25,7 @@ use super::tally::{Confirmation, Owner, Tally};
 use super::view::Member;
 use crate::cause::{Cause, CauseKind};
 use crate::client::connection::Connection;
+use crate::client::patience::Patience;
 use crate::client::primary::check::INTERVAL;
 use crate::clock::{Moment, system_now};
 use crate::config::CheckedServer;
@@ -154,6 +155,7 @@ impl SharedCheck {
         // The earliest time of the next query to each target. It is not derived from
         // `survey.answers`, which forgets a target that is dropped and then wanted again.
         let mut paused_until: HashMap<Target, Instant> = HashMap::new();
+        let mut patience: HashMap<Target, Patience> = HashMap::new();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut needed_at = system_now();
@@ -163,6 +165,7 @@ impl SharedCheck {
             idle.retain(|one, _| {
                 targets.contains(one) && (one.id.is_some() || !survey.is_searching)
             });
+            patience.retain(|one, _| targets.contains(one) || survey.is_searching);
             let now = Instant::now();
             paused_until.retain(|_, until| *until > now);
             let due = *self.due.lock();
@@ -172,11 +175,12 @@ impl SharedCheck {
                     let (target, connection) = (target.clone(), idle.remove(target));
                     let pause = paused_until.get(&target).copied();
                     paused_until.insert(target.clone(), pause.unwrap_or(now) + MAX_ANSWER_AGE);
+                    let patience = patience.entry(target.clone()).or_default().clone();
                     queries.push(async move {
                         if let Some(until) = pause {
                             sleep_until(until).await;
                         }
-                        (ask(cluster, &target, connection).await, target)
+                        (ask(cluster, &target, connection, &patience).await, target)
                     });
                 }
             }

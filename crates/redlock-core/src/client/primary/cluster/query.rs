@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::future::join;
-use tokio::time::timeout;
 
 use super::routes::{Answer, Target};
 use super::view::View;
@@ -11,6 +10,7 @@ use crate::cause::{Cause, CauseKind};
 use crate::client::connection::Connection;
 use crate::client::error::error_code;
 use crate::client::lookup::addresses;
+use crate::client::patience::Patience;
 use crate::client::resp::Frame;
 use crate::clock::{Moment, system_now};
 use crate::config::{CheckedServer, NodeAddress};
@@ -29,6 +29,7 @@ pub(super) async fn ask(
     cluster: &CheckedServer,
     target: &Target,
     connection: Option<Connection>,
+    patience: &Patience,
 ) -> (Answer, Option<Connection>) {
     let node = cluster.located_at(target.address.host.clone(), target.address.port);
     let (begun_at, is_new_seed) = (system_now(), target.id.is_none() && connection.is_none());
@@ -38,13 +39,12 @@ pub(super) async fn ask(
         let mut connection = match connection {
             Some(connection) => connection,
             // Boxed, because the future is large.
-            None => Box::pin(Connection::open(&node, CONNECT_DEADLINE)).await?,
+            None => Box::pin(Connection::open(&node, CONNECT_DEADLINE, patience)).await?,
         };
         let sent_at = system_now();
         let viewing = view_of(&node, target, &mut connection);
-        let late =
-            |_| Cause::new(CauseKind::TimedOut, format!("no answer within {ANSWER_DEADLINE:?}"));
-        let view = timeout(ANSWER_DEADLINE, viewing).await.map_err(late)??;
+        let view = patience.wait_for("answer", ANSWER_DEADLINE, viewing).await?;
+        patience.reset();
         Ok::<(Moment, View, Connection), Cause>((sent_at, view, connection))
     };
     match join(asking, other_addresses).await {

@@ -1,0 +1,36 @@
+//! Ways to let the other tasks of a thread run.
+
+use std::future::poll_fn;
+use std::mem::replace;
+use std::task::Poll;
+
+use futures_util::FutureExt;
+use tokio::task::coop::{consume_budget, has_budget_remaining};
+use tokio::task::yield_now;
+
+/// Yields if the task has used up its cooperative budget. Many answers need no I/O, such as those
+/// during an outage, so a loop of calls would otherwise block its thread.
+pub(crate) async fn cooperate() {
+    // Not awaited, because another executor that blocks inside of a task never renews the budget.
+    if consume_budget().now_or_never().is_none() {
+        requeue().await;
+        // It is tokio that has polled again, so let it run timers and I/O too.
+        if has_budget_remaining() {
+            yield_now().await;
+        }
+    }
+}
+
+/// Yields to the tasks that are ready on this thread. It is cheaper than `yield_now`, which also
+/// makes the runtime poll for I/O.
+pub(crate) async fn requeue() {
+    let mut is_requeued = false;
+    poll_fn(|cx| {
+        if replace(&mut is_requeued, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
