@@ -6,6 +6,7 @@ mod throttle;
 
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -13,14 +14,14 @@ use axum::body::Body;
 use axum::routing::get;
 use http::Request;
 use http::request::Parts;
+use parking_lot::Mutex;
 use redis::InfoDict;
 use redlock_core::{Config, Redlock, Server};
 use redlock_tests::{HANG, RedisServer, eventually, provision};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
 use tower_redlock::RedlockLayer;
 
@@ -29,6 +30,9 @@ use crate::Options;
 
 /// The time between two requests to one instance.
 const INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long after the first connection that of a standby may follow.
+const STANDBY_DELAY: Duration = Duration::from_secs(310);
 
 /// The result of a run.
 #[derive(Debug, Serialize)]
@@ -41,6 +45,8 @@ pub struct Restart {
 struct Recovery {
     /// Until the latest request to every instance has succeeded. `None`: not within the run.
     seconds_until_all_serve: Option<f64>,
+    /// The requests that failed from then until all standbys had connected. `None`: they never did.
+    later_refusals: Option<usize>,
     /// Without those that an instance has abandoned before the server finished them.
     handshakes_per_instance: f64,
     slowest_answer_ms: u128,
@@ -50,6 +56,8 @@ struct Recovery {
 struct Answers {
     /// Whether the latest request to each instance has succeeded.
     serve: Vec<bool>,
+    all_served_at: Option<Instant>,
+    later_refusals: usize,
     slowest: Duration,
 }
 
@@ -65,24 +73,25 @@ impl Restart {
         redis.config_resetstat().await;
 
         let throttle = Throttle::start(redis.pid(), options.cpu);
-        let answers =
-            watch::Sender::new(Answers { serve: vec![false; instances], ..Answers::default() });
+        let none_yet = || Answers { serve: vec![false; instances], ..Answers::default() };
+        let answers = Arc::new(Mutex::new(none_yet()));
         let _instances: JoinSet<()> =
-            (0..instances).map(|number| instance(number, config(), answers.clone())).collect();
+            (0..instances).map(|number| instance(number, config(), Arc::clone(&answers))).collect();
         let start = Recovery::measure(options, &redis, throttle, &answers).await;
 
         redis.kill();
-        answers.subscribe().wait_for(|answers| !answers.serve.contains(&true)).await.unwrap();
-        answers.send_modify(|answers| answers.slowest = Duration::ZERO);
+        let none_serves = async || !answers.lock().serve.contains(&true);
+        eventually(HANG, "the outage", none_serves).await;
+        *answers.lock() = none_yet();
         redis.restart().await;
         let throttle = Throttle::start(redis.pid(), options.cpu);
         Self { start, restart: Recovery::measure(options, &redis, throttle, &answers).await }
     }
 
-    /// Whether all instances came to serve, both times.
+    /// Whether all instances came to serve and have their standbys, both times.
     #[must_use]
     pub fn has_passed(&self) -> bool {
-        [&self.start, &self.restart].iter().all(|one| one.seconds_until_all_serve.is_some())
+        [&self.start, &self.restart].iter().all(|one| one.later_refusals.is_some())
     }
 }
 
@@ -91,23 +100,49 @@ impl Recovery {
         options: &Options,
         redis: &RedisServer,
         throttle: Throttle,
-        answers: &watch::Sender<Answers>,
+        answers: &Mutex<Answers>,
     ) -> Self {
-        let (began, mut changes) = (Instant::now(), answers.subscribe());
-        let all_serve = changes.wait_for(|answers| !answers.serve.contains(&false));
-        let all_serve = timeout(Duration::from_secs(options.seconds), all_serve).await.is_ok();
-        let took = began.elapsed();
+        let (began, limit) = (Instant::now(), Duration::from_secs(options.seconds));
+        let instances = answers.lock().serve.len() as f64;
+        let took = || Some(answers.lock().all_served_at? - began).filter(|took| *took <= limit);
+        let all_serve = || took().is_some() && !answers.lock().serve.contains(&false);
+        // In a row, because a single count may include probes.
+        let mut full_counts = 0;
+        while full_counts < 2
+            && began.elapsed() < limit + took().map_or(Duration::ZERO, |_| STANDBY_DELAY)
+        {
+            sleep(INTERVAL).await;
+            let is_full = all_serve() && info(redis, "connected_clients").await > 2.0 * instances;
+            full_counts = if is_full { full_counts + 1 } else { 0 };
+        }
+        let (took, later_refusals) = (took(), answers.lock().later_refusals);
         drop(throttle);
-        let stats: InfoDict =
-            eventually(HANG, "the statistics", async || redis.try_run("INFO stats").await).await;
-        let connections: f64 = stats.get("total_connections_received").unwrap();
-        let (answers, tenths) = (answers.borrow(), |value: f64| (10.0 * value).round() / 10.0);
+        let connections = info(redis, "total_connections_received").await;
+        let tenths = |value: f64| (10.0 * value).round() / 10.0;
         Self {
-            seconds_until_all_serve: all_serve.then(|| tenths(took.as_secs_f64())),
-            handshakes_per_instance: tenths(connections / answers.serve.len() as f64),
-            slowest_answer_ms: answers.slowest.as_millis(),
+            seconds_until_all_serve: took.map(|took| tenths(took.as_secs_f64())),
+            later_refusals: (full_counts == 2).then_some(later_refusals),
+            handshakes_per_instance: tenths(connections / instances),
+            slowest_answer_ms: answers.lock().slowest.as_millis(),
         }
     }
+}
+
+impl Answers {
+    fn note(&mut self, instance: usize, serves: bool, took: Duration) {
+        self.serve[instance] = serves;
+        if self.all_served_at.is_some() {
+            self.later_refusals += usize::from(!serves);
+        } else if !self.serve.contains(&false) {
+            self.all_served_at = Some(Instant::now());
+        }
+        self.slowest = self.slowest.max(took);
+    }
+}
+
+async fn info(redis: &RedisServer, field: &str) -> f64 {
+    let info: InfoDict = eventually(HANG, field, async || redis.try_run("INFO").await).await;
+    info.get(field).unwrap()
 }
 
 /// Starts a server with an RSA key, whose handshakes cost more than those of the test kit's keys.
@@ -124,17 +159,14 @@ async fn start_server(folder: &Path) -> (RedisServer, Server) {
     (redis, server)
 }
 
-async fn instance(number: usize, config: Config, answers: watch::Sender<Answers>) {
+async fn instance(number: usize, config: Config, answers: Arc<Mutex<Answers>>) {
     let layer = RedlockLayer::new(config, move |_: &Parts| format!("account:{number}"));
     let service = Router::new().route("/", get(async || ())).layer(layer);
     sleep(INTERVAL.mul_f64(fastrand::f64())).await;
     loop {
         let sent_at = Instant::now();
         let Ok(response) = service.clone().oneshot(Request::new(Body::empty())).await;
-        answers.send_modify(|answers| {
-            answers.serve[number] = response.status().is_success();
-            answers.slowest = answers.slowest.max(sent_at.elapsed());
-        });
+        answers.lock().note(number, response.status().is_success(), sent_at.elapsed());
         drop(response);
         sleep(INTERVAL).await;
     }

@@ -106,7 +106,7 @@ async fn three_servers_bear_lost_packets_as_well_as_one() {
         eventually(HANG, "a lock", async || status(service, redemption()).await == 200).await;
         (fleet, service)
     };
-    for percent in [1, 5] {
+    for (percent, margin) in [(1, 80), (5, 300)] {
         let (one, three) = tokio::join!(start(1), start(3));
         for server in one.0.iter().chain(three.0.iter()) {
             firewall.lose(server.port(), percent);
@@ -118,7 +118,7 @@ async fn three_servers_bear_lost_packets_as_well_as_one() {
             "{percent} % loss, 2000 requests in {:.0?}: one server fails {one}, three fail {three}",
             began.elapsed()
         );
-        assert!(three <= one + 500);
+        assert!(three <= one + margin);
     }
 }
 
@@ -163,6 +163,7 @@ async fn payments_go_on_after_a_firewall_has_forgotten_a_whole_pool() {
     firewall.recover();
     let refused = refusals(service, payment, 500, 50).await;
     eprintln!("a forgotten pool: {refused} of the next 500 payments fail");
+    assert!(refused < 400);
     // TCP would give these connections up only after a quarter of an hour.
     eventually(HANG, "a payment", async || status(service, payment()).await == 201).await;
 }
