@@ -107,7 +107,7 @@ pub mod monitoring {}
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session
-/// [settle]: crate::guide::interrupted_requests#recover-interrupted-requests
+/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [kinds]: redlock_core::guide::sharing
 #[doc = include_str!("keys.md")]
 ///
