@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use redlock_core::{Config, ErrorKind, Redlock, Released};
 use redlock_tests::{Fleet, HANG, LONG_TTL, own_process, provision};
+use tokio::task::coop::unconstrained;
 
 /// The resident memory of this process in mebibytes.
 fn resident() -> u64 {
@@ -33,7 +34,7 @@ async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers(
     let before = resident();
     let is_slow = |_: &usize| {
         let began = Instant::now();
-        let refused = redlock.lock("order").wait(HANG).into_future().now_or_never();
+        let refused = unconstrained(redlock.lock("order").wait(HANG).into_future()).now_or_never();
         let error = refused.expect("it is refused at once").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Contended);
         began.elapsed() >= Duration::from_secs(1)

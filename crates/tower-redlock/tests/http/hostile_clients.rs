@@ -13,6 +13,7 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, LONG_TTL, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::coop::unconstrained;
 use tower_redlock::{Hold, RedlockLayer, key};
 
 use crate::support::{Gate, problem, send, text};
@@ -40,7 +41,7 @@ async fn requests_beyond_the_waiter_limit_of_a_key_are_423_at_once() {
     let mut waiting = Vec::new();
     for number in 0..10_000 {
         let mut request = Box::pin(send(app.clone(), with_key("k")));
-        match (&mut request).now_or_never() {
+        match unconstrained(&mut request).now_or_never() {
             None => waiting.push(request),
             Some(refused) => {
                 assert_eq!(refused.status(), StatusCode::LOCKED, "{number}");
