@@ -12,8 +12,8 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::routing::get;
-use http::Request;
 use http::request::Parts;
+use http::{Request, Uri};
 use parking_lot::Mutex;
 use redis::InfoDict;
 use redlock_core::{Config, Redlock, Server};
@@ -85,6 +85,7 @@ impl Restart {
         *answers.lock() = none_yet();
         redis.restart().await;
         let throttle = Throttle::start(redis.pid(), options.cpu);
+        accept_tls(&redis).await;
         Self { start, restart: Recovery::measure(options, &redis, throttle, &answers).await }
     }
 
@@ -154,9 +155,17 @@ async fn start_server(folder: &Path) -> (RedisServer, Server) {
     assert!(made.as_ref().is_ok_and(|made| made.status.success()), "openssl: {made:?}");
     let path = |name| format!("{:?}", folder.join(name));
     let options = RedisServer::options().tls_and_plain().config("tls-key-file", &path("key"));
-    let redis = options.config("tls-cert-file", &path("cert")).start().await;
+    let redis =
+        options.config("tls-cert-file", &path("cert")).config("tls-port", "0").start().await;
+    accept_tls(&redis).await;
     let server = Server::from(redis.tls_url()).tls_ca_file(folder.join("cert"));
     (redis, server)
+}
+
+/// Opens the port only now, so that no handshake escapes the throttle and the clock.
+async fn accept_tls(redis: &RedisServer) {
+    let url: Uri = redis.tls_url().parse().unwrap();
+    redis.config_set("tls-port", url.port().unwrap().as_str()).await;
 }
 
 async fn instance(number: usize, config: Config, answers: Arc<Mutex<Answers>>) {

@@ -74,7 +74,14 @@ impl ConnectTime {
     /// The same budget for a connection that no caller waits for. It lasts longer if the server
     /// keeps answering slowly, because a new attempt would repeat the handshakes.
     pub(crate) fn in_background(&self) -> Self {
-        Self { most: Self::FURTHER_ROUND_TRIPS * MAX_LIMIT, ..self.clone() }
+        let mut time = Self { most: Self::FURTHER_ROUND_TRIPS * MAX_LIMIT, ..self.clone() };
+        time.allow_further_steps();
+        time
+    }
+
+    fn allow_further_steps(&mut self) {
+        let needed = self.spent + (Self::FURTHER_ROUND_TRIPS * self.last_step).min(MAX_LIMIT);
+        self.whole = self.whole.max(needed.min(self.most));
     }
 
     pub(crate) const fn spent(&self) -> Duration {
@@ -100,8 +107,7 @@ impl ConnectTime {
         });
         self.spent += took;
         self.last_step = took;
-        let needed = self.spent + (Self::FURTHER_ROUND_TRIPS * took).min(MAX_LIMIT);
-        self.whole = self.whole.max(needed.min(self.most));
+        self.allow_further_steps();
         done?
     }
 }
