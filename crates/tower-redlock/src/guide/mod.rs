@@ -13,6 +13,8 @@
 //!   does not cover; several keys, permits and tenants.
 //! - [Where to place the layer](crate::guide::placement): the order of authentication, timeouts,
 //!   transactions and the lock.
+//! - [Callers](crate::guide::without_caller): whose request an `IdempotencyLayer` handles; how to
+//!   choose, change or add a caller, and what the layer guesses without one.
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending
 //!   charges, and what to do about a 409.
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify
@@ -30,11 +32,6 @@
 //!   records.
 //! - [Overload](crate::guide::overload): more requests than the store of records can handle.
 //! - [Logs and metrics](crate::guide::monitoring): what the layers log and count.
-//!
-//! **Reference**
-//!
-//! - [A layer without a caller](crate::guide::without_caller): what it guesses, and how to add
-//!   `caller` to a running service.
 //!
 //! [`redlock_core::guide`] covers the lock itself, scheduled jobs, leader election, and the servers
 //! with their [failovers](redlock_core::guide::failovers) and
@@ -59,7 +56,7 @@
 //!
 //! [add]: crate::guide#add-it-to-your-handler
 //! [alerts]: crate::guide::monitoring#what-to-alert-on
-//! [changing-the-caller]: crate::guide::keys#changing-the-caller
+//! [changing-the-caller]: crate::guide::without_caller#changing-the-caller
 //! [crash-test]: crate::guide#in-the-repository
 //! [default-mode]: redlock_core::guide::default_mode
 //! [end]: crate::guide::placement#the-end-of-the-process
@@ -75,12 +72,12 @@
 //! [refused-locks]: crate::guide::interrupted_requests#refused-locks
 //! [safety]: crate::guide#in-the-repository
 //! [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-//! [tenants]: crate::guide::keys#tenants-and-stored-responses
+//! [tenants]: crate::guide::without_caller#tenants-and-stored-responses
 //! [tonic]: crate::guide#in-the-repository
 //! [tutorial]: crate::guide#in-the-repository
 //! [webhooks]: crate::guide::webhooks
 //! [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
-//! [without-caller]: crate::guide::without_caller
+//! [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
 // `lib.rs` tests the examples of the README, with the features that they need.
 #![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
 #![doc = include_str!("existing_application.md")]
@@ -108,7 +105,7 @@ pub mod grpc {}
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [stale]: crate::guide::keys#lock-then-load
 /// [webhooks]: crate::guide::webhooks
-/// [without caller]: crate::guide::without_caller
+/// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
 #[doc = include_str!("monitoring.md")]
 ///
 /// ## In the API
@@ -119,6 +116,7 @@ pub mod grpc {}
 /// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
+/// [callers]: crate::guide::without_caller#tenants-and-stored-responses
 /// [idempotency]: crate::idempotency
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
@@ -137,7 +135,7 @@ pub mod keys {}
 
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
-/// [without caller]: crate::guide::without_caller
+/// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
 /// [readme]: crate::guide#a-complete-payment-service
 #[doc = include_str!("interrupted_requests.md")]
 ///
@@ -157,6 +155,8 @@ pub mod interrupted_requests {}
 /// [`EventId`](crate::idempotency::EventId).
 pub mod webhooks {}
 
+/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
+/// [tenant]: crate::guide::keys#add-the-tenant
 #[doc = include_str!("without_caller.md")]
 ///
 /// ## In the API

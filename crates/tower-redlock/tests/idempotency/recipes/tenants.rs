@@ -1,4 +1,4 @@
-//! The caller with a tenant from the guide to keys, and the steps that introduce it.
+//! The caller with a tenant from the guide to callers, and the steps that introduce it.
 
 use axum::Router;
 use http::{Request, StatusCode, request::Parts};
@@ -39,7 +39,8 @@ async fn pay(app: &Router, path: &str, company: u64, user: u64) -> String {
 
 #[test]
 fn the_guide_has_the_caller_that_is_tested() {
-    assert_printed(include_str!("../../../src/guide/keys.md"), include_str!("tenants.rs"));
+    let guide = include_str!("../../../src/guide/without_caller.md");
+    assert_printed(guide, include_str!("tenants.rs"));
 }
 
 #[tokio::test]
