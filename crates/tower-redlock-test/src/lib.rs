@@ -1,5 +1,3 @@
-//! [guide]: tower_redlock::guide::testing#a-crash-during-a-payment
-//! [limits]: tower_redlock::guide::testing#what-the-crash-test-does-not-cover
 #![doc = include_str!("../README.md")]
 #![allow(clippy::test_attr_in_doctest, reason = "`test_harness` runs the test of the README")]
 

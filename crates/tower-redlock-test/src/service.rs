@@ -38,7 +38,7 @@ pub trait Service {
     /// make its calls in spawned tasks, because a simulated crash would not end those tasks.
     ///
     /// During the pass, the unfinished requests in `records` show their age in virtual time, so you
-    /// can [test a recovery task](tower_redlock::guide::testing#your-recovery-task).
+    /// can [test a recovery task](crate#your-recovery-task).
     ///
     /// Default: no job.
     ///

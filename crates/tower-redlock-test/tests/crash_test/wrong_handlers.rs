@@ -131,7 +131,7 @@ fn a_lookup_that_returns_a_bool_takes_a_declined_card_for_paid() {
     retries(route(|record| pay(record, "500".into())));
 }
 
-/// The guide shows this story.
+/// The README shows this story.
 #[test]
 #[should_panic(expected = "The buyer was charged 2 times.
 

@@ -20,8 +20,7 @@
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify
 //!   once.
 //! - [Retrying calls to a service](crate::guide::client): how a client repeats a request safely.
-//! - [Testing handlers](crate::guide::testing): a 423, a replay, a crash and an outage without
-//!   Redis.
+//! - [Testing handlers](crate::guide::testing): a 423, a replay and an outage without Redis.
 //! - [gRPC](crate::guide::grpc): the statuses that a tonic client gets.
 //! - [Recipes](crate::guide::recipes): OpenAPI with utoipa or aide, one request per session, and
 //!   processes that Lambda or Cloud Run freeze.

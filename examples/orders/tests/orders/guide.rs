@@ -1,4 +1,4 @@
-//! The code of the guide's page on testing, in a shop whose database is not behind a trait.
+//! The code of the crash test's README, in a shop whose database is not behind a trait.
 
 use std::fmt::Debug;
 
@@ -101,7 +101,7 @@ impl Service for Shop {
 
 #[test]
 fn the_guide_prints_this_code() {
-    let guide = include_str!("../../../../crates/tower-redlock/src/guide/testing.md");
+    let guide = include_str!("../../../../crates/tower-redlock-test/README.md");
     assert_printed(guide, include_str!("guide.rs"));
 }
 

@@ -15,7 +15,7 @@ use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
 #[test]
 fn the_manual_prints_these_recipes() {
     let manual = concat!(
-        include_str!("../../../../../crates/tower-redlock/src/guide/testing.md"),
+        include_str!("../../../../../crates/tower-redlock-test/README.md"),
         include_str!("../../../../../crates/tower-redlock/src/guide/interrupted_requests.md"),
         include_str!("../../../../../crates/tower-redlock/src/idempotency/recovery.rs"),
     );
