@@ -4,8 +4,8 @@
 //!
 //! - [The README](#tower-redlock): idempotency keys for a handler that you have, and a payment
 //!   service that charges once.
-//! - [An existing application](#an-existing-application): authentication in an extractor, your own
-//!   error type, ids in the body, old clients, shutdown, and SQLx 0.8 or SeaORM.
+//! - [An existing application](crate::guide::existing_application): authentication in an extractor,
+//!   your own error type, ids in the body, old clients, shutdown, and SQLx 0.8 or SeaORM.
 //!
 //! **Use**
 //!
@@ -50,19 +50,14 @@
 //!
 //! To read the docs of the crash test, run `cargo doc --open -p tower-redlock-test` in a clone.
 //!
-//! The rest of this page is the README of this crate, followed by the guide to an existing
-//! application.
+//! The rest of this page is the README of this crate.
 //!
-//! [add]: crate::guide#add-it-to-your-handler
-//! [alerts]: crate::guide::monitoring#what-to-alert-on
 //! [changing-the-caller]: crate::guide::without_caller#changing-the-caller
 //! [crash-test]: crate::guide#in-the-repository
 //! [default-mode]: redlock_core::guide::default_mode
-//! [end]: crate::guide::placement#the-end-of-the-process
-//! [existing]: crate::guide#an-existing-application
+//! [existing]: crate::guide::existing_application
 //! [interrupted-requests]: crate::guide::interrupted_requests
 //! [keys]: crate::guide::keys
-//! [lock-then-load]: crate::guide::keys#lock-then-load
 //! [manual]: crate::guide#in-the-repository
 //! [orders]: crate::guide#in-the-repository
 //! [pending-charges]: crate::guide::interrupted_requests#pending-charges
@@ -79,7 +74,6 @@
 //! [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
 // `lib.rs` tests the examples of the README, with the features that they need.
 #![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
-#![doc = include_str!("existing_application.md")]
 
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a
 // repository browser. The first definition of a link applies.
@@ -91,6 +85,15 @@
 /// [`RetryLayer`](crate::client::RetryLayer), [`Tries`](crate::client::Tries),
 /// [`RetryError`](crate::client::RetryError).
 pub mod client {}
+
+/// [add]: crate::guide#add-it-to-your-handler
+/// [alerts]: crate::guide::monitoring#what-to-alert-on
+/// [end]: crate::guide::placement#the-end-of-the-process
+/// [interrupted-requests]: crate::guide::interrupted_requests
+/// [lock-then-load]: crate::guide::keys#lock-then-load
+/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
+#[doc = include_str!("existing_application.md")]
+pub mod existing_application {}
 
 #[doc = include_str!("grpc.md")]
 ///
@@ -179,8 +182,8 @@ pub mod overload {}
 #[deprecated(since = "0.2.1", note = "read `tower_redlock::guide::client`")]
 pub mod payment_apis {}
 
-/// [authentication]: crate::guide#authentication-is-an-extractor
-/// [old clients]: crate::guide#old-clients-send-no-key
+/// [authentication]: crate::guide::existing_application#authentication-is-an-extractor
+/// [old clients]: crate::guide::existing_application#old-clients-send-no-key
 /// [recipe]: crate::guide::keys#lock-then-load
 /// [sharing]: crate::guide::keys#sharing-a-key
 /// [logs]: crate::guide::monitoring#logs
