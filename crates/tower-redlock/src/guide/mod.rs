@@ -91,6 +91,7 @@ pub mod client {}
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [interrupted-requests]: crate::guide::interrupted_requests
 /// [lock-then-load]: crate::guide::keys#lock-then-load
+/// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
@@ -139,6 +140,7 @@ pub mod keys {}
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
 /// [readme]: crate::guide#a-complete-payment-service
+/// [stores]: crate::guide#choose-a-store
 #[doc = include_str!("interrupted_requests.md")]
 ///
 /// ## In the API
