@@ -46,7 +46,8 @@
 //! | `tests/outside/tests/openapi` | tested OpenAPI programs for utoipa and aide |
 //! | `examples/orders` | a service that pays each order once |
 //! | `crates/tower-redlock/examples` | short programs, including one for tonic |
-//! | `README.md`, `SAFETY.md` | the tutorial and the index of the manual; the guarantees and their limits |
+//! | `README.md`, `SAFETY.md` | the tutorial; the guarantees and their limits |
+//! | `docs/README.md`, `docs/capacity.md` | the index of the manual; the memory that records need |
 //!
 //! To read the docs of the crash test, run `cargo doc --open -p tower-redlock-test` in a clone.
 //!
@@ -57,6 +58,7 @@
 //! [default-mode]: redlock_core::guide::default_mode
 //! [existing]: crate::guide::existing_application
 //! [interrupted-requests]: crate::guide::interrupted_requests
+//! [kept-forever]: crate::guide::redis_records#records-that-are-kept-forever
 //! [keys]: crate::guide::keys
 //! [manual]: crate::guide#in-the-repository
 //! [orders]: crate::guide#in-the-repository
@@ -207,6 +209,7 @@ pub mod placement {}
 /// [The error responses](crate#error-responses).
 pub mod recipes {}
 
+/// [capacity]: crate::guide#in-the-repository
 /// [interrupted]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 /// [servers]: redlock_core::guide::servers
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
