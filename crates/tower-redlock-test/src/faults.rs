@@ -215,7 +215,7 @@ fn choose_fault(actor: Actor) -> Option<(Delivery, bool)> {
 /// Ends the current request or pass of the job, as a crash would. It never returns.
 async fn crash() {
     // A request crashes by a panic. The job is crashed by dropping its future instead, because a
-    // well-written job catches the panic of a single payment and goes on. The job is the only actor
+    // well-written job catches the panic of a single payment and continues. The job is the only actor
     // that runs outside of a task.
     if task::try_id().is_none() {
         if let Some(job) = run::with(|run| run.crash_job.take()) {

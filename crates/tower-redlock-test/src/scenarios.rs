@@ -15,7 +15,7 @@ use crate::shop::{Shop, pause};
 
 /// A buyer sends one payment, and retries it with the same key. Tries up to two faults.
 ///
-/// The function `service` is called before each run, to create the service under test. The
+/// The `service` function is called before each run, to create the service under test. The
 /// [front page](crate) has an example.
 ///
 /// # Panics

@@ -64,7 +64,7 @@ pub trait Service {
     /// Returns how many faults a scenario combines. Each further fault takes about twenty times as
     /// many runs. [`abandoned_payments`](crate::abandoned_payments) adds one for the job.
     ///
-    /// Default: `None`, which means the environment variable `FAULTS` if it is set, and otherwise
+    /// Default: `None`, which means the `FAULTS` environment variable if it is set, and otherwise
     /// the number that the scenario names.
     fn max_faults(&self) -> Option<usize> {
         None

@@ -224,6 +224,6 @@ pub mod redis_records {}
 ///
 /// ## In the API
 ///
-/// [`Redlock::in_memory`](redlock_core::Redlock::in_memory), and the module `testing` of
-/// `redlock-core` with the feature `test-util`.
+/// [`Redlock::in_memory`](redlock_core::Redlock::in_memory), and the `testing` module of
+/// `redlock-core` with the `test-util` feature.
 pub mod testing {}

@@ -42,7 +42,7 @@ mod provider {
         for charge in charges.lines().filter(|line| line.split(' ').next() == Some(reference)) {
             match charge.split(' ').nth(1) {
                 Some("paid" | "refunded") => return Ok(Some(Decision::Paid)),
-                // The search goes on, because another charge with this reference may be paid.
+                // The search continues, because another charge with this reference may be paid.
                 Some("declined") => found = Some(Decision::Declined),
                 _ => return Err(bad_gateway("the charge is pending, and may still be paid")),
             }
