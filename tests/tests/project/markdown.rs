@@ -163,6 +163,7 @@ fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
         "CONTRIBUTING.md",
         "docs/cases.md",
         "docs/model.md",
+        "docs/upgrading-older.md",
     ];
     let mut faults = Vec::new();
     for (file, text) in files("md") {

@@ -95,7 +95,7 @@ fn the_manual_has_the_hashed_keys_that_are_tested() {
     let pages = [
         include_str!("../../src/lock/scope/mod.rs"),
         include_str!("../../src/guide/grpc.md"),
-        include_str!("../../../../UPGRADING.md"),
+        include_str!("../../../../docs/upgrading-older.md"),
     ];
     assert_printed(&pages.concat(), include_str!("two_ways.rs"));
 }
