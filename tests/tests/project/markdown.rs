@@ -155,7 +155,12 @@ fn the_tests_that_the_cases_name_exist() {
 /// A new user should not have to know what an old version did.
 #[test]
 fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
-    let old = ["0.2.0", "0.2.1", "0.2.2", "0.2.3", "0.2.4", "0.2.5", "0.2.6", "0.2.7", "0.2.8"];
+    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).unwrap();
+    let sections = changelog.lines().filter_map(|line| line.strip_prefix("## "));
+    // The first section is that of the current version.
+    let old: Vec<_> = sections.skip(1).filter_map(|title| title.split(' ').next()).collect();
+    assert!(old.contains(&"0.2.0"), "the changelog has other headings: {old:?}");
+
     let exceptions = [
         "UPGRADING.md",
         "CHANGELOG.md",
