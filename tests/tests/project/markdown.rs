@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 /// The pages outside of the repository to which the docs may link. Tests have no network, so open a
 /// page before you add it.
-const KNOWN_PAGES: [&str; 4] = [
+const KNOWN_PAGES: [&str; 5] = [
     "https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/",
     "https://martin.kleppmann.com/2016/02/08/how-to-do-distributed-locking.html",
     "https://semver.org/",
     "https://nexte.st",
+    "https://github.com/lyokato/redlock",
 ];
 
 pub(super) fn root() -> PathBuf {
