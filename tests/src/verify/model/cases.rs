@@ -307,6 +307,9 @@ fn late_replies() -> Vec<Case> {
         late(Some(Mutant::LateUnchecked)),
         late(Some(Mutant::LateNotKilled)),
         late(Some(Mutant::ResumedOnReplaced)),
+        late(Some(Mutant::ResumedAfterSilence)),
+        late(Some(Mutant::AnyFailureIsFull)),
+        late(Some(Mutant::SilenceFromDeadline)),
     ]
 }
 

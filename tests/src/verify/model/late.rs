@@ -2,9 +2,15 @@
 //! it.
 //!
 //! The lane locks and releases one key on one server, and sends one command at a time. A rival
-//! process locks the same key. The server may be flushed once. While a connection is late, the
-//! address may also move to another server. That server grants locks only after the lane has seen
-//! it and a quarantine has passed: nothing protects a process that never notices the move.
+//! process locks the same key. The server may be flushed once. A second server may also take its
+//! place, and grants locks after a quarantine. That happens in one of two ways:
+//!
+//! - **A failover** follows a long silence of the first server. The address leads to no server for
+//!   a while, and the lane may never reach the second server. The model assumes that the lane
+//!   misses a deadline during the silence, and that the second server is not at `maxclients`.
+//! - **A move** needs no silence, and happens while a connection is late. The model assumes that
+//!   the lane sees the second server before the quarantine ends: nothing protects a process that
+//!   never notices the move.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -32,8 +38,11 @@ pub struct Late {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     servers: [Server; 2],
-    /// The server to which new connections lead.
-    address: usize,
+    /// The server to which new connections lead. `None` in the middle of a failover.
+    address: Option<usize>,
+    /// Whether the first server has been silent for long enough to cause a failover.
+    is_silent: bool,
+    has_failed_over: bool,
     connections: Vec<Connection>,
     lane: Lane,
     rival_holds: bool,
@@ -84,6 +93,9 @@ struct Lane {
     late: Option<usize>,
     /// Whether the reply for which `late` is kept has been read.
     has_caught_up: bool,
+    /// Whether the server has recently answered a command, or refused a connection because of
+    /// `maxclients`.
+    has_sign_of_life: bool,
     /// The server that the latest handshake has reached.
     seen: usize,
     /// The command whose reply the lane waits for.
@@ -122,6 +134,14 @@ pub enum Step {
     Rival,
     /// The first server loses its data.
     Flush,
+    /// The first server has been silent for longer than a short stall.
+    Silence,
+    /// The first server refuses a new connection because of `maxclients`.
+    Full,
+    /// An attempt to connect fails, because the address leads to no server.
+    Fail,
+    /// The second server becomes the primary, and the address leads to no server.
+    Promote,
     /// The address moves to the second server.
     Move,
     /// The quarantine of the server at the address ends.
@@ -133,16 +153,18 @@ impl Protocol for Late {
     type Step = Step;
 
     fn begin(&self) -> State {
-        let mut state = State::default();
+        let mut state = State { address: Some(0), ..State::default() };
         state.servers[1].is_quarantined = true;
         state
     }
 
     fn steps(&self, state: &State, steps: &mut Vec<Step>) {
         let lane = state.lane;
-        let server = state.servers[state.address];
+        let server = state.servers[state.primary()];
         let has_reply = |number: usize| !state.connections[number].replies.is_empty();
-        let has_seen_server = lane.seen == state.address;
+        let has_seen_server = Some(lane.seen) == state.address;
+        let is_at_first_server = state.address == Some(0);
+        let is_late = lane.late.is_some();
         let needs_connection = lane.current.is_none();
         let may_connect = has_seen_server && !server.is_quarantined;
         let is_idle = lane.current.is_some() && lane.awaited.is_none() && lane.held.is_none();
@@ -151,8 +173,11 @@ impl Protocol for Late {
         // A lease counts from its request, so a quarantine also outlasts an awaited acquisition.
         let may_get_lock = matches!(lane.awaited, Some(Command::Acquire(_)));
         let leases_have_ended = lane.held.is_none() && !may_get_lock && !state.rival_holds;
+        let may_open = has_seen_server || state.has_failed_over;
+        let is_unanswered = is_late || lane.current.is_some_and(|number| !has_reply(number));
+        let may_move = is_late && is_at_first_server;
         let possible = [
-            (Step::Greet, needs_connection && !has_seen_server),
+            (Step::Greet, needs_connection && state.address.is_some() && !has_seen_server),
             (
                 Step::Connect,
                 needs_connection && may_connect && state.connections.len() < CONNECTIONS,
@@ -162,20 +187,26 @@ impl Protocol for Late {
             (Step::Miss, lane.awaited.is_some() && state.misses < MISSES),
             (Step::ReadLate, !lane.has_caught_up && lane.late.is_some_and(has_reply)),
             (Step::Resume, self.may_resume(state)),
-            (Step::GiveUp, lane.late.is_some()),
+            (Step::GiveUp, is_late),
             (Step::Unlock, lane.held.is_some()),
             (Step::Rival, state.rival_holds || is_free),
             (Step::Flush, !state.servers[0].was_flushed),
-            (Step::Move, lane.late.is_some() && state.address == 0),
-            (Step::Open, server.is_quarantined && has_seen_server && leases_have_ended),
+            (Step::Silence, is_at_first_server && is_unanswered && !state.is_silent),
+            (Step::Full, is_late && is_at_first_server),
+            (Step::Fail, is_late && state.address.is_none()),
+            (Step::Promote, is_at_first_server && state.is_silent),
+            (Step::Move, may_move || state.address.is_none()),
+            (Step::Open, server.is_quarantined && may_open && leases_have_ended),
         ];
         for (step, is_possible) in possible {
             if is_possible {
                 steps.push(step);
             }
         }
+        // A silent server wakes only after the lane has missed a deadline.
+        let is_frozen = state.is_silent && lane.current.is_some();
         for (number, connection) in state.connections.iter().enumerate() {
-            if !connection.commands.is_empty() {
+            if !connection.commands.is_empty() && !is_frozen {
                 steps.push(Step::Run(number));
             }
         }
@@ -184,7 +215,7 @@ impl Protocol for Late {
     fn take(&self, state: &State, step: &Step) -> State {
         let mut state = state.clone();
         match *step {
-            Step::Greet => state.lane.seen = state.address,
+            Step::Greet => state.lane.seen = state.primary(),
             Step::Connect => self.connect(&mut state),
             Step::Send => state.send(),
             Step::Run(connection) => state.run(connection),
@@ -194,10 +225,12 @@ impl Protocol for Late {
                 state.lane.abandon_command();
                 state.lane.late = state.lane.current.take();
                 state.lane.has_caught_up = false;
+                state.lane.has_sign_of_life |= self.makes(Mutant::SilenceFromDeadline);
             }
             Step::ReadLate => self.read_late(&mut state),
             Step::Resume => {
                 state.has_resumed = true;
+                state.hear_server();
                 state.lane.current = state.lane.late.take();
             }
             Step::GiveUp => state.lane.late = None,
@@ -206,8 +239,18 @@ impl Protocol for Late {
             Step::Flush => {
                 state.servers[0] = Server { key: None, was_flushed: true, is_quarantined: true };
             }
-            Step::Move => state.address = 1,
-            Step::Open => state.servers[state.address].is_quarantined = false,
+            Step::Silence => {
+                state.is_silent = true;
+                state.lane.has_sign_of_life = false;
+            }
+            Step::Full => state.hear_server(),
+            Step::Fail => state.lane.has_sign_of_life |= self.makes(Mutant::AnyFailureIsFull),
+            Step::Promote => {
+                state.has_failed_over = true;
+                state.address = None;
+            }
+            Step::Move => state.address = Some(1),
+            Step::Open => state.servers[state.primary()].is_quarantined = false,
         }
         state
     }
@@ -249,6 +292,10 @@ impl Protocol for Late {
             Step::Rival if before.rival_holds => "the rival releases the lock",
             Step::Rival => "the rival HOLDS the lock",
             Step::Flush => "server 1 is flushed",
+            Step::Silence => "server 1 has been silent for a long time",
+            Step::Full => "server 1 refuses a connection because of maxclients",
+            Step::Fail => "an attempt to connect reaches no server",
+            Step::Promote => "server 2 becomes the primary, and the address leads to no server",
             Step::Move => "the address moves to server 2",
             Step::Open => "the quarantine ends",
         };
@@ -265,22 +312,26 @@ impl Late {
         let Some(late) = state.lane.late else { return false };
         let is_drained = state.lane.has_caught_up || self.makes(Mutant::ResumedEarly);
         let is_same_server = state.connections[late].server == state.lane.seen;
-        is_drained && (is_same_server || self.makes(Mutant::ResumedOnReplaced))
+        let is_not_refuted = is_same_server || self.makes(Mutant::ResumedOnReplaced);
+        let is_vouched_for = state.lane.has_sign_of_life || self.makes(Mutant::ResumedAfterSilence);
+        is_drained && is_not_refuted && is_vouched_for
     }
 
     /// Kills the earlier connections to the server, and makes a new one current.
     fn connect(&self, state: &mut State) {
         let late = state.lane.late.take();
+        let server = state.primary();
+        state.hear_server();
         for (number, earlier) in state.connections.iter_mut().enumerate() {
             let is_spared = late == Some(number) && self.makes(Mutant::LateNotKilled);
-            if earlier.server == state.address && !is_spared {
+            if earlier.server == server && !is_spared {
                 *earlier = Connection::default();
             }
         }
         state.lane.current = Some(state.connections.len());
         state.connections.push(Connection {
-            server: state.address,
-            knows_flush: state.servers[state.address].was_flushed,
+            server,
+            knows_flush: state.servers[server].was_flushed,
             ..Connection::default()
         });
     }
@@ -310,6 +361,16 @@ impl Lane {
 }
 
 impl State {
+    /// The server that the rival uses, and that the address leads to or is about to lead to.
+    fn primary(&self) -> usize {
+        self.address.unwrap_or(1)
+    }
+
+    fn hear_server(&mut self) {
+        self.is_silent = false;
+        self.lane.has_sign_of_life = true;
+    }
+
     fn send(&mut self) {
         let command = match self.lane.pending {
             Some(attempt) => Command::Release(attempt),
@@ -354,7 +415,7 @@ impl State {
     fn toggle_rival(&mut self) {
         self.rival_holds = !self.rival_holds;
         if self.rival_holds {
-            self.servers[self.address].key = Some(Holder::Rival);
+            self.servers[self.primary()].key = Some(Holder::Rival);
             return;
         }
         for server in &mut self.servers {

@@ -274,6 +274,16 @@ pub enum Mutant {
     /// A late connection is used again although a handshake has reached another server.
     #[value(name = "M123")]
     ResumedOnReplaced,
+    /// A late connection is used again after any silence, unless another server was seen. This is
+    /// the rule of 0.2.10.
+    #[value(name = "M124")]
+    ResumedAfterSilence,
+    /// Each failure to connect speaks for the late connection, and not only that of `maxclients`.
+    #[value(name = "M125")]
+    AnyFailureIsFull,
+    /// The silence is counted from the missed deadline, and not from the server's last answer.
+    #[value(name = "M126")]
+    SilenceFromDeadline,
 }
 
 impl fmt::Display for Mutant {
