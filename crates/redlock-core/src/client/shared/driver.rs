@@ -7,9 +7,8 @@
 //! it expires after a fixed age, and its replacement reaches the new primary.
 //!
 //! A connection is *silent* if it owes a reply and its server has sent none for `MAX_SILENCE`. A
-//! silent connection gets no calls, but stays open until a new connection works or `LateGrace`
-//! gives up on it. The reason is that the server may only have stalled. After the stall it may be
-//! at its limit of `maxclients`, and refuse every new connection.
+//! silent connection gets no further call, even if no new connection works. So long a stall may
+//! have caused a failover, and a record on the old primary would be lost.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -28,7 +27,6 @@ use super::route::{Hint, ServerPicker};
 use super::{CallError, Command, LineId, Reply};
 use crate::cause::{Cause, CauseKind};
 use crate::client::PrimaryConnection;
-use crate::client::late::LateGrace;
 use crate::client::resp::Frame;
 use crate::config::MAX_CONNECT_DEADLINE;
 use crate::tasks::reporter;
@@ -55,8 +53,8 @@ const REPLACEMENT_LEAD: Duration = Duration::from_secs(1);
 /// flood of connections.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A connection that has owed a reply for this long gets no calls until it answers again. Its
-/// server may have died without closing it.
+/// A connection that has owed a reply for this long gets no further call. Its server may have died
+/// without closing it, or may have been replaced.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 
 /// The interval at which the driver checks its deadlines while a call waits in `Driver::held`.
@@ -111,10 +109,6 @@ struct Line {
     /// connection that notices failovers by itself.
     expires_at: Option<Instant>,
     has_warned: bool,
-    /// Whether the connection was silent when the driver last looked at it.
-    was_silent: bool,
-    /// Limits how long the connection is kept while it is silent.
-    grace: LateGrace,
 }
 
 impl Driver {
@@ -137,7 +131,7 @@ impl Driver {
         // twice.
         let mut tick = pin!(sleep(LONG_TICK));
         while !self.queue.is_closed() || self.has_calls() {
-            let due = Instant::now() + if self.held.is_some() { SHORT_TICK } else { LONG_TICK };
+            let due = self.next_tick();
             if tick.is_elapsed() || due < tick.deadline() {
                 tick.as_mut().reset(due);
             }
@@ -147,7 +141,10 @@ impl Driver {
                 () = &mut tick => {}
             }
             *waiting_since.lock() = None;
-            self.handle_silence();
+            if let Some(silent) = self.current.take_if(|line| line.is_silent()) {
+                self.hint = Hint::Elsewhere;
+                self.retired.push(silent);
+            }
             self.retired.retain(Line::has_callers);
             self.connect_if_due();
             for _ in 0..MAX_CALLS {
@@ -165,25 +162,13 @@ impl Driver {
         !self.queue.is_empty() || self.held.is_some() || lines.any(Line::has_callers)
     }
 
-    /// Retires a silent connection once its grace period is over. If the connection answers again
-    /// before that, and can't notice failovers by itself, it expires at once.
-    fn handle_silence(&mut self) {
-        let Some(line) = &mut self.current else { return };
-        let is_silent = line.is_silent();
-        let was_silent = std::mem::replace(&mut line.was_silent, is_silent);
-        if is_silent && line.grace.is_over() {
-            self.hint = Hint::Elsewhere;
-            self.retired.extend(self.current.take());
-            return;
-        }
-        // A stall often causes a failover. So a connection that can't notice failovers expires when
-        // it answers again, and is then replaced like any expired connection. An attempt to connect
-        // that began during the silence is dropped and begun again, because it may be waiting for
-        // the old primary.
-        if was_silent && !is_silent && line.expires_at.is_some() {
-            line.expires_at = Some(Instant::now());
-            self.attempt = None;
-        }
+    /// When to check the deadlines next.
+    fn next_tick(&self) -> Instant {
+        let interval = if self.held.is_some() { SHORT_TICK } else { LONG_TICK };
+        let regular = Instant::now() + interval;
+        // A reply just after `MAX_SILENCE` would hide the silence from a regular tick.
+        let silent_at = self.current.as_ref().and_then(Line::silent_at);
+        silent_at.map_or(regular, |silent_at| silent_at.min(regular))
     }
 
     /// Returns `Ready` when a reply or a call has arrived, a connection has ended, or an attempt to
@@ -244,23 +229,19 @@ impl Driver {
 
     fn connect_if_due(&mut self) {
         let is_needed = self.held.is_some();
-        let is_silent = self.current.as_ref().is_some_and(Line::is_silent);
         let is_due = match &self.current {
             // Replace a connection shortly before it expires. The connections of a pool expire
             // after a few seconds, so they are replaced only when a call is waiting.
-            Some(line) if !is_silent => {
+            Some(line) => {
                 line.expires_within(REPLACEMENT_LEAD)
                     && (is_needed || !self.picker.server().has_pool())
             }
-            _ => is_needed,
+            None => is_needed,
         };
         if is_due
             && self.attempt.is_none()
             && self.attempted_at.is_none_or(|at| at.elapsed() >= CONNECT_INTERVAL)
         {
-            if is_silent {
-                self.hint = Hint::Elsewhere;
-            }
             let mut picker = self.picker.clone();
             let hint = std::mem::take(&mut self.hint);
             self.attempted_at = Some(Instant::now());
@@ -289,12 +270,10 @@ impl Driver {
                     opened_at: now,
                     expires_at,
                     has_warned: false,
-                    was_silent: false,
-                    grace: LateGrace::default(),
                 };
                 self.retired.extend(current.replace(line));
             }
-            (Err(error), Some(old)) if !old.is_silent() => {
+            (Err(error), Some(old)) => {
                 // Keep using the old connection until the next attempt. An attempt can end very
                 // late, as after a suspension of the process. The `min` keeps that delay from
                 // extending the life of the old connection.
@@ -307,10 +286,7 @@ impl Driver {
                     );
                 }
             }
-            (Err(error), silent) => {
-                if let Some(line) = silent {
-                    line.grace.note_failure_to_connect(&error);
-                }
+            (Err(error), None) => {
                 for _ in 0..=self.queue.len() {
                     let Some(call) = self.next_call() else { break };
                     let _caller_may_be_gone =
@@ -330,7 +306,7 @@ impl Driver {
             (Some(_), Some(attempted_at)) => attempted_at.elapsed(),
             _ => Duration::ZERO,
         };
-        match self.current.as_mut().filter(|line| !line.is_silent()) {
+        match &mut self.current {
             _ if call.answer.is_closed() => {}
             Some(line) if line.awaited.len() >= MAX_CALLS => return Some(call),
             Some(line) if !line.expires_within(Duration::ZERO) || waited >= REPLACEMENT_WAIT => {
@@ -358,8 +334,13 @@ impl Line {
         self.awaited.iter().any(|answer| !answer.is_closed())
     }
 
+    /// When the connection becomes silent. `None` if it owes no reply.
+    fn silent_at(&self) -> Option<Instant> {
+        (!self.awaited.is_empty()).then(|| self.heard_at + MAX_SILENCE)
+    }
+
     fn is_silent(&self) -> bool {
-        !self.awaited.is_empty() && self.heard_at.elapsed() >= MAX_SILENCE
+        self.silent_at().is_some_and(|at| at <= Instant::now())
     }
 
     fn send(&mut self, Call { command, only, answer }: Call) {
@@ -394,7 +375,6 @@ impl Line {
             {
                 let reply = Reply::of(frame);
                 inspect(&reply);
-                self.grace = LateGrace::default();
                 self.heard_at = Instant::now();
                 let _caller_may_be_gone = answer.send(reply.map(|reply| Some((self.id, reply))));
             }

@@ -176,23 +176,38 @@ async fn a_silent_connection_is_replaced() {
     .await;
 }
 
-/// A `maxclients` of 1 stands for another client that takes each slot as soon as it is free.
 #[tokio::test]
-async fn a_store_continues_on_its_connection_after_a_stall_at_maxclients() {
-    let server = RedisServer::start().await;
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
-    begin(&records, 1, attempt(1, u64::MAX)).await;
-    server.config_set("maxclients", "1").await;
+async fn a_connection_that_was_silent_gets_no_call_while_its_address_leads_to_no_server() {
+    for has_pool in [false, true] {
+        let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+        let address = Proxy::in_front_of(&old).await;
+        let records = if has_pool {
+            RedisRecords::new(pool(&address.url()))
+        } else {
+            RedisRecords::connect(&address.url()).await.unwrap()
+        };
+        begin(&records, 1, attempt(1, u64::MAX)).await;
+        let id = id(1);
 
-    server.pause();
-    eventually(HANG, "the store to refuse calls", async || {
-        let found = tokio::time::timeout(Duration::from_secs(1), records.find(&id(1))).await;
-        matches!(found, Ok(Err(_)))
-    })
-    .await;
-    server.resume();
-    let found = eventually(HANG, "an answer", async || records.find(&id(1)).await).await;
-    assert!(found.is_some());
+        address.hold_open_connections();
+        let stall = async {
+            eventually(HANG, "a call to hang", async || address.held_requests() > 0).await;
+            address.refuse().await;
+            // The store's task also looks at the connection once a second. These two steps put
+            // such a look just before the end of the four seconds.
+            skip(Duration::from_millis(3_700)).await;
+            skip(Duration::from_millis(400)).await;
+            address.release();
+        };
+        let (_late, ()) = tokio::join!(records.find(&id), stall);
+        let without_server = records.find(&id).await;
+        assert!(without_server.is_err(), "the call went to the old primary; pool: {has_pool}");
+
+        address.lead_new_connections_to(&[&new]);
+        address.accept().await;
+        let found = eventually(HANG, "an answer", async || records.find(&id).await).await;
+        assert!(found.is_none());
+    }
 }
 
 #[tokio::test]
