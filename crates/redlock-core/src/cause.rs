@@ -131,11 +131,24 @@ impl CauseKind {
 pub(crate) struct Cause {
     pub(crate) kind: CauseKind,
     pub(crate) message: Arc<str>,
+    pub(crate) detail: Option<Detail>,
+}
+
+/// A distinction that the library needs, and that the public [`CauseKind`] does not make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// Redis itself has refused a new connection because it is at `maxclients`. With TLS it can't
+    /// send that error, and a pool does not pass it on.
+    AtMaxclients,
 }
 
 impl Cause {
     pub(crate) fn new(kind: CauseKind, message: impl Into<Arc<str>>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: message.into(), detail: None }
+    }
+
+    pub(crate) fn with_detail(self, detail: Detail) -> Self {
+        Self { detail: Some(detail), ..self }
     }
 
     /// Creates a failure of the kind `Other`, for cases that no code needs to tell apart.
@@ -143,7 +156,8 @@ impl Cause {
         Self::new(CauseKind::Other, message)
     }
 
-    /// Returns a failure of the same kind with another message.
+    /// Returns a failure of the same kind with another message. It has no `detail`, so that the
+    /// reported failure of a Sentinel or of another cluster node can't pass for one of the server.
     pub(crate) fn reworded(&self, message: impl Into<Arc<str>>) -> Self {
         Self::new(self.kind, message)
     }

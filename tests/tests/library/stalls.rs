@@ -7,6 +7,8 @@ use redlock_core::{ErrorKind, Redlock};
 use tokio::time::{Instant, sleep};
 
 const DEADLINE: Duration = Duration::from_millis(500);
+/// How long a connection is kept after it has missed its deadline.
+const KEPT_FOR: Duration = Duration::from_secs(2);
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
 
@@ -43,10 +45,10 @@ async fn begin_stall(server: &SimulatedServer, redlock: &Redlock) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_work_right_after_each_stall_of_a_server_that_accepts_no_connection() {
+async fn locks_work_right_after_each_stall_of_a_server_at_maxclients() {
     let (cluster, server, redlock) = connected(60 * SECOND).await;
     server.refuse_connections(true);
-    for further in [MOMENT, MOMENT, 2 * SECOND, 4 * SECOND] {
+    for further in [MOMENT, MOMENT, SECOND, KEPT_FOR - MOMENT] {
         begin_stall(&server, &redlock).await;
         sleep(further).await;
         server.resume();
@@ -83,11 +85,11 @@ async fn a_connection_outlasts_stalls_between_which_no_batch_was_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_connection_is_closed_after_some_seconds() {
+async fn a_late_connection_is_closed_after_two_seconds() {
     let (_cluster, server, redlock) = connected(SECOND).await;
     server.refuse_connections(true);
     begin_stall(&server, &redlock).await;
-    sleep(6 * SECOND).await;
+    sleep(KEPT_FOR + MOMENT).await;
     server.resume();
     sleep(2 * SECOND).await;
     assert!(!can_lock(&redlock).await);
@@ -95,6 +97,33 @@ async fn a_late_connection_is_closed_after_some_seconds() {
     server.refuse_connections(false);
     sleep(2 * SECOND).await;
     assert!(can_lock(&redlock).await);
+}
+
+/// Otherwise something else could take the file descriptor that the late connection has freed.
+#[tokio::test(start_paused = true)]
+async fn a_lane_connects_as_soon_as_it_has_closed_its_late_connection() {
+    // With the longer deadline, commands still wait for the late connection when it is closed.
+    for deadline in [DEADLINE, KEPT_FOR + SECOND] {
+        let pause = 3_600 * SECOND;
+        let cluster = Cluster::new(1);
+        let server = cluster.server(0);
+        let redlock = cluster
+            .redlock_with(|config| {
+                config.server_deadline(deadline).reconnection_interval(pause, pause)
+            })
+            .unwrap();
+        assert!(can_lock(&redlock).await);
+
+        server.refuse_connections(true);
+        server.pause();
+        assert!(!can_lock(&redlock).await);
+        sleep(KEPT_FOR - MOMENT).await;
+        server.refuse_connections(false);
+        assert_eq!(server.accepted(), 1);
+
+        sleep(2 * MOMENT).await;
+        assert_eq!(server.accepted(), 2, "with a deadline of {deadline:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

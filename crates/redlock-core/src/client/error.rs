@@ -7,7 +7,7 @@ use std::str;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error as TlsError};
 
 use super::resp::Malformed;
-use crate::cause::{Cause, CauseKind};
+use crate::cause::{Cause, CauseKind, Detail};
 use crate::config::{CheckedServer, Endpoint, NodeAddress};
 
 /// The advice that is added to an error while a slot moves to another node of a cluster.
@@ -141,16 +141,21 @@ impl Cause {
     /// other errors.
     pub(crate) fn passing(error: &[u8]) -> Option<Self> {
         let cause = Self::of_reply(error);
-        let explanation = match split_error(error) {
-            ("LOADING", _) => "it is still loading its data, wait until it has finished",
-            ("BUSY", _) => "a script of another program blocks it, end that with SCRIPT KILL",
-            ("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN", _) => return Some(cause),
+        let explained = |explanation| cause.reworded(format!("{explanation} ({cause})"));
+        Some(match split_error(error) {
+            ("LOADING", _) => explained("it is still loading its data, wait until it has finished"),
+            ("BUSY", _) => {
+                explained("a script of another program blocks it, end that with SCRIPT KILL")
+            }
+            ("MOVED" | "ASK" | "TRYAGAIN" | "CLUSTERDOWN", _) => cause,
+            // Redis has no error code for this case.
             (_, details) if details.contains("max number of clients") => {
-                "it is at its connection limit, raise `maxclients` or end idle connections"
+                let fix =
+                    "it is at its connection limit, raise `maxclients` or end idle connections";
+                explained(fix).with_detail(Detail::AtMaxclients)
             }
             _ => return None,
-        };
-        Some(cause.reworded(format!("{explanation} ({cause})")))
+        })
     }
 
     /// Converts the error with which a server has answered `SELECT`.

@@ -147,11 +147,11 @@ impl Vote {
         Self { answer: ServerAnswer::Granted, counter, cause: None, is_writer: false }
     }
 
-    pub(crate) fn refused(Cause { kind, message }: Cause) -> Self {
+    pub(crate) fn refused(Cause { kind, message, .. }: Cause) -> Self {
         Self { cause: Some(kind), ..ServerAnswer::Refused(message).into() }
     }
 
-    pub(crate) fn failed(Cause { kind, message }: Cause) -> Self {
+    pub(crate) fn failed(Cause { kind, message, .. }: Cause) -> Self {
         Self { cause: Some(kind), ..ServerAnswer::Failed(message).into() }
     }
 }

@@ -20,11 +20,13 @@ pub(super) struct Connected<L> {
     /// connection that has caught up, because the time of its replies shows the length of the stall
     /// and not the speed of the network.
     pub(super) round_trip: Option<Duration>,
+    /// When the server last answered on this connection.
+    pub(super) answered_at: Instant,
 }
 
 impl<C: Connector> Lane<C> {
-    /// Returns whichever works first: a new connection, or the `late` connection. If neither works
-    /// in time, the waiting commands are refused, and connecting continues.
+    /// Returns whichever can be used first: a new connection, or the `late` connection. If neither
+    /// can be used in time, the waiting commands are refused, and connecting continues.
     pub(super) async fn connect(
         &self,
         has_hung: bool,
@@ -35,6 +37,7 @@ impl<C: Connector> Lane<C> {
             false => self.connect_deadline,
         };
         let refuses_at = Instant::now() + max_wait;
+        late.attempt_begins();
         let cause = match self.attempt(late, refuses_at, max_wait).await {
             Ok(connected) => {
                 *late = LateLink::none();
@@ -42,7 +45,7 @@ impl<C: Connector> Lane<C> {
             }
             Err(cause) => cause,
         };
-        late.attempt_failed();
+        late.attempt_failed(&cause);
         // An attempt to connect can fail at once, for example without a free file descriptor. The
         // late connection then gets the time until `refuses_at` to catch up, before the waiting
         // commands are refused.
@@ -54,8 +57,8 @@ impl<C: Connector> Lane<C> {
         Err(Failure::Down(cause))
     }
 
-    /// Makes one attempt to connect, which is abandoned if the `late` connection catches up. Opens
-    /// the breaker if neither connection works by `refuses_at`.
+    /// Makes one attempt to connect, which is abandoned if the `late` connection can be used again.
+    /// Opens the breaker if neither connection works by `refuses_at`.
     async fn attempt(
         &self,
         late: &mut LateLink<C::Link>,
@@ -94,7 +97,7 @@ impl<C: Connector> Lane<C> {
         }
         self.was_connected.store(true, Ordering::Relaxed);
         let round_trip = link.round_trip();
-        Ok(Connected { link, round_trip })
+        Ok(Connected { link, round_trip, answered_at: Instant::now() })
     }
 
     /// Goes back to a connection that has caught up.
@@ -103,15 +106,18 @@ impl<C: Connector> Lane<C> {
         if let Some(delay) = self.delay_for_standby() {
             delay.caught_up();
         }
-        // After a single stall, the server will probably answer in time again. So new commands wait
-        // behind the pending releases instead of being refused.
-        if !caught_up.has_failed_again {
-            self.mailbox.close_breaker();
-            // A server that is always too late also catches up again and again. Its time for
-            // handshakes has to keep growing, so the connector learns only of a single stall.
+        // A server that is always too late catches up again and again. Its time for handshakes has
+        // to keep growing, so the connector is told only after a single stall.
+        let is_single_stall = !caught_up.has_failed_again;
+        if is_single_stall {
             self.connector.caught_up();
         }
-        Connected { link: caught_up.link, round_trip: None }
+        // After a single stall, the server will probably answer in time again. So if the group needs
+        // the server, new commands wait behind the pending releases instead of being refused.
+        if is_single_stall && self.deadline.is_server_needed() {
+            self.mailbox.close_breaker();
+        }
+        Connected { link: caught_up.link, round_trip: None, answered_at: caught_up.answered_at }
     }
 
     /// Returns the delay that keeps the standby from connecting while this lane tries to connect.

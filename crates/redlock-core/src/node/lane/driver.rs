@@ -121,6 +121,9 @@ impl<C: Connector> Driver<C> {
             };
             let Err(failure) = served else { return };
             has_hung = matches!(failure, Failure::Hung(_));
+            if has_hung {
+                lane.deadline.note_slow();
+            }
             let pause = lane.reconnection.delay(self.failures.saturating_sub(1));
             // A connection that broke while idle is replaced at once, and does not count as a
             // failure of the server. But a connection that broke soon after it was opened does
@@ -166,24 +169,24 @@ impl<C: Connector> Driver<C> {
             && let Some(overdue) = overdue.take()
         {
             let has_failed_again = self.failures > 0;
-            *late = LateLink::keep(connected.link, overdue, has_failed_again);
+            *late =
+                LateLink::keep(connected.link, overdue, connected.answered_at, has_failed_again);
         }
         served
     }
 
     /// Kills the earlier connections, sends the pending releases, and then sends batches.
     async fn send_all(&mut self, connected: &mut Connected<C::Link>) -> Result<(), Failure> {
-        let Connected { link, round_trip } = connected;
         let lane = Arc::clone(&self.lane);
         // A late connection that has caught up is still listed in `abandoned`. Remove it, because
         // it has no command in flight, and must not kill itself.
-        self.abandoned.retain(|id| Some(id) != link.id());
+        self.abandoned.retain(|id| Some(id) != connected.link.id());
         // Kill the earlier connections before adding the new connection to `abandoned`. If the kill
         // fails, the new connection has sent no lock command, so it need not be killed itself.
-        self.kill_abandoned(link).await?;
-        self.abandoned.extend(link.id().cloned());
-        lane.send_pending(link).await?;
-        exchange(&lane, link, *round_trip, &mut self.failures).await?;
+        self.kill_abandoned(connected).await?;
+        self.abandoned.extend(connected.link.id().cloned());
+        lane.send_pending(connected).await?;
+        exchange(&lane, connected, &mut self.failures).await?;
         // The lane has closed with nothing in flight, so this connection needs no kill.
         self.abandoned.clear();
         Ok(())
@@ -191,13 +194,13 @@ impl<C: Connector> Driver<C> {
 
     /// Sends `CLIENT KILL` for the lane's earlier connections. Otherwise an acquisition that is
     /// still in flight on one of them could arrive after its release, and leave the key locked.
-    async fn kill_abandoned(&mut self, link: &mut C::Link) -> Result<(), Failure> {
+    async fn kill_abandoned(&mut self, connected: &mut Connected<C::Link>) -> Result<(), Failure> {
         // Kill only connections to the same server process. Connections to an earlier server
         // process were closed by the restart, and their client ids may belong to other clients now.
-        if let Some(run) = link.id().map(|id| Arc::clone(&id.run_id)) {
+        if let Some(run) = connected.link.id().map(|id| Arc::clone(&id.run_id)) {
             let kills = self.abandoned.iter().filter(|id| id.run_id == run).cloned();
             let kills: Vec<Call> = kills.map(Call::Kill).collect();
-            let refusals = self.lane.request(link, &kills, ScriptBy::Hash).await?;
+            let refusals = self.lane.request(connected, &kills, ScriptBy::Hash).await?;
             self.lane.connector.could_not_kill(&refusals);
         }
         self.abandoned.clear();

@@ -1,14 +1,21 @@
 //! A connection that has missed a deadline, and is kept while the lane opens a new one.
 //!
-//! Its server may only have stalled. A new connection needs a server that is below its limit
-//! `maxclients`, a free file descriptor and several round trips. These needs are hardest to meet
-//! just after a stall. So the lane uses whichever of the two connections works first.
+//! Its server may only have stalled. A new connection needs a server that is below `maxclients`, a
+//! free file descriptor and several round trips. These needs are hardest to meet just after a stall.
+//!
+//! But a stall may also have caused a failover. The late connection then leads to the old primary,
+//! which still grants locks, while the address may lead to no server at all. So the connection is
+//! used again only if one of two things speaks for it:
+//!
+//! - Its server has been silent for no longer than [`SHORT_STALL`].
+//! - Redis has just refused a new connection because of `maxclients`. So the address leads to a
+//!   running server. No other failure to connect shows that.
 //!
 //! The late connection *catches up* when its last overdue reply has been read. These replies do not
 //! count as votes, because their callers were already answered at the deadline. The replies are
 //! still checked: some errors end a connection, and they end it even if they arrive late.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -16,11 +23,17 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::Calls;
 use super::link::{Connector, Link};
+use crate::cause::{Cause, Detail};
 use crate::protocol::reply::Reply;
 
-/// How long a connection is kept after its missed deadline. The time is short because the
-/// connection may be dead, and a new one may need its file descriptor.
-const KEPT_FOR: Duration = Duration::from_secs(5);
+/// The longest silence that is taken to be too short for a failover. It counts from the server's
+/// last answer and not from the overdue call, because a stall can begin while the lane is idle.
+const SHORT_STALL: Duration = Duration::from_millis(1_500);
+
+/// How long a connection is kept after its missed deadline. The time is short because a new
+/// connection may need its file descriptor, and because the server that is at `maxclients` later
+/// may be a new primary.
+const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// The calls of a connection whose replies have not arrived in time.
 #[derive(Debug)]
@@ -32,13 +45,28 @@ pub(crate) struct Overdue {
 }
 
 /// The late connection of a lane, if it has one.
-pub(super) struct LateLink<L>(Option<Kept<L>>);
+pub(super) struct LateLink<L> {
+    kept: Option<Kept<L>>,
+    /// Whether the next attempt to connect should begin without a pause. That is so in two cases:
+    ///
+    /// - The late connection was closed. Something else could take its file descriptor, or its
+    ///   place within `maxclients`.
+    /// - It has caught up, but nothing speaks for it. Its server is awake, so a new connection will
+    ///   now work or be refused.
+    is_attempt_due: bool,
+}
 
 struct Kept<L> {
     link: L,
     overdue: Overdue,
     /// How long the reply to the oldest call took. `None` until that reply is read.
     late_by: Option<Duration>,
+    /// When the server last answered before the missed deadline.
+    answered_at: Instant,
+    /// When the last overdue reply was read.
+    caught_up_at: Option<Instant>,
+    /// When the latest attempt to connect failed, if it failed because of `maxclients`.
+    full_at: Option<Instant>,
     closes_at: Instant,
     /// Whether the missed deadline is a repeated failure: the server has answered no batch in time
     /// since its previous failure.
@@ -48,11 +76,22 @@ struct Kept<L> {
     waits_for_attempt: bool,
 }
 
+/// What has become of a late connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Usable,
+    /// It has just caught up, but its server may have been replaced.
+    InDoubt,
+    Ended,
+}
+
 /// A late connection that can take commands again.
 pub(super) struct CaughtUp<L> {
     pub(super) link: L,
     /// How long the reply to the oldest overdue call took.
     pub(super) late_by: Duration,
+    /// When the last overdue reply was read.
+    pub(super) answered_at: Instant,
     /// Whether the missed deadline was a repeated failure: the server had answered no batch in time
     /// since its previous failure.
     pub(super) has_failed_again: bool,
@@ -60,44 +99,56 @@ pub(super) struct CaughtUp<L> {
 
 impl<L: Link> LateLink<L> {
     pub(super) const fn none() -> Self {
-        Self(None)
+        Self { kept: None, is_attempt_due: false }
     }
 
-    /// Keeps a connection that has just missed a deadline.
+    /// Keeps a connection that has just missed a deadline, and whose server last answered at
+    /// `answered_at`.
     ///
     /// If the server `has_failed_again`, the connection is used only after an attempt to replace it
     /// has failed. Otherwise, with a server that is always too late, each late reply would make the
     /// lane abandon the handshake of its new connection. The lane would never find out whether a
     /// new connection is faster.
-    pub(super) fn keep(link: L, overdue: Overdue, has_failed_again: bool) -> Self {
-        Self(Some(Kept {
+    pub(super) fn keep(
+        link: L,
+        overdue: Overdue,
+        answered_at: Instant,
+        has_failed_again: bool,
+    ) -> Self {
+        let kept = Kept {
             link,
             overdue,
             late_by: None,
+            answered_at,
+            caught_up_at: None,
+            full_at: None,
             closes_at: Instant::now() + KEPT_FOR,
             has_failed_again,
             waits_for_attempt: has_failed_again,
-        }))
+        };
+        Self { kept: Some(kept), is_attempt_due: false }
+    }
+
+    /// Records that an attempt to open a new connection begins.
+    pub(super) const fn attempt_begins(&mut self) {
+        self.is_attempt_due = false;
     }
 
     /// Records that an attempt to open a new connection has failed.
-    pub(super) const fn attempt_failed(&mut self) {
-        if let Some(kept) = &mut self.0 {
+    pub(super) fn attempt_failed(&mut self, cause: &Cause) {
+        if let Some(kept) = &mut self.kept {
+            let is_full = cause.detail == Some(Detail::AtMaxclients);
+            kept.full_at = is_full.then(Instant::now);
             kept.waits_for_attempt = false;
         }
     }
 
-    /// Reads the overdue replies. Returns `true` when the connection can be used again, and `false`
-    /// if there is none or it had to be closed. Cancel safe.
-    pub(super) async fn recovers(&mut self, connector: &impl Connector<Link = L>) -> bool {
-        let Some(kept) = &mut self.0 else { return false };
-        let closes_at = kept.closes_at;
-        let reading = poll_fn(|cx| kept.poll_recovery(cx, connector));
-        let is_usable = timeout_at(closes_at, reading).await.unwrap_or(false);
-        if !is_usable {
-            self.0 = None;
+    /// Waits until the lane should stop pausing: the connection can be used again, or an attempt
+    /// to connect is due. Without a connection, that may be never. Cancel safe.
+    pub(super) async fn ends_pause(&mut self, connector: &impl Connector<Link = L>) {
+        if !self.is_attempt_due && self.next_outcome(connector).await.is_none() {
+            pending().await
         }
-        is_usable
     }
 
     /// Waits until the connection can be used again, and takes it. `None` if there is none or it
@@ -106,40 +157,72 @@ impl<L: Link> LateLink<L> {
         &mut self,
         connector: &impl Connector<Link = L>,
     ) -> Option<CaughtUp<L>> {
-        if !self.recovers(connector).await {
-            return None;
+        while self.next_outcome(connector).await? != Outcome::Usable {}
+        let kept = self.kept.take()?;
+        Some(CaughtUp {
+            link: kept.link,
+            late_by: kept.late_by.unwrap_or_default(),
+            answered_at: kept.caught_up_at.unwrap_or(kept.answered_at),
+            has_failed_again: kept.has_failed_again,
+        })
+    }
+
+    /// Reads the overdue replies, and closes the connection if it has to end. Returns `None` if
+    /// there is no connection. Cancel safe.
+    async fn next_outcome(&mut self, connector: &impl Connector<Link = L>) -> Option<Outcome> {
+        let kept = self.kept.as_mut()?;
+        let closes_at = kept.closes_at;
+        let reading = poll_fn(|cx| kept.poll_outcome(cx, connector));
+        let outcome = timeout_at(closes_at, reading).await.unwrap_or(Outcome::Ended);
+        if outcome == Outcome::Ended {
+            self.kept = None;
         }
-        let Kept { link, late_by, has_failed_again, .. } = self.0.take()?;
-        Some(CaughtUp { link, late_by: late_by.unwrap_or_default(), has_failed_again })
+        if outcome != Outcome::Usable {
+            self.is_attempt_due = true;
+        }
+        Some(outcome)
     }
 }
 
 impl<L: Link> Kept<L> {
-    /// Ready with `true` if the connection can be used again, and with `false` if it has to end.
-    fn poll_recovery(
+    fn poll_outcome(
         &mut self,
         cx: &mut Context<'_>,
         connector: &impl Connector<Link = L>,
-    ) -> Poll<bool> {
-        if connector.is_in_doubt(&self.link) {
-            return Poll::Ready(false);
+    ) -> Poll<Outcome> {
+        // The time is checked here too, because a process that was suspended polls this function
+        // before its timer.
+        if connector.is_in_doubt(&self.link) || self.closes_at <= Instant::now() {
+            return Poll::Ready(Outcome::Ended);
         }
         while let Some(call) = self.overdue.calls.front() {
             let mut replies = Vec::new();
             let read = ready!(self.link.poll_replies(cx, call, &mut replies));
             if read.is_err() || replies.iter().any(ends_connection) {
-                return Poll::Ready(false);
+                return Poll::Ready(Outcome::Ended);
             }
             self.late_by.get_or_insert_with(|| self.overdue.sent_at.elapsed());
             self.overdue.calls.pop_front();
         }
+        let has_just_caught_up = self.caught_up_at.is_none();
+        self.caught_up_at.get_or_insert_with(Instant::now);
         if self.link.poll_broken(cx).is_ready() {
-            return Poll::Ready(false);
+            return Poll::Ready(Outcome::Ended);
         }
         if self.waits_for_attempt {
             return Poll::Pending;
         }
-        Poll::Ready(true)
+        if self.has_sign_of_life() {
+            return Poll::Ready(Outcome::Usable);
+        }
+        if has_just_caught_up { Poll::Ready(Outcome::InDoubt) } else { Poll::Pending }
+    }
+
+    /// Whether the server was last heard of too recently for a failover since then. The late replies
+    /// don't count, because an old primary sends them too.
+    fn has_sign_of_life(&self) -> bool {
+        let heard_at = self.full_at.unwrap_or(self.answered_at);
+        heard_at.elapsed() <= SHORT_STALL
     }
 }
 

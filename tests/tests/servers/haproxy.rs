@@ -1,0 +1,63 @@
+//! Failovers behind a real HAProxy. The old primary wakes up again, and nobody demotes it.
+
+use redlock_core::{Config, Redlock, Safety};
+use redlock_tests::testkit::HaProxy;
+use redlock_tests::{HANG, LONG_TTL, RedisServer, eventually};
+
+struct Scene {
+    old: RedisServer,
+    new: RedisServer,
+    proxy: HaProxy,
+    redlock: Redlock,
+}
+
+impl Scene {
+    async fn start(server_options: &str) -> Self {
+        let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+        new.follow(old.port()).await;
+        let proxy = HaProxy::start(&old, &new, server_options).await;
+        // The plain mode has no quarantine, so the new primary grants locks at once.
+        let config = Config::servers([proxy.url()]).safety(Safety::Plain);
+        let redlock = Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
+        let first = eventually(HANG, "a lock", async || redlock.try_lock("first").await).await;
+        first.release().await;
+        Self { old, new, proxy, redlock }
+    }
+
+    /// Replaces the paused primary, which wakes while the address leads to no server.
+    async fn fail_over(&self) {
+        self.proxy.wait_until_primary_is_down().await;
+        self.new.promote().await;
+        self.old.resume();
+    }
+
+    async fn assert_next_lock_is_on_new_primary(&self) {
+        let _guard = eventually(HANG, "a lock", async || self.redlock.try_lock("next").await).await;
+        assert_eq!(self.old.get("next").await, None);
+        assert!(self.new.get("next").await.is_some());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs HAProxy: run by .ci/full"]
+async fn a_connection_that_has_stalled_is_left_although_haproxy_keeps_it_open() {
+    let scene = Scene::start("").await;
+
+    scene.old.pause();
+    scene.redlock.try_lock("late").await.unwrap_err();
+    scene.fail_over().await;
+
+    scene.assert_next_lock_is_on_new_primary().await;
+}
+
+/// The connection is idle during the stall, so only the proxy knows of the failover.
+#[tokio::test]
+#[ignore = "needs HAProxy: run by .ci/full"]
+async fn shutdown_sessions_protects_a_connection_that_has_noticed_no_stall() {
+    let scene = Scene::start("on-marked-down shutdown-sessions").await;
+
+    scene.old.pause();
+    scene.fail_over().await;
+
+    scene.assert_next_lock_is_on_new_primary().await;
+}
