@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use std::{io, process};
 
 use clap::error::{ContextKind, ContextValue};
-use redlock_core::{ErrorKind, LockError};
+use redlock_core::{ErrorKind, LockError, ServerAnswer};
 use rustix::process::Signal;
 
 /// An argument is not valid (`EX_USAGE`).
@@ -114,8 +114,32 @@ impl From<LockError> for Failure {
             ErrorKind::Lost => LOST,
             _ => UNAVAILABLE,
         };
-        Self::new(code, error.to_string())
+        Self::new(code, describe(&error))
     }
+}
+
+/// Returns the message of an error. If servers have only missed their deadline, the library suspects
+/// the runtime of the application. Here the likely cause is that the deadline of `redlock` does not
+/// grow for a slow server.
+pub(crate) fn describe(error: &LockError) -> String {
+    let servers = error.servers();
+    let is_any_late = servers.iter().any(|report| report.answer == ServerAnswer::TimedOut);
+    let has_other_cause = servers
+        .iter()
+        .any(|report| !matches!(report.answer, ServerAnswer::TimedOut | ServerAnswer::NoAnswer));
+    if error.kind() != ErrorKind::Unavailable || !is_any_late || has_other_cause {
+        return error.to_string();
+    }
+    let problem = if servers.len() == 1 {
+        "the server did not vote"
+    } else {
+        "no majority of the servers voted"
+    };
+    let reports: Vec<String> = servers.iter().map(ToString::to_string).collect();
+    format!(
+        "{problem}; if `redlock doctor` finds no problem, set a longer --server-deadline ({})",
+        reports.join("; ")
+    )
 }
 
 impl From<io::Error> for Failure {
@@ -126,7 +150,25 @@ impl From<io::Error> for Failure {
 
 #[cfg(test)]
 mod tests {
+    use redlock_core::testing::Cluster;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn servers_that_answer_too_late_lead_to_the_option_for_their_deadline() {
+        for servers in [1, 3] {
+            let cluster = Cluster::new(servers);
+            let redlock = cluster.redlock();
+            redlock.health().await.unwrap();
+            cluster.servers().for_each(|server| server.pause());
+
+            let failure = Failure::from(redlock.try_lock("report").await.unwrap_err());
+
+            assert_eq!(failure.code, UNAVAILABLE);
+            assert!(failure.message.contains("--server-deadline"), "{}", failure.message);
+            assert!(!failure.message.contains("own_thread"), "{}", failure.message);
+        }
+    }
 
     #[test]
     fn a_system_error_is_71_unless_the_command_did_not_start() {

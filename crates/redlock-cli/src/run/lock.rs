@@ -6,7 +6,7 @@ use redlock_core::{Config, Guard, LockError, LockRequest, Redlock};
 
 use super::Run;
 use super::failure_note::failed_on;
-use crate::failure::{Failure, LOCKED};
+use crate::failure::{Failure, LOCKED, describe};
 use crate::report::{print_message, printable, readable};
 
 /// The time allowed for servers to restart and answer again. A quarantine of one `max_ttl` may
@@ -121,6 +121,7 @@ impl Run {
 }
 
 fn report_outage(error: &LockError, left: Duration) {
+    let error = describe(error);
     print_message(&format!("waiting for the lock servers, {left:.0?} at most: {error}"));
 }
 
