@@ -1,6 +1,6 @@
 //! Failovers behind a real HAProxy. The old primary wakes up again, and nobody demotes it.
 
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::{CauseKind, Config, Redlock, Safety};
 use redlock_tests::testkit::HaProxy;
 use redlock_tests::{HANG, LONG_TTL, RedisServer, eventually};
 
@@ -24,6 +24,16 @@ impl Scene {
         Self { old, new, proxy, redlock }
     }
 
+    /// Waits until HAProxy has closed a new connection of the lane. No handshake waits for the
+    /// paused primary any more, which would complete it after waking.
+    async fn wait_for_a_closed_connection(&self) {
+        eventually(HANG, "a closed connection", async || {
+            let error = self.redlock.try_lock("refused").await.unwrap_err();
+            error.servers()[0].cause() == Some(CauseKind::Closed)
+        })
+        .await;
+    }
+
     /// Replaces the paused primary, which wakes while the address leads to no server.
     async fn fail_over(&self) {
         self.proxy.wait_until_primary_is_down().await;
@@ -45,6 +55,7 @@ async fn a_connection_that_has_stalled_is_left_although_haproxy_keeps_it_open() 
 
     scene.old.pause();
     scene.redlock.try_lock("late").await.unwrap_err();
+    scene.wait_for_a_closed_connection().await;
     scene.fail_over().await;
 
     scene.assert_next_lock_is_on_new_primary().await;
