@@ -274,6 +274,7 @@ impl ConfigBuilder {
     /// shortest TTL of a request from about 0.1 to about 1 second.
     ///
     /// Default: 500 ms, or four round trips for a distant server, but at most an eighth of `ttl`.
+    /// The default also grows for a [slow server](crate::guide::servers#a-server-that-stalls).
     pub fn server_deadline(mut self, deadline: Duration) -> Self {
         self.server_deadline = Some(deadline);
         self

@@ -139,6 +139,7 @@ pub mod one_server {}
 /// [growing]: crate::guide::resharding#from-one-server-to-three
 /// [permissions]: crate::guide::servers#permissions
 /// [quarantine]: crate::guide::default_mode
+/// [stalls]: crate::guide::servers#a-server-that-stalls
 #[doc = include_str!("failovers.md")]
 ///
 /// ## In the API
@@ -168,6 +169,7 @@ pub mod services {}
 /// [quarantine]: crate::guide::default_mode
 /// [resharding]: crate::guide::resharding#more-or-fewer-groups
 /// [durable]: crate::guide::eviction#with-durable
+/// [unprotected]: crate::guide::failovers#where-nothing-protects
 #[doc = include_str!("servers.md")]
 ///
 /// ## In the API
