@@ -138,6 +138,7 @@ pub mod monitoring {}
 /// [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
 pub mod keys {}
 
+/// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller#a-layer-without-a-caller

@@ -16,6 +16,7 @@ use super::identity::record_id::RecordId;
 use super::outcome::Outcome;
 use super::record_ids::{Identity, RecordIds};
 use super::recorder::{Recorder, Recording, replay};
+use super::request_log::RequestLog;
 use super::settings::Settings;
 use super::store::admission::Permit;
 use super::store::{Entry, RecordStore};
@@ -97,6 +98,7 @@ where
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
             let keys = record_ids.lock_keys();
+            let log = RequestLog::new(&settings, &parts);
             let work = Work::new(settings.responder.refuses_with_503(), parts.extensions.get());
             parts.extensions.insert(work.clone());
             // This id is provisional. `Recorder` chooses the id again under the lock, and then
@@ -108,8 +110,15 @@ where
                 is_locked = true;
                 let scope = scope.clone();
                 let settings = Arc::clone(&settings);
-                let recording =
-                    Recording { settings, record_ids, is_new, may_have_worked: false, work, scope };
+                let recording = Recording {
+                    settings,
+                    record_ids,
+                    is_new,
+                    may_have_worked: false,
+                    work,
+                    scope,
+                    log,
+                };
                 Recorder { inner, store, recording }
             })
             .await?;

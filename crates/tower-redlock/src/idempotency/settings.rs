@@ -83,6 +83,10 @@ pub enum Unfinished {
     /// [`PendingRecord::unfinished_since`](super::PendingRecord::unfinished_since). The cost is one
     /// more write to the store for each request.
     ///
+    /// The handler has to call [`begin_work`](super::PendingRecord::begin_work) before the lookup.
+    /// Otherwise a 4xx that it passes on from a failed lookup, such as a 429, is stored as the
+    /// final response to a payment that may be charged.
+    ///
     /// **A handler without that lookup does its work twice after a crash.** So the layer logs a
     /// warning, once for each route, if a request succeeds and its handler has not looked at its
     /// [`PendingRecord`](super::PendingRecord). It logs no such warning for
@@ -132,6 +136,7 @@ pub(super) struct Settings {
     pub(super) max_request_wait: Duration,
     pub(super) max_response_body: usize,
     pub(super) max_response_wait: Duration,
+    pub(super) log_requests: bool,
     pub(super) responder: Responder,
     pub(super) outage: Outage,
     pub(super) warnings: Warnings,
@@ -159,6 +164,7 @@ impl Default for Settings {
             max_request_wait: Duration::from_secs(10),
             max_response_body: 1024 * 1024,
             max_response_wait: Duration::from_secs(1),
+            log_requests: false,
             responder: Responder::default(),
             outage: Outage::default(),
             warnings: Warnings::default(),

@@ -231,7 +231,7 @@ impl RedlockLayer {
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
-    /// use http::{Request, StatusCode, request::Parts};
+    /// use http::{Request, StatusCode};
     /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
     /// use tower_redlock::{RedlockLayer, key};
@@ -243,10 +243,7 @@ impl RedlockLayer {
     ///
     /// let redlock = Redlock::in_memory();
     /// let layer = RedlockLayer::new(redlock.clone(), key::path_params(|id: u64| format!("order:{id}")))
-    ///     .tenant(|parts: &Parts| match parts.extensions.get::<SignedIn>() {
-    ///         Some(SignedIn(tenant)) => Ok(tenant.clone()),
-    ///         None => Err((StatusCode::UNAUTHORIZED, "sign in first")),
-    ///     });
+    ///     .tenant(key::extension(|SignedIn(tenant): &SignedIn| tenant.clone()));
     /// let app: Router = Router::new().route("/orders/{id}", post(async || ())).route_layer(layer);
     ///
     /// let send = |tenant: &str| {
@@ -256,8 +253,6 @@ impl RedlockLayer {
     /// let _held = redlock.lock("tenant:4:acme:order:42").await?;
     /// assert_eq!(send("acme").await?.status(), StatusCode::LOCKED);
     /// assert_eq!(send("globex").await?.status(), StatusCode::OK);
-    /// let anonymous = Request::post("/orders/42").body(Body::empty())?;
-    /// assert_eq!(app.oneshot(anonymous).await?.status(), StatusCode::UNAUTHORIZED);
     /// # Ok(()) }
     /// ```
     pub fn tenant<F, T>(self, tenant: F) -> Self

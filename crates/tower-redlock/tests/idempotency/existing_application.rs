@@ -7,8 +7,9 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 use std::{env, fs, thread};
 
+use axum::{Router, routing::post};
 use futures_util::future::join_all;
-use http::{Request, header::RETRY_AFTER};
+use http::{Request, header::RETRY_AFTER, request::Parts};
 use redlock_core::Redlock;
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Postgres, assert_printed, clean_command, eventually, guarded_config,
@@ -22,6 +23,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
 
 use crate::support::Client;
 
@@ -249,6 +251,24 @@ async fn a_stored_receipt_reaches_only_its_user_and_only_with_a_valid_token() {
     let handled = service.send(Order { token: "alice-again", ..second }).await;
     assert_eq!((handled.status, handled.is_replayed), (200, false), "the 401 is not stored");
     assert_eq!(bank.balances().await, [970, 1000]);
+}
+
+#[tokio::test]
+async fn a_receipt_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
+    let Some(bank) = Bank::start().await else { return };
+    let service = bank.instance(SERVE).await;
+    let records = SqlRecords::from_pool(bank.pool.clone());
+    // The README of that version named the caller `user.id.to_string()`, and Alice has the id 1.
+    let released = IdempotencyLayer::new(Redlock::in_memory(), records).caller(|_: &Parts| "1");
+    let released = Router::new().fallback(post(async || r#"{"booking": 7}"#)).layer(released);
+    let request = Request::post(WITHDRAWAL.path).header("idempotency-key", "first");
+    assert_eq!(crate::send(&released, request, WITHDRAWAL.body).await.status(), 200);
+
+    let retry = service.send(WITHDRAWAL).await;
+
+    assert!(retry.is_replayed);
+    assert_eq!(retry.body["booking"], 7);
+    assert_eq!(bank.balances().await, [1000, 1000]);
 }
 
 #[tokio::test]

@@ -6,12 +6,14 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::{env, fs};
 
+use axum::{Router, routing::post};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use http::Request;
+use http::{Request, request::Parts};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, assert_printed, clean_command, eventually, provision};
 use tokio::net::TcpStream;
+use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
 
 use crate::support::Client;
 
@@ -114,6 +116,34 @@ fn the_readme_has_the_program_that_is_tested() {
     let program =
         include_str!("readme_service/program.rs").replace("address()", "\"127.0.0.1:3000\"");
     assert_printed(include_str!("../../README.md"), &program);
+}
+
+#[test]
+fn a_payment_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
+    if env::var_os(ADDRESS).is_some() {
+        return program::run();
+    }
+    let test = std::thread::current().name().unwrap().to_owned();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let fleet = Fleet::start(1).await;
+        provision(&Redlock::new(Config::servers(fleet.urls()).build().unwrap())).await;
+        let folder = tempfile::tempdir().unwrap();
+        let service = Service::start(&test, folder.path(), &fleet.urls()[0]).await;
+        let url = format!("sqlite://{}/payments.db", folder.path().display());
+        let records = SqlRecords::connect(&url).await.unwrap();
+        // The README of that version named the caller by the string in its `User`.
+        let layer =
+            IdempotencyLayer::new(Redlock::in_memory(), records).caller(|_: &Parts| "alice");
+        let released = Router::new().route("/payments", post(async || "paid")).layer(layer);
+        let request = Request::post("/payments").header("idempotency-key", 0);
+        assert_eq!(crate::send(&released, request, "500").await.status(), 200);
+
+        let retry = pay(service.1, 0).await;
+
+        assert_eq!(retry, 200, "a new payment would get a 201");
+        assert!(!folder.path().join("calls").exists());
+    });
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod account;
 #[cfg(feature = "postgres")]
 mod checked_writes;
 mod client;
+mod fingerprint;
 #[cfg(feature = "postgres")]
 mod interrupted_commits;
 mod locks;

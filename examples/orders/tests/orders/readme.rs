@@ -42,9 +42,10 @@ fn the_router_of_this_test_is_that_of_the_readme() {
 
 fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Error>> {
     let once = IdempotencyLayer::new(redlock.clone(), records)
-        .caller(user)
-        // Runs the handler again after a crash. The handler has to check `unfinished_since` and look
-        // up the earlier charge, as `pay` does. A handler that does not would charge twice.
+        .caller(key::extension(|user: &User| user.0.clone()))
+        .wait(Duration::from_secs(10)) // longer than a slow payment
+        // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
+        // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
         .on_unfinished(Unfinished::PassToHandler)
         .keep_for(Duration::MAX) // never forget a payment
         .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs

@@ -5,6 +5,7 @@ use std::error::Error;
 use axum::Json;
 use axum::extract::{FromRequest, FromRequestParts, Path, State};
 use axum::handler::Handler;
+use axum::http::{StatusCode, request::Parts};
 use axum::response::IntoResponse;
 use axum::routing::MethodRouter;
 use serde::de::DeserializeOwned;

@@ -3,7 +3,6 @@
 // The recipe begins.
 use std::time::Duration;
 
-use axum::http::{StatusCode, request::Parts};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::{Router, extract::Request, response::Response, routing::post};
 use redlock_core::{Config, LockError, Redlock};
@@ -22,14 +21,6 @@ async fn authenticate(user: AuthUser, mut request: Request, next: Next) -> Respo
     next.run(request).await
 }
 
-/// Tells the layer whose request this is, so that no user gets the response of another.
-fn caller(request: &Parts) -> Result<String, (StatusCode, &'static str)> {
-    match request.extensions.get::<Caller>() {
-        Some(caller) => Ok(caller.0.clone()),
-        None => Err((StatusCode::UNAUTHORIZED, "sign in first")),
-    }
-}
-
 /// Turns a layer's refusal into your error type. Keep the status: it tells clients whether to retry.
 fn api_error(rejection: &Rejection) -> ApiError {
     ApiError::new(rejection.status(), rejection.code(), rejection.detail())
@@ -42,7 +33,9 @@ fn app(state: AppState, redlock: &Redlock, records: SqlRecords) -> Result<Router
         .on_rejection(api_error)
         .finish_within(Duration::from_secs(60))?; // stop a handler that hangs
     let once = IdempotencyLayer::new(redlock.clone(), records)
-        .caller(caller)
+        .caller(key::extension(|caller: &Caller| caller.0.clone())) // users share no responses
+        .wait(Duration::from_secs(10)) // a retry waits for its running first attempt
+        .log_requests(true) // paths and callers are logged, so they must hold no secret
         .on_rejection(api_error)
         .keep_for(Duration::MAX); // never forget a withdrawal
 
@@ -134,7 +127,9 @@ fn transfers<T: 'static>(
         .on_rejection(api_error)
         .finish_within(Duration::from_secs(60))?;
     let once = IdempotencyLayer::new(redlock.clone(), records)
-        .caller(caller)
+        .caller(key::extension(|caller: &Caller| caller.0.clone()))
+        .wait(Duration::from_secs(10))
+        .log_requests(true)
         .on_rejection(api_error)
         .keep_for(Duration::MAX)
         .optional(); // until all clients send a key
@@ -149,6 +144,7 @@ fn transfers<T: 'static>(
 fn routes_of_the_guide(pool: PgPool, redlock: &Redlock) -> Result<Router, LockError> {
     let records = SqlRecords::from_pool(pool.clone());
     let state = AppState { pool };
+    let caller = key::extension(|caller: &Caller| caller.0.clone());
     let optional = IdempotencyLayer::new(redlock.clone(), records.clone()).caller(caller).optional();
     let without_lock_layer = post(transfer)
         .route_layer(optional)

@@ -2,11 +2,12 @@ use std::error::Error;
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::{StatusCode, header::AUTHORIZATION, request::Parts};
+use axum::http::{StatusCode, header::AUTHORIZATION};
 use axum::middleware::{Next, from_fn};
 use axum::{Router, response::Response, routing::post};
 use redlock_core::{Config, Redlock};
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
+use tower_redlock::key;
 
 /// Runs once for each user, path and Idempotency-Key, and again only if it was interrupted.
 async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {
@@ -53,12 +54,6 @@ async fn authenticate(mut request: Request, next: Next) -> Result<Response, Stat
     Ok(next.run(request).await)
 }
 
-/// Tells the layer whose request this is.
-fn user(request: &Parts) -> Result<String, (StatusCode, &'static str)> {
-    let user = request.extensions.get::<User>();
-    user.map(|user| user.0.clone()).ok_or((StatusCode::UNAUTHORIZED, "sign in first"))
-}
-
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().init();
@@ -67,9 +62,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     records.create_table().await?;
 
     let once = IdempotencyLayer::new(redlock.clone(), records)
-        .caller(user)
-        // Runs the handler again after a crash. The handler has to check `unfinished_since` and look
-        // up the earlier charge, as `pay` does. A handler that does not would charge twice.
+        .caller(key::extension(|user: &User| user.0.clone()))
+        .wait(Duration::from_secs(10)) // longer than a slow payment
+        // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
+        // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
         .on_unfinished(Unfinished::PassToHandler)
         .keep_for(Duration::MAX) // never forget a payment
         .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs

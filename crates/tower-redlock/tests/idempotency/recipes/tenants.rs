@@ -1,9 +1,10 @@
 //! The caller with a tenant from the guide to callers, and the steps that introduce it.
 
 use axum::Router;
-use http::{Request, StatusCode, request::Parts};
+use http::{Request, request::Parts};
 use redlock_tests::{Fleet, assert_printed};
 use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::key;
 
 use crate::support::{redlock_on, text};
 use crate::{Store, Work, send};
@@ -16,12 +17,9 @@ struct SignedIn {
     user: u64,
 }
 
-/// The function for `IdempotencyLayer::caller`.
-fn company_and_user(request: &Parts) -> Result<String, (StatusCode, &'static str)> {
-    match request.extensions.get::<SignedIn>() {
-        Some(SignedIn { company, user }) => Ok(format!("{company}:{user}")),
-        None => Err((StatusCode::UNAUTHORIZED, "sign in first")),
-    }
+/// Pass this to the layer as `.caller(key::extension(company_and_user))`.
+fn company_and_user(SignedIn { company, user }: &SignedIn) -> String {
+    format!("{company}:{user}")
 }
 // The recipe ends.
 
@@ -47,7 +45,7 @@ fn the_guide_has_the_caller_that_is_tested() {
 async fn each_user_of_each_company_gets_a_receipt_of_their_own_for_one_key() {
     let fleet = Fleet::start(1).await;
     let once = IdempotencyLayer::new(redlock_on(&fleet), Store::default());
-    let app = Work::ungated().app(once.caller(company_and_user));
+    let app = Work::ungated().app(once.caller(key::extension(company_and_user)));
     for _attempt in 0..2 {
         for (company, user, receipt) in
             [(1, 7, "1"), (2, 7, "2"), (1, 8, "3"), (1, 17, "4"), (11, 7, "5")]
@@ -55,7 +53,22 @@ async fn each_user_of_each_company_gets_a_receipt_of_their_own_for_one_key() {
             assert_eq!(pay(&app, "/", company, user).await, receipt);
         }
     }
-    assert_eq!(send(&app, crate::keyed("invoice-1"), "").await.status(), 401);
+    assert_eq!(send(&app, crate::keyed("invoice-1"), "").await.status(), 500);
+}
+
+#[tokio::test]
+async fn a_response_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
+    let released = |request: &Parts| {
+        let SignedIn { company, user } = request.extensions.get()?;
+        Some(format!("{company}:{user}"))
+    };
+    let store = Store::default();
+    let work = Work::ungated();
+    let before = work.app(crate::once(&store).caller(released));
+    let after = work.app(crate::once(&store).caller(key::extension(company_and_user)));
+
+    assert_eq!(pay(&before, "/", 1, 7).await, "1");
+    assert_eq!(pay(&after, "/", 1, 7).await, "1");
 }
 
 #[tokio::test]
@@ -65,7 +78,7 @@ async fn a_new_caller_charges_a_retry_again_unless_it_has_a_new_path() {
     let work = Work::ungated();
     let once = || IdempotencyLayer::new(redlock_on(&fleet), store.clone());
     let old_route = || work.app(once().caller(only_user));
-    let new_route = || work.app(once().caller(company_and_user));
+    let new_route = || work.app(once().caller(key::extension(company_and_user)));
     let old_instance = old_route();
     let new_instance = old_route().nest("/v2", new_route());
 
@@ -79,6 +92,7 @@ async fn a_new_caller_charges_a_retry_again_unless_it_has_a_new_path() {
     assert_eq!(pay(&new_instance, "/v2", 1, 9).await, "3");
     assert_eq!(pay(&new_instance, "/v2", 2, 9).await, "4");
 
-    let changed_in_place = work.app(once().caller(company_and_user).previously_without_caller());
+    let changed_in_place =
+        work.app(once().caller(key::extension(company_and_user)).previously_without_caller());
     assert_eq!(pay(&changed_in_place, "/", 1, 7).await, "5");
 }

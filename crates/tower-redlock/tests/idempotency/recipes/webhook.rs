@@ -25,7 +25,7 @@ use crate::{Work, is_replayed, send};
 fn stripe(redlock: Redlock, records: impl RecordStore) -> Result<Router, LockError> {
     let once = IdempotencyLayer::new(redlock, records)
         .webhooks(EventId::field("id"))
-        .lock(|lock| Ok(lock.wait(Duration::from_secs(10))))? // events of one object take turns
+        .wait(Duration::from_secs(10)) // events of one object take turns
         .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs
     let app = Router::new().route("/stripe", post(handle)).route_layer(once);
     Ok(app.route_layer(from_fn(check_signature))) // the last layer runs first

@@ -1,0 +1,56 @@
+//! The log event that tells an operator which request a record id stands for.
+
+use http::Method;
+use http::request::Parts;
+use redlock_core::Key;
+
+use super::identity::caller::Callers;
+use super::identity::record_id::RecordId;
+use super::settings::{Settings, Unfinished};
+use crate::key::normalized_path;
+
+/// What [`log_requests`](super::IdempotencyLayer::log_requests) logs about one request.
+#[derive(Clone)]
+pub(super) struct RequestLog {
+    method: Method,
+    /// The path as it is hashed into the id. Spaces, quotes and control characters are
+    /// percent-encoded in it.
+    path: String,
+    /// The caller, if the application has named it. A guessed caller comes from credentials, so it
+    /// is never logged.
+    caller: Option<Key>,
+}
+
+impl RequestLog {
+    /// Returns `None` if the layer logs no requests, or stores no attempts.
+    pub(super) fn new(settings: &Settings, parts: &Parts) -> Option<Self> {
+        if !settings.log_requests || settings.on_unfinished == Unfinished::Rerun {
+            return None;
+        }
+        let caller = match &settings.callers {
+            // An error of this function has rejected the request before it got here.
+            Callers::Named(name) => name(parts).ok().flatten(),
+            Callers::Credentials | Callers::Shared | Callers::Anonymous => None,
+        };
+        let path = normalized_path(parts).into_owned();
+        Some(Self { method: parts.method.clone(), path, caller })
+    }
+
+    /// Logs the request. This has to happen before the attempt is sent to the store, because the
+    /// process may be killed as soon as the store has the attempt.
+    pub(super) fn write(self, id: RecordId) {
+        tracing::info!(
+            %id,
+            method = %self.method,
+            path = %self.path,
+            caller = self.caller.as_ref().map(escaped).map(tracing::field::display),
+            "a request begins"
+        );
+    }
+}
+
+/// Formats a caller so that it can't pass for another line or another field of the log. A key from
+/// `Key::new` may contain any bytes.
+fn escaped(caller: &Key) -> String {
+    caller.as_bytes().escape_ascii().to_string().replace(' ', "\\x20")
+}
