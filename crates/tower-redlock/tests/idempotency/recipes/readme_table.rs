@@ -4,8 +4,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
-use axum::{Router, routing::post};
-use http::Request;
+use axum::{Router, routing::any};
+use http::{Method, Request};
 use redlock_core::{Config, Redlock, testing::Cluster};
 use redlock_tests::assert_printed;
 use tokio::time::sleep;
@@ -52,7 +52,7 @@ fn layer(redlock: &Redlock) -> RedlockLayer {
 }
 
 fn app(layer: RedlockLayer) -> Router {
-    Router::new().route("/", post(faulty)).route_layer(layer)
+    Router::new().route("/", any(faulty)).route_layer(layer)
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn each_row_of_the_table_has_the_code_that_is_tested() {
     let without_spaces = |code: &str| code.split_whitespace().collect::<String>();
     let (_, table) = README.split_once("| to | write |\n|---|---|\n").unwrap();
     let rows: Vec<_> = table.lines().take_while(|line| line.starts_with('|')).collect();
-    assert_eq!(rows.len(), 5);
+    assert_eq!(rows.len(), 6);
     for row in rows {
         let (_, cell) = row.rsplit_once(" | ").unwrap();
         let code = cell.split('`').nth(1).unwrap().replace("\\|", "|");
@@ -86,6 +86,24 @@ async fn a_request_waits_for_five_seconds_instead_of_getting_a_423() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_page_loads_while_its_user_is_locked_if_only_writes_are_locked() {
+    let redlock = Redlock::in_memory();
+    let all = RedlockLayer::new(redlock.clone(), signed_in_user);
+    let writes = all.clone().methods([Method::POST, Method::PUT, Method::PATCH, Method::DELETE]);
+    let request = |method| Request::builder().method(method).extension(User { id: 7 });
+    let _held = redlock.lock("user:7").await.unwrap();
+
+    assert_eq!(status_of(&app(all), request("GET"), "").await, Some(423));
+    let app = app(writes);
+    for method in ["GET", "HEAD"] {
+        assert_eq!(status_of(&app, request(method), "").await, Some(200), "{method}");
+    }
+    for method in ["POST", "PUT", "PATCH", "DELETE"] {
+        assert_eq!(status_of(&app, request(method), "").await, Some(423), "{method}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_ttl_is_five_seconds_instead_of_ten() -> Result<(), Box<dyn Error>> {
     let remaining = async |scope: LockScope| {
         let lease = scope.lease().unwrap();
@@ -94,7 +112,7 @@ async fn the_ttl_is_five_seconds_instead_of_ten() -> Result<(), Box<dyn Error>> 
     let redlock = Redlock::in_memory();
     let shorter = layer(&redlock).ttl(Duration::from_secs(5))?;
     for (layer, seconds) in [(layer(&redlock), "10"), (shorter, "5")] {
-        let app = Router::new().route("/", post(remaining)).route_layer(layer);
+        let app = Router::new().route("/", any(remaining)).route_layer(layer);
         assert_eq!(text(send(app, Request::post("/")).await).await, seconds);
     }
 
@@ -144,7 +162,7 @@ async fn the_signed_in_user_is_locked_and_a_stranger_is_refused() {
     assert_eq!(status_of(&routes, Request::post("/"), "").await, Some(401));
 
     // The README recommends `route_layer` for such a key function because of this difference.
-    let whole = Router::new().route("/", post(faulty)).layer(lock);
+    let whole = Router::new().route("/", any(faulty)).layer(lock);
     assert_eq!(status_of(&whole, Request::post("/unknown"), "").await, Some(401));
     assert_eq!(status_of(&routes, Request::post("/unknown"), "").await, Some(404));
 }
