@@ -10,6 +10,8 @@ mod fingerprint;
 #[cfg(feature = "postgres")]
 mod interrupted_commits;
 mod locks;
+#[cfg(all(feature = "serve", feature = "sqlite"))]
+mod readme_lookup;
 mod readme_provider;
 mod readme_table;
 mod recovery;
