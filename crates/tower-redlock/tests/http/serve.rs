@@ -11,13 +11,14 @@ use axum::body::{Body, to_bytes};
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, assert_printed, eventually, own_process};
+use redlock_tests::{HANG, Log, assert_printed, eventually, own_process};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tower_redlock::{Disconnect, Hold, ReadBodyLayer, RedlockLayer, key};
+use tracing::Level;
 
 use crate::support::Gate;
 
@@ -241,4 +242,25 @@ async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configura
     tokio::time::timeout(HANG, server).await.expect("the server ends").unwrap().unwrap();
     assert_eq!(gate.finished(), 1);
     running.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_stopped_server_warns_only_if_it_cuts_a_response_off() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app = Router::new().route("/export", post(export)).route("/endless", post(endless));
+    for (path, wait, warnings) in [("/export", HANG, 0), ("/endless", Duration::ZERO, 1)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let server = tower_redlock::serve(listener, app.clone(), Redlock::in_memory());
+        let server = tokio::spawn(server.max_request_wait(wait).into_future());
+        client.write_all(format!("POST {path} {HEAD}\r\n").as_bytes()).await.unwrap();
+        client.read_u8().await.unwrap();
+
+        signal(Signal::TERM);
+        let ended = tokio::time::timeout(HANG, server).await.expect("the server ends");
+
+        ended.unwrap().unwrap();
+        assert_eq!(log.lines("raise `Serve::max_request_wait`").len(), warnings, "{path}");
+    }
 }
