@@ -5,7 +5,8 @@
 //! - [The README](#tower-redlock): idempotency keys for a handler that you have, and a payment
 //!   service that charges once.
 //! - [An existing application](crate::guide::existing_application): authentication in an extractor,
-//!   your own error type, ids in the body, old clients, shutdown, and SQLx 0.8 or SeaORM.
+//!   your own errors and their middleware, ids in the body, uploads, forms, old clients, shutdown,
+//!   and SQLx 0.8 or SeaORM.
 //!
 //! **Use**
 //!
@@ -93,6 +94,7 @@ pub mod client {}
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [interrupted-requests]: crate::guide::interrupted_requests
 /// [lock-then-load]: crate::guide::keys#lock-then-load
+/// [logs]: crate::guide::monitoring#logs
 /// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 #[doc = include_str!("existing_application.md")]

@@ -15,6 +15,7 @@ mod readme_lookup;
 mod readme_provider;
 mod readme_table;
 mod recovery;
+mod rendered_errors;
 #[cfg(feature = "postgres")]
 mod schemas;
 mod shop;
@@ -22,6 +23,7 @@ mod streams;
 mod tenants;
 #[cfg(feature = "sqlite")]
 mod transaction;
+mod uploads;
 mod webhook;
 
 use std::future::pending;

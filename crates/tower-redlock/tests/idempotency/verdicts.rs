@@ -384,20 +384,31 @@ async fn a_response_that_stays_unfinished_by_mistake_is_logged_once_for_each_rou
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_failure_that_is_stored_after_finish_is_logged_with_its_id() {
+async fn each_failure_that_is_stored_is_logged_with_its_id() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let layer = layer(Refuse);
-    let pay = async |record: PendingRecord| {
-        record.begin_work().finish((StatusCode::BAD_GATEWAY, record.id().to_string()))
-    };
-    let app = routes().route("/pay", post(pay)).route_layer(layer);
-    assert_eq!(call(&app, "", "500").await.status(), 500);
-    for key in ["a", "b", "a"] {
-        let id = crate::support::text(send(&app, keyed(key).uri("/pay"), "").await).await;
-        assert_eq!(log.lines(&id).len(), 1, "{}", log.text());
+    let fails = async |record: PendingRecord| (StatusCode::BAD_GATEWAY, record.id().to_string());
+    let finishes = post(move |record: PendingRecord| async move {
+        let work = record.begin_work();
+        work.finish(fails(record).await)
+    });
+
+    for (policy, route) in [
+        (Refuse, finishes),
+        (Refuse, post(fails)),
+        (PassToHandler, post(fails)),
+        (Rerun, post(fails)),
+    ] {
+        let earlier = log.text().len();
+        let app = Router::new().route("/", route).route_layer(layer(policy));
+
+        for key in ["a", "b", "a"] {
+            let id = crate::support::text(send(&app, keyed(key), "").await).await;
+            let logged = log.text().split_off(earlier);
+            assert_eq!(logged.matches(&id).count(), 1, "{policy:?}: {logged}");
+        }
+        assert_eq!(log.text().split_off(earlier).lines().count(), 2, "{}", log.text());
     }
-    assert_eq!(log.text().lines().count(), 2, "{}", log.text());
 }
 
 /// Charges once, and loses the answer of the provider. The metadata `fails` stands for an argument

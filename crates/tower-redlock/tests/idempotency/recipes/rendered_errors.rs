@@ -1,0 +1,106 @@
+//! The guide's middleware for an application whose errors are rendered from an extension.
+
+use std::future::pending;
+use std::time::Duration;
+
+use axum::response::IntoResponse;
+use axum::routing::post;
+use axum::{Extension, Router};
+use http::{HeaderMap, StatusCode};
+use redlock_core::Redlock;
+use redlock_tests::assert_printed;
+use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord};
+use tower_redlock::{LockScope, RedlockLayer, Rejection};
+
+use crate::support::text;
+use crate::{Store, is_replayed, keyed, send};
+
+include!("rendered_errors/printed.rs");
+
+#[derive(Clone)]
+struct ApiError {
+    status: StatusCode,
+    code: &'static str,
+}
+
+/// The response is an empty 200 until the middleware has rendered it.
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        Extension(self).into_response()
+    }
+}
+
+fn api_error(rejection: &Rejection) -> ApiError {
+    ApiError { status: rejection.status(), code: rejection.code() }
+}
+
+/// Has the fault in the request header `fault`.
+async fn pay(record: PendingRecord, scope: LockScope, headers: HeaderMap) -> Response {
+    if let Err(rejection) = scope.lock("card").await {
+        return api_error(&rejection).into_response();
+    }
+    let error = |status, code| ApiError { status, code }.into_response();
+    match headers["fault"].to_str().unwrap() {
+        "declined" => error(StatusCode::PAYMENT_REQUIRED, "declined"),
+        "unsent" => record.discard(error(StatusCode::SERVICE_UNAVAILABLE, "unsent")),
+        "unknown" => record.leave_unfinished(error(StatusCode::GATEWAY_TIMEOUT, "unknown")),
+        "hang" => pending().await,
+        _ => StatusCode::CREATED.into_response(),
+    }
+}
+
+fn shop(redlock: &Redlock) -> Router {
+    let lock = RedlockLayer::new(redlock.clone(), |_: &_| "account").on_rejection(api_error);
+    let lock = lock.finish_within(Duration::from_secs(1)).unwrap();
+    let once = crate::once(&Store::default()).shared_between_callers().on_rejection(api_error);
+    printed(lock, once)
+}
+
+async fn call(app: &Router, fault: &str) -> Response {
+    send(app, keyed("k").uri("/payments").header("fault", fault), "").await
+}
+
+#[test]
+fn the_guide_has_the_code_that_is_tested() {
+    let guide = include_str!("../../../src/guide/existing_application.md");
+    assert_printed(guide, include_str!("rendered_errors/printed.rs"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_declined_card_is_replayed_with_its_status_and_its_body() {
+    let app = shop(&Redlock::in_memory());
+
+    call(&app, "declined").await;
+    let retry = call(&app, "none").await;
+
+    assert!(is_replayed(&retry));
+    assert_eq!(retry.status(), 402);
+    assert_eq!(retry.headers()[CONTENT_TYPE], "application/json");
+    assert_eq!(text(retry).await, r#"{"error":"declined"}"#);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_that_is_not_final_is_not_stored() {
+    for (fault, first, retry) in [("unsent", 503, 201), ("unknown", 504, 409), ("hang", 500, 409)] {
+        let app = shop(&Redlock::in_memory());
+
+        assert_eq!(call(&app, fault).await.status(), first, "{fault}");
+        assert_eq!(call(&app, "none").await.status(), retry, "{fault}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_after_a_refused_lock_of_the_layer_or_of_the_handler_pays() {
+    for key in ["account", "card"] {
+        let redlock = Redlock::in_memory();
+        let app = shop(&redlock);
+        let busy = redlock.lock(key).await.unwrap();
+
+        let refused = call(&app, "none").await;
+        busy.release().await;
+        let retry = call(&app, "none").await;
+
+        assert_eq!(refused.status(), 423, "{key}");
+        assert_eq!(retry.status(), 201, "{key}");
+    }
+}
