@@ -98,7 +98,8 @@ impl Drop for DiscardOnDrop {
 
 /// Reads a body and drops its data. A body of a known size is read to its end. It needs no limit,
 /// because it is not being decompressed, so the client has to send each byte that is read. Any
-/// other body is read up to [`MAX_DISCARDED`].
+/// other body is read up to [`MAX_DISCARDED`], whatever its `Content-Length` says: a decompressing
+/// middleware may keep that header, and a client may announce more than it sends.
 async fn discard(body: Body) {
     let known_size = body.size_hint().exact().unwrap_or(0);
     let known_size = usize::try_from(known_size).unwrap_or(usize::MAX);

@@ -26,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{ServiceBuilder, ServiceExt};
+use tower_http::timeout::RequestBodyTimeoutLayer;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{FenceLayer, LockResource, Locked, MemoryFences, ReadBodyLayer, RedlockLayer};
 
@@ -400,4 +401,34 @@ async fn a_refused_upload_of_a_known_size_or_of_up_to_16_mib_leaves_the_connecti
         assert_eq!(client.status().await, 423, "{header}");
         assert!(client.is_usable_after("").await, "{header}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_announces_more_than_it_sends_gets_no_more_unpacked() {
+    let redlock = Redlock::in_memory();
+    let _busy = redlock.lock("busy").await.unwrap();
+    let total = Arc::default();
+    let mut client = Connection::to(unpacking(upload().layer(lock(&redlock, "busy")), &total));
+
+    client.begin(&["content-length: 10000000000"]).await;
+    _ = client.send(BODY).await;
+    sleep(2 * DISCARD_WAIT).await;
+
+    assert_eq!(total.load(Ordering::Relaxed), MAX_DISCARDED + UNPACKED.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn serve_discards_a_large_upload_whose_size_a_layer_hides() {
+    let redlock = Redlock::in_memory();
+    let _busy = redlock.lock("busy").await.unwrap();
+    let route = upload().layer((RequestBodyTimeoutLayer::new(HANG), lock(&redlock, "busy")));
+    let (mut client, listener) = Connection::new();
+    let server = tower_redlock::serve(listener, app(route), redlock.clone());
+    tokio::spawn(server.with_graceful_shutdown(pending()).into_future());
+
+    client.begin(&["content-length: 30000000"]).await;
+    client.send("x".repeat(30_000_000)).await.unwrap();
+
+    assert_eq!(client.status().await, 423);
+    assert!(client.is_usable_after("").await);
 }
