@@ -310,6 +310,7 @@ fn late_replies() -> Vec<Case> {
         late(Some(Mutant::ResumedAfterSilence)),
         late(Some(Mutant::AnyFailureIsFull)),
         late(Some(Mutant::SilenceFromDeadline)),
+        late(Some(Mutant::HandshakeOutlastsSilence)),
     ]
 }
 

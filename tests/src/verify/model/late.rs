@@ -7,7 +7,8 @@
 //!
 //! - **A failover** follows a long silence of the first server. The address leads to no server for
 //!   a while, and the lane may never reach the second server. The model assumes that the lane
-//!   misses a deadline during the silence, and that the second server is not at `maxclients`.
+//!   misses a deadline during the silence, that the second server is not at `maxclients`, and that
+//!   no handshake waits for the first server after the late connection was closed.
 //! - **A move** needs no silence, and happens while a connection is late. The model assumes that
 //!   the lane sees the second server before the quarantine ends: nothing protects a process that
 //!   never notices the move.
@@ -96,6 +97,8 @@ struct Lane {
     /// Whether the server has recently answered a command, or refused a connection because of
     /// `maxclients`.
     has_sign_of_life: bool,
+    /// Whether the handshake of a new connection waits for the silent first server.
+    has_dialed: bool,
     /// The server that the latest handshake has reached.
     seen: usize,
     /// The command whose reply the lane waits for.
@@ -114,6 +117,10 @@ pub enum Step {
     Greet,
     /// The lane begins to use a new connection.
     Connect,
+    /// A new connection reaches the silent first server, which does not answer its handshake.
+    Dial,
+    /// The first server has woken up and completes that handshake, and the lane uses the connection.
+    Complete,
     /// The lane sends its pending release, or else the next acquisition.
     Send,
     /// The server runs the next command of this connection.
@@ -167,6 +174,8 @@ impl Protocol for Late {
         let is_late = lane.late.is_some();
         let needs_connection = lane.current.is_none();
         let may_connect = has_seen_server && !server.is_quarantined;
+        let has_room = state.connections.len() < CONNECTIONS;
+        let is_first_open = !state.servers[0].is_quarantined;
         let is_idle = lane.current.is_some() && lane.awaited.is_none() && lane.held.is_none();
         let has_work = lane.pending.is_some() || lane.attempts < ATTEMPTS;
         let is_free = server.key.is_none() && !server.is_quarantined;
@@ -178,10 +187,9 @@ impl Protocol for Late {
         let may_move = is_late && is_at_first_server;
         let possible = [
             (Step::Greet, needs_connection && state.address.is_some() && !has_seen_server),
-            (
-                Step::Connect,
-                needs_connection && may_connect && state.connections.len() < CONNECTIONS,
-            ),
+            (Step::Connect, needs_connection && may_connect && has_room),
+            (Step::Dial, is_late && !lane.has_caught_up && is_at_first_server && state.is_silent),
+            (Step::Complete, lane.has_dialed && lane.has_caught_up && is_first_open && has_room),
             (Step::Send, is_idle && has_work),
             (Step::Read, lane.awaited.is_some() && lane.current.is_some_and(has_reply)),
             (Step::Miss, lane.awaited.is_some() && state.misses < MISSES),
@@ -216,7 +224,12 @@ impl Protocol for Late {
         let mut state = state.clone();
         match *step {
             Step::Greet => state.lane.seen = state.primary(),
-            Step::Connect => self.connect(&mut state),
+            Step::Connect => {
+                let server = state.primary();
+                self.connect(&mut state, server);
+            }
+            Step::Dial => state.lane.has_dialed = true,
+            Step::Complete => self.connect(&mut state, 0),
             Step::Send => state.send(),
             Step::Run(connection) => state.run(connection),
             Step::Read => state.read(),
@@ -252,6 +265,7 @@ impl Protocol for Late {
             Step::Move => state.address = Some(1),
             Step::Open => state.servers[state.primary()].is_quarantined = false,
         }
+        state.lane.has_dialed &= state.lane.late.is_some();
         state
     }
 
@@ -277,6 +291,8 @@ impl Protocol for Late {
         let text = match *step {
             Step::Greet => "a handshake reaches server 2",
             Step::Connect => "the lane uses a new connection",
+            Step::Dial => "a new connection waits for the silent server 1",
+            Step::Complete => "server 1 completes that handshake, and the lane uses the connection",
             Step::Send if before.lane.pending.is_some() => "the lane sends a release",
             Step::Send => "the lane sends an acquisition",
             Step::Run(connection) => {
@@ -318,9 +334,8 @@ impl Late {
     }
 
     /// Kills the earlier connections to the server, and makes a new one current.
-    fn connect(&self, state: &mut State) {
+    fn connect(&self, state: &mut State, server: usize) {
         let late = state.lane.late.take();
-        let server = state.primary();
         state.hear_server();
         for (number, earlier) in state.connections.iter_mut().enumerate() {
             let is_spared = late == Some(number) && self.makes(Mutant::LateNotKilled);
@@ -338,6 +353,7 @@ impl Late {
 
     /// Reads the late reply, which is no vote, and checks its witness.
     fn read_late(&self, state: &mut State) {
+        state.lane.has_dialed &= self.makes(Mutant::HandshakeOutlastsSilence);
         let connection = &mut state.connections[state.lane.late.unwrap()];
         let reply = connection.replies.pop_front().unwrap();
         if self.makes(Mutant::LateUnchecked) {

@@ -284,6 +284,9 @@ pub enum Mutant {
     /// The silence is counted from the missed deadline, and not from the server's last answer.
     #[value(name = "M126")]
     SilenceFromDeadline,
+    /// A handshake that began during a long silence is completed when the server wakes up.
+    #[value(name = "M127")]
+    HandshakeOutlastsSilence,
 }
 
 impl fmt::Display for Mutant {
