@@ -20,7 +20,7 @@ pub struct HaProxy {
 }
 
 impl HaProxy {
-    /// Starts HAProxy. `server_options` are added to the line of each server.
+    /// Starts HAProxy with the checks of the guide to failovers. `server_options` apply to each server.
     ///
     /// The primary is marked as down after at least two seconds of silence, and stays down. The
     /// replica is marked as up at least a second after its promotion.
@@ -40,9 +40,9 @@ impl HaProxy {
                 option tcp-check
                 tcp-check send info\\ replication\\r\\n
                 tcp-check expect string role:master
-                default-server check inter 500ms {server_options}
-                server primary 127.0.0.1:{primary} fall 2 rise 1000000
-                server replica 127.0.0.1:{replica} fall 2 rise 3\n"
+                default-server check inter 500ms fall 2 {server_options}
+                server primary 127.0.0.1:{primary} rise 1000000
+                server replica 127.0.0.1:{replica} rise 3\n"
         );
         let file = directory.path().join("haproxy.cfg");
         fs::write(&file, settings).unwrap();

@@ -33,11 +33,10 @@ impl Nowhere {
 }
 
 struct Scene {
-    old: RedisServer,
+    /// The old primary and the new one. Their answers advance the time.
+    servers: Fleet,
     address: Proxy,
     redlock: Redlock,
-    /// A further server, whose answers advance the time.
-    pace: Fleet,
 }
 
 fn on_pool(url: String) -> Server {
@@ -47,19 +46,22 @@ fn on_pool(url: String) -> Server {
 
 impl Scene {
     async fn start(safety: Safety, server_at: fn(String) -> Server) -> Self {
-        let old = RedisServer::start().await;
-        let address = Proxy::in_front_of(&old).await;
+        let servers = Fleet::start(2).await;
+        let address = Proxy::in_front_of(&servers[0]).await;
         let config = Config::servers([server_at(address.url())]).ttl(LONG_TTL).max_ttl(LONG_TTL);
         let redlock = Redlock::new(config.safety(safety).build().unwrap());
-        let pace = Fleet::start(1).await;
-        in_step_with(&pace, async {
+        in_step_with(&servers, async {
             if safety == Safety::Guarded {
                 provision(&redlock).await;
             }
             all_answer(&redlock).await;
         })
         .await;
-        Self { old, address, redlock, pace }
+        Self { servers, address, redlock }
+    }
+
+    fn old_primary(&self) -> &RedisServer {
+        &self.servers[0]
     }
 
     /// Lets the address lead to no server, for as long as the returned value lives.
@@ -88,11 +90,11 @@ impl Scene {
         self.address.release();
         sleep(A_WHILE).await;
         let _guard_or_refusal = self.redlock.try_lock("next").await;
-        self.old.get("next").await.is_some()
+        self.old_primary().get("next").await.is_some()
     }
 
     async fn grants_after(&self, stall: Duration) -> bool {
-        in_step_with(&self.pace, self.old_primary_grants_after(stall, Duration::ZERO)).await
+        in_step_with(&self.servers, self.old_primary_grants_after(stall, Duration::ZERO)).await
     }
 }
 
@@ -121,13 +123,47 @@ async fn a_stall_counts_from_the_last_answer_if_it_begins_while_the_lane_is_idle
 
     let locking = scene.old_primary_grants_after(LONG_STALL, Duration::from_secs(1));
 
-    assert!(!in_step_with(&scene.pace, locking).await);
+    assert!(!in_step_with(&scene.servers, locking).await);
+}
+
+#[tokio::test]
+async fn a_handshake_that_has_waited_for_the_old_primary_is_not_completed() {
+    let scene = Scene::start(Safety::Plain, Server::from).await;
+
+    // The deadline passes at 1.3 s, and the new connection then has a second for its handshake.
+    let locking = scene.old_primary_grants_after(LONG_STALL, Duration::from_millis(800));
+    let failover = async {
+        scene.address.delay_handshakes(Duration::from_millis(450));
+        sleep(Duration::from_millis(1_500)).await;
+        scene.address.refuse().await;
+    };
+    let (grants, ()) =
+        in_step_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
+
+    assert!(!grants);
+}
+
+#[tokio::test]
+async fn a_deadline_that_has_grown_does_not_hide_a_long_stall() {
+    let scene = Scene::start(Safety::Plain, Server::from).await;
+    let _nowhere = scene.lead(Nowhere::Refused).await;
+    assert!(scene.grants_after(SHORT_STALL).await);
+
+    let waking = async {
+        sleep(LONG_STALL).await;
+        scene.address.release();
+    };
+    let locking = async { scene.redlock.try_lock("late").await };
+    scene.address.hold_open_connections();
+    let (locked, ()) = in_step_with(&scene.servers, async { tokio::join!(locking, waking) }).await;
+
+    assert!(locked.is_err());
 }
 
 #[tokio::test]
 async fn maxclients_speaks_for_the_old_primary_only_until_another_attempt_fails() {
     let scene = Scene::start(Safety::Plain, Server::from).await;
-    scene.old.config_set("maxclients", "1").await;
+    scene.old_primary().config_set("maxclients", "1").await;
 
     let failover = async {
         sleep(SHORT_STALL).await;
@@ -135,7 +171,8 @@ async fn maxclients_speaks_for_the_old_primary_only_until_another_attempt_fails(
     };
     let stall = Duration::from_millis(2_200);
     let locking = scene.old_primary_grants_after(stall, Duration::ZERO);
-    let (grants, ()) = in_step_with(&scene.pace, async { tokio::join!(locking, failover) }).await;
+    let (grants, ()) =
+        in_step_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
 
     assert!(!grants);
 }
@@ -143,17 +180,17 @@ async fn maxclients_speaks_for_the_old_primary_only_until_another_attempt_fails(
 #[tokio::test]
 async fn locks_move_to_the_new_primary_when_the_address_leads_there() {
     let scene = Scene::start(Safety::Plain, Server::from).await;
-    let new = RedisServer::start().await;
+    let new = &scene.servers[1];
     let _nowhere = scene.lead(Nowhere::Closed).await;
     scene.grants_after(LONG_STALL).await;
 
-    scene.address.lead_new_connections_to(&[&new]);
+    scene.address.lead_new_connections_to(&[new]);
     let locking = async {
         // This is longer than any pause between two attempts to connect.
         sleep(Duration::from_secs(1)).await;
         scene.redlock.try_lock("moved").await.unwrap()
     };
-    let _guard = in_step_with(&scene.pace, locking).await;
+    let _guard = in_step_with(&scene.servers, locking).await;
 
     assert!(new.get("moved").await.is_some());
 }
@@ -161,7 +198,7 @@ async fn locks_move_to_the_new_primary_when_the_address_leads_there() {
 #[tokio::test]
 async fn a_primary_at_maxclients_keeps_granting_locks_after_a_long_stall() {
     let scene = Scene::start(Safety::Guarded, Server::from).await;
-    scene.old.config_set("maxclients", "1").await;
+    scene.old_primary().config_set("maxclients", "1").await;
     assert!(scene.grants_after(LONG_STALL).await);
 }
 

@@ -20,8 +20,6 @@ struct Scene {
     servers: Fleet,
     proxies: Vec<Proxy>,
     redlock: Redlock,
-    /// A further server, whose answers advance the time.
-    pace: Fleet,
 }
 
 impl Scene {
@@ -30,19 +28,18 @@ impl Scene {
         let proxies = join_all(servers.iter().map(Proxy::in_front_of)).await;
         let config = Config::servers(proxies.iter().map(|proxy| lock_server(proxy.url())));
         let redlock = Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
-        let pace = Fleet::start(1).await;
-        in_step_with(&pace, async {
+        in_step_with(&servers, async {
             provision(&redlock).await;
             all_vote(&redlock).await;
         })
         .await;
-        Self { servers, proxies, redlock, pace }
+        Self { servers, proxies, redlock }
     }
 
     /// Lets the group learn the speed of its servers. Then returns how many of three locks it
     /// grants.
     async fn granted_of_three(&self) -> usize {
-        in_step_with(&self.pace, async {
+        in_step_with(&self.servers, async {
             self.redlock.health().await.unwrap();
             sleep(2 * SLOW).await;
             let mut granted = 0;
@@ -56,7 +53,7 @@ impl Scene {
 
     /// Repeats a call for several answers of a slow server, and returns its longest time.
     async fn longest_time_of(&self, call: impl AsyncFn()) -> Duration {
-        in_step_with(&self.pace, async {
+        in_step_with(&self.servers, async {
             let end = Instant::now() + 4 * SLOW;
             let mut longest = Duration::ZERO;
             while Instant::now() < end {
@@ -110,7 +107,8 @@ async fn slow_servers_get_more_time_if_they_are_the_majority() {
 #[tokio::test]
 async fn a_slow_server_gets_more_time_while_another_is_down() {
     let scene = Scene::start().await;
-    scene.servers.kill(0);
+    scene.proxies[0].refuse().await;
+    scene.proxies[0].cut().await;
     scene.proxies[2].delay_replies(SLOW);
     assert_eq!(scene.granted_of_three().await, 3);
 }

@@ -131,7 +131,7 @@ impl Driver {
         // twice.
         let mut tick = pin!(sleep(LONG_TICK));
         while !self.queue.is_closed() || self.has_calls() {
-            let due = self.next_tick();
+            let due = Instant::now() + if self.held.is_some() { SHORT_TICK } else { LONG_TICK };
             if tick.is_elapsed() || due < tick.deadline() {
                 tick.as_mut().reset(due);
             }
@@ -141,10 +141,6 @@ impl Driver {
                 () = &mut tick => {}
             }
             *waiting_since.lock() = None;
-            if let Some(silent) = self.current.take_if(|line| line.is_silent()) {
-                self.hint = Hint::Elsewhere;
-                self.retired.push(silent);
-            }
             self.retired.retain(Line::has_callers);
             self.connect_if_due();
             for _ in 0..MAX_CALLS {
@@ -162,19 +158,16 @@ impl Driver {
         !self.queue.is_empty() || self.held.is_some() || lines.any(Line::has_callers)
     }
 
-    /// When to check the deadlines next.
-    fn next_tick(&self) -> Instant {
-        let interval = if self.held.is_some() { SHORT_TICK } else { LONG_TICK };
-        let regular = Instant::now() + interval;
-        // A reply just after `MAX_SILENCE` would hide the silence from a regular tick.
-        let silent_at = self.current.as_ref().and_then(Line::silent_at);
-        silent_at.map_or(regular, |silent_at| silent_at.min(regular))
-    }
-
     /// Returns `Ready` when a reply or a call has arrived, a connection has ended, or an attempt to
     /// connect has finished.
     fn poll_news(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut has_news = false;
+        // Look for silence before reading, because the reply that ends a stall would hide it.
+        if let Some(silent) = self.current.take_if(|line| line.is_silent()) {
+            self.hint = Hint::Elsewhere;
+            self.retired.push(silent);
+            has_news = true;
+        }
         self.retired.retain_mut(|line| line.receive(cx, |_| {}).is_ok());
         // Don't poll an idle connection of a pool. Polling would make it send `PING`, for which the
         // Redis user may lack the permission.
@@ -334,13 +327,8 @@ impl Line {
         self.awaited.iter().any(|answer| !answer.is_closed())
     }
 
-    /// When the connection becomes silent. `None` if it owes no reply.
-    fn silent_at(&self) -> Option<Instant> {
-        (!self.awaited.is_empty()).then(|| self.heard_at + MAX_SILENCE)
-    }
-
     fn is_silent(&self) -> bool {
-        self.silent_at().is_some_and(|at| at <= Instant::now())
+        !self.awaited.is_empty() && self.heard_at.elapsed() >= MAX_SILENCE
     }
 
     fn send(&mut self, Call { command, only, answer }: Call) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use super::late::{CaughtUp, LateLink};
+use super::late::{CaughtUp, LateLink, Outcome};
 use super::link::{Connector, Link};
 use super::standby_delay::StandbyDelay;
 use super::{Failure, Lane};
@@ -37,7 +37,6 @@ impl<C: Connector> Lane<C> {
             false => self.connect_deadline,
         };
         let refuses_at = Instant::now() + max_wait;
-        late.attempt_begins();
         let cause = match self.attempt(late, refuses_at, max_wait).await {
             Ok(connected) => {
                 *late = LateLink::none();
@@ -65,13 +64,7 @@ impl<C: Connector> Lane<C> {
         refuses_at: Instant,
         max_wait: Duration,
     ) -> Result<Connected<C::Link>, Cause> {
-        let mut connecting = pin!(async {
-            tokio::select! {
-                biased;
-                Some(caught_up) = late.take(&self.connector) => Ok(self.resume(caught_up)),
-                opened = self.open() => opened,
-            }
-        });
+        let mut connecting = pin!(self.open_or_resume(late));
         if let Ok(connected) = timeout_at(refuses_at, &mut connecting).await {
             return connected;
         }
@@ -82,6 +75,29 @@ impl<C: Connector> Lane<C> {
         };
         self.open_breaker(&cause);
         connecting.await
+    }
+
+    /// Opens a new connection, unless the `late` connection can be used first.
+    async fn open_or_resume(
+        &self,
+        late: &mut LateLink<C::Link>,
+    ) -> Result<Connected<C::Link>, Cause> {
+        use Outcome::{InDoubt, Usable};
+        loop {
+            late.attempt_begins();
+            let outcome = tokio::select! {
+                biased;
+                Some(outcome @ (Usable | InDoubt)) = late.next_outcome(&self.connector) => outcome,
+                opened = self.open() => return opened,
+            };
+            if outcome == Usable
+                && let Some(caught_up) = late.take_usable()
+            {
+                return Ok(self.resume(caught_up));
+            }
+            // The server has woken up after a long stall, and would now complete a handshake that
+            // has waited for it. Begin again, because the address may have moved in the meantime.
+        }
     }
 
     /// Opens a new connection.

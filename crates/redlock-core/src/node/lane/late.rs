@@ -28,7 +28,7 @@ use crate::protocol::reply::Reply;
 
 /// The longest silence that is taken to be too short for a failover. It counts from the server's
 /// last answer and not from the overdue call, because a stall can begin while the lane is idle.
-const SHORT_STALL: Duration = Duration::from_millis(1_500);
+pub(super) const SHORT_STALL: Duration = Duration::from_millis(1_500);
 
 /// How long a connection is kept after its missed deadline. The time is short because a new
 /// connection may need its file descriptor, and because the server that is at `maxclients` later
@@ -78,7 +78,7 @@ struct Kept<L> {
 
 /// What has become of a late connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+pub(super) enum Outcome {
     Usable,
     /// It has just caught up, but its server may have been replaced.
     InDoubt,
@@ -158,6 +158,11 @@ impl<L: Link> LateLink<L> {
         connector: &impl Connector<Link = L>,
     ) -> Option<CaughtUp<L>> {
         while self.next_outcome(connector).await? != Outcome::Usable {}
+        self.take_usable()
+    }
+
+    /// Takes the connection whose outcome was just `Usable`.
+    pub(super) fn take_usable(&mut self) -> Option<CaughtUp<L>> {
         let kept = self.kept.take()?;
         Some(CaughtUp {
             link: kept.link,
@@ -169,7 +174,10 @@ impl<L: Link> LateLink<L> {
 
     /// Reads the overdue replies, and closes the connection if it has to end. Returns `None` if
     /// there is no connection. Cancel safe.
-    async fn next_outcome(&mut self, connector: &impl Connector<Link = L>) -> Option<Outcome> {
+    pub(super) async fn next_outcome(
+        &mut self,
+        connector: &impl Connector<Link = L>,
+    ) -> Option<Outcome> {
         let kept = self.kept.as_mut()?;
         let closes_at = kept.closes_at;
         let reading = poll_fn(|cx| kept.poll_outcome(cx, connector));
