@@ -51,6 +51,7 @@ releases! {
     version_0_2_7: "fab66fd7" + exclude_each_other_through_evictions,
     version_0_2_8: "3d288785" + exclude_each_other_through_evictions,
     version_0_2_9: "0acdd6f2" + exclude_each_other_through_evictions,
+    version_0_2_10: "272f8fa6" + exclude_each_other_through_evictions,
 }
 
 /// The holds of a process that show that it is at work.
