@@ -47,5 +47,5 @@ pub use sentinels::Sentinels;
 pub use server::{RedisServer, ServerOptions, StartError, free_port};
 pub use slow_clock::SlowClock;
 pub use tls::Certificates;
-pub use virtual_time::{frozen, in_step_with};
+pub use virtual_time::{frozen, in_long_steps_with, in_step_with};
 pub use wait::{HANG, LONG_TTL, ProbeResult, all_answer, all_vote, eventually, provision};

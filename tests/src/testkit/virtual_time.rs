@@ -32,6 +32,15 @@ pub async fn frozen<T>(work: impl IntoFuture<Output = T>) -> T {
 /// Runs `work` in a time that advances by a millisecond whenever all servers have answered a few
 /// times. To `work`, the servers are fast however busy the machine is. All of them must run.
 pub async fn in_step_with<T>(fleet: &Fleet, work: impl IntoFuture<Output = T>) -> T {
+    in_steps_of(Duration::from_millis(1), fleet, work).await
+}
+
+/// Like [`in_step_with`], but in steps of ten milliseconds, so that seconds pass quickly.
+pub async fn in_long_steps_with<T>(fleet: &Fleet, work: impl IntoFuture<Output = T>) -> T {
+    in_steps_of(Duration::from_millis(10), fleet, work).await
+}
+
+async fn in_steps_of<T>(step: Duration, fleet: &Fleet, work: impl IntoFuture<Output = T>) -> T {
     const ROUND_TRIPS: usize = 3;
     let ticks = async {
         let ping = cmd("PING");
@@ -40,7 +49,7 @@ pub async fn in_step_with<T>(fleet: &Fleet, work: impl IntoFuture<Output = T>) -
                 let answers = join_all(fleet.iter().map(|server| server.try_ask::<String>(&ping)));
                 assert!(answers.await.iter().all(Result::is_ok), "a server does not answer");
             }
-            advance(Duration::from_millis(1)).await;
+            advance(step).await;
         }
     };
     frozen(async {

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use redlock_core::{Config, Redlock, Safety, Server};
-use redlock_tests::{Fleet, LONG_TTL, Proxy, RedisServer, all_answer, in_step_with, provision};
+use redlock_tests::{
+    Fleet, LONG_TTL, Proxy, RedisServer, all_answer, in_long_steps_with, provision,
+};
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -50,7 +52,7 @@ impl Scene {
         let address = Proxy::in_front_of(&servers[0]).await;
         let config = Config::servers([server_at(address.url())]).ttl(LONG_TTL).max_ttl(LONG_TTL);
         let redlock = Redlock::new(config.safety(safety).build().unwrap());
-        in_step_with(&servers, async {
+        in_long_steps_with(&servers, async {
             if safety == Safety::Guarded {
                 provision(&redlock).await;
             }
@@ -94,7 +96,8 @@ impl Scene {
     }
 
     async fn grants_after(&self, stall: Duration) -> bool {
-        in_step_with(&self.servers, self.old_primary_grants_after(stall, Duration::ZERO)).await
+        in_long_steps_with(&self.servers, self.old_primary_grants_after(stall, Duration::ZERO))
+            .await
     }
 }
 
@@ -123,7 +126,7 @@ async fn a_stall_counts_from_the_last_answer_if_it_begins_while_the_lane_is_idle
 
     let locking = scene.old_primary_grants_after(LONG_STALL, Duration::from_secs(1));
 
-    assert!(!in_step_with(&scene.servers, locking).await);
+    assert!(!in_long_steps_with(&scene.servers, locking).await);
 }
 
 #[tokio::test]
@@ -138,7 +141,7 @@ async fn a_handshake_that_has_waited_for_the_old_primary_is_not_completed() {
         scene.address.refuse().await;
     };
     let (grants, ()) =
-        in_step_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
+        in_long_steps_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
 
     assert!(!grants);
 }
@@ -155,7 +158,8 @@ async fn a_deadline_that_has_grown_does_not_hide_a_long_stall() {
     };
     let locking = async { scene.redlock.try_lock("late").await };
     scene.address.hold_open_connections();
-    let (locked, ()) = in_step_with(&scene.servers, async { tokio::join!(locking, waking) }).await;
+    let (locked, ()) =
+        in_long_steps_with(&scene.servers, async { tokio::join!(locking, waking) }).await;
 
     assert!(locked.is_err());
 }
@@ -172,7 +176,7 @@ async fn maxclients_speaks_for_the_old_primary_only_until_another_attempt_fails(
     let stall = Duration::from_millis(2_200);
     let locking = scene.old_primary_grants_after(stall, Duration::ZERO);
     let (grants, ()) =
-        in_step_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
+        in_long_steps_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
 
     assert!(!grants);
 }
@@ -190,7 +194,7 @@ async fn locks_move_to_the_new_primary_when_the_address_leads_there() {
         sleep(Duration::from_secs(1)).await;
         scene.redlock.try_lock("moved").await.unwrap()
     };
-    let _guard = in_step_with(&scene.servers, locking).await;
+    let _guard = in_long_steps_with(&scene.servers, locking).await;
 
     assert!(new.get("moved").await.is_some());
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{Fleet, LONG_TTL, Proxy, all_vote, in_step_with, lock_server, provision};
+use redlock_tests::{Fleet, LONG_TTL, Proxy, all_vote, in_long_steps_with, lock_server, provision};
 use tokio::time::{Instant, sleep};
 
 /// The default deadline, and the short wait for a new connection after it.
@@ -28,7 +28,7 @@ impl Scene {
         let proxies = join_all(servers.iter().map(Proxy::in_front_of)).await;
         let config = Config::servers(proxies.iter().map(|proxy| lock_server(proxy.url())));
         let redlock = Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
-        in_step_with(&servers, async {
+        in_long_steps_with(&servers, async {
             provision(&redlock).await;
             all_vote(&redlock).await;
         })
@@ -39,7 +39,7 @@ impl Scene {
     /// Lets the group learn the speed of its servers. Then returns how many of three locks it
     /// grants.
     async fn granted_of_three(&self) -> usize {
-        in_step_with(&self.servers, async {
+        in_long_steps_with(&self.servers, async {
             self.redlock.health().await.unwrap();
             sleep(2 * SLOW).await;
             let mut granted = 0;
@@ -53,7 +53,7 @@ impl Scene {
 
     /// Repeats a call for several answers of a slow server, and returns its longest time.
     async fn longest_time_of(&self, call: impl AsyncFn()) -> Duration {
-        in_step_with(&self.servers, async {
+        in_long_steps_with(&self.servers, async {
             let end = Instant::now() + 4 * SLOW;
             let mut longest = Duration::ZERO;
             while Instant::now() < end {
