@@ -379,10 +379,9 @@ impl<T: RecordStore> Recovery<T> {
 }
 
 impl Attempt {
-    /// Some attempts are not requests, but only a [second
-    /// record](crate::guide::without_caller#what-is-stored) that points to a request. For such an
-    /// attempt, returns the id of that request. For an ordinary attempt, returns `None`. A second
-    /// record needs no recovery.
+    /// If this attempt is only a [second record](crate::guide::without_caller#what-is-stored) of a
+    /// request, returns the id of that request. Otherwise returns `None`. A second record only
+    /// leads a retry to its first request, so it needs no recovery.
     #[must_use]
     pub fn alias_of(&self) -> Option<RecordId> {
         Alias::target_of(self)

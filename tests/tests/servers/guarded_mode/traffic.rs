@@ -8,7 +8,7 @@ use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, provision};
 
 use super::{provisioned, quarantined, settings};
 
-/// A request without the script has about 500 bytes, and the script has 17,000.
+/// A request without the script has about 500 bytes, and the script has 23,000.
 const MOST_BYTES_PER_CALL: u64 = 1_000;
 
 /// The size of the request by which this test reads the statistics.

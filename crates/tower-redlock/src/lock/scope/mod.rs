@@ -307,8 +307,9 @@ impl LockScope {
         }
         held.add(locks, by);
         if matches!(by, Requester::Layer | Requester::Internal) {
-            // The layer does not need the leases of its own keys. Nor does it need to notify
-            // `added`, because it calls `ScopeOwner::lost` only after it has locked these keys.
+            // The layer does not use the leases that this method returns. `added` wakes
+            // `ScopeOwner::lost`, so that it also watches the new keys. The layer calls `lost` only
+            // after it has locked its keys, so there is nothing to wake yet.
             return Ok(Vec::new());
         }
         let leases = held.leases(&keys);
