@@ -1,4 +1,4 @@
-//! Any bytes in the header `Fencing-Token`, and in a header that names a lock.
+//! Any bytes in the `Fencing-Token` header, and in a header that names a lock.
 #![no_main]
 
 use http::{HeaderName, HeaderValue, Request, StatusCode};

@@ -30,12 +30,12 @@ pub(crate) enum Library {
     Plain,
     /// This library with its defaults.
     Guarded,
-    /// The plain mode, with connections on a thread of their own.
+    /// The plain mode, with connections on a dedicated thread.
     OwnThread,
     /// The default mode, on connections from a pool of the application. The pool sets
     /// `TCP_NODELAY`.
     Pool,
-    /// The default mode, on a pool with the defaults of the crate `redis`, which include Nagle's
+    /// The default mode, on a pool with the defaults of the `redis` crate, which include Nagle's
     /// algorithm.
     NaglePool,
     /// The published algorithm on a pool with `TCP_NODELAY`.
@@ -120,7 +120,7 @@ pub(crate) fn rslock(urls: &[String]) -> Result<LockManager> {
     Ok(LockManager::new(urls.iter().map(|url| without_nagle(url)).collect::<Result<_>>()?))
 }
 
-/// Sets `TCP_NODELAY`. By default, the crate `redis` holds a command back until the previous one
+/// Sets `TCP_NODELAY`. By default, the `redis` crate holds a command back until the previous one
 /// was acknowledged.
 pub(crate) fn without_nagle(url: &str) -> Result<ConnectionInfo> {
     Ok(url.into_connection_info()?.set_tcp_settings(TcpSettings::default().set_nodelay(true)))

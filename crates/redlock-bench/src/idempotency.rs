@@ -127,7 +127,7 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
         );
         if (store, name) == ("Redis", "layer") {
             // Only replays have a goal here. The ratio for new requests depends too much on the
-            // machine, so the scenario `counters` limits their number of commands instead.
+            // machine, so the `counters` scenario limits their number of commands instead.
             section.expect(REPLAY_RATIO, AtLeast(0.6));
         }
     }

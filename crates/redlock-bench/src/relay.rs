@@ -1,7 +1,7 @@
 //! Makes servers on this machine answer like servers at a distance.
 //!
 //! The relay forwards requests at once, and holds each reply back for the added round trip. It has
-//! a thread of its own, so that a busy client does not slow it down.
+//! its own thread, so that a busy client does not slow it down.
 
 use std::net::{Ipv4Addr, TcpListener as StdListener};
 use std::time::{Duration, Instant};

@@ -23,7 +23,7 @@ pub enum CauseKind {
     TlsTimedOut,
     /// The connection has ended.
     Closed,
-    /// Another program than Redis answers.
+    /// A program other than Redis answers.
     NotRedis,
     /// One side does not accept the certificate of the other side.
     Certificate,
@@ -35,13 +35,13 @@ pub enum CauseKind {
     /// The server rejects a login that comes from a file or a credentials provider. That source may
     /// supply a newer login soon.
     OutdatedLogin,
-    /// The Sentinels need a login of their own, and it is missing or they reject it.
+    /// The Sentinels need their own login, and it is missing or they reject it.
     SentinelLogin,
     /// The server has no password, and therefore accepts only connections from its own machine.
     ProtectedMode,
     /// The user lacks the permission for a command or a key.
     Permission,
-    /// The user lacks the permission `cluster|nodes`.
+    /// The user lacks the `cluster|nodes` permission.
     ClusterPermission,
     /// The database of the URL can't be selected.
     Database,
@@ -81,14 +81,14 @@ pub enum CauseKind {
     OtherSettings,
     /// The server has a larger [`epoch`](crate::ConfigBuilder::epoch) than this process.
     OldEpoch,
-    /// A resharding is still moving keys to other groups, and this process lacks the setting
-    /// [`previous`](crate::ConfigBuilder::previous).
+    /// A resharding is still moving keys to other groups, and this process lacks the
+    /// [`previous`](crate::ConfigBuilder::previous) setting.
     Resharding,
     /// The key prefix was written in quotes, and other processes keep these quotes as a part of the
-    /// prefix. They therefore lock other keys than this process.
+    /// prefix. They therefore lock different keys from this process.
     QuotedPrefix,
 
-    /// Any other reason. A later version may give it a kind of its own.
+    /// Any other reason. A later version may give it its own kind.
     Other,
 }
 

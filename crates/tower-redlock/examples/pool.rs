@@ -1,7 +1,7 @@
 //! A service whose locks use the Redis pool that it has already.
 //!
 //! `cargo run -p tower-redlock --features bb8-redis --example pool`, with a Redis on this machine.
-//! An application needs `redlock-core`, `tower-redlock` with the feature `bb8-redis`, `bb8-redis`
+//! An application needs `redlock-core`, `tower-redlock` with the `bb8-redis` feature, `bb8-redis`
 //! 0.26, and `tracing` and `tracing-subscriber` for the log.
 
 use std::time::Duration;
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = "redis://localhost".into_connection_info()?.set_tcp_settings(no_delay);
     let redis: Redis = Pool::builder().build(RedisConnectionManager::new(address)?).await?;
     // With the default settings, `RedlockLayer::new(redis.clone(), account)` is enough. The locks
-    // are in the database of the pool, and the variables `REDLOCK_…` have no effect. The short
+    // are in the database of the pool, and the `REDLOCK_…` variables have no effect. The short
     // `max_ttl` is for development, where Redis and the service start together: a new server grants
     // no locks for that long.
     let config =

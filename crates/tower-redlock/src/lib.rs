@@ -80,7 +80,7 @@
 //!
 //! # Features
 //!
-//! The features `axum` and `serve` are on by default.
+//! The `axum` and `serve` features are on by default.
 //!
 //! - `axum` adds [`Locked`], [`LockResource`] and [`key::path_params()`]. It makes [`Rejection`] an
 //!   axum response, lets `on_rejection` return axum responses, and lets the layers see the whole
@@ -88,7 +88,7 @@
 //! - `bb8-redis` adds [`idempotency::RedisRecords`], which stores responses in Redis, and
 //!   `RedlockLayer::new(pool, …)`, which locks through the application's pool of `bb8-redis` 0.26.
 //!   Below Rust 1.95, it also needs `cargo add tokio@~1.54`.
-//! - `metrics` publishes [metrics](guide::monitoring#metrics), and enables the feature `metrics` of
+//! - `metrics` publishes [metrics](guide::monitoring#metrics), and enables the `metrics` feature of
 //!   `redlock-core`.
 //! - `postgres` adds [`idempotency::SqlRecords`] in PostgreSQL, with TLS by rustls and ring and the
 //!   root certificates of the system.
@@ -149,7 +149,7 @@
 //! ([details](layer::RejectionKind::StaleToken)).
 //!
 //! ## bad-fencing-token
-//! The header `Fencing-Token` is missing or invalid ([details](layer::RejectionKind::BadToken)).
+//! The `Fencing-Token` header is missing or invalid ([details](layer::RejectionKind::BadToken)).
 //!
 //! ## fences-unavailable
 //! The store of fencing tokens is unavailable, so the request was not handled
@@ -192,7 +192,7 @@ mod cause;
 pub mod client;
 pub mod fencing;
 mod grpc;
-// The examples in the guides need the feature `axum`, so their doctests are skipped without it.
+// The examples in the guides need the `axum` feature, so their doctests are skipped without it.
 #[cfg(any(not(doctest), feature = "axum"))]
 pub mod guide;
 pub mod idempotency;
@@ -237,7 +237,7 @@ pub mod layer {
     //!
     //! | policy | decides |
     //! |---|---|
-    //! | [`Disconnect`] | whether a handler goes on after its client has disconnected |
+    //! | [`Disconnect`] | whether a handler keeps running after its client has disconnected |
     //! | [`Hold`] | whether the lock is held until the response body was sent |
     //! | [`Lost`] | what happens to a handler whose lock is lost |
     //! | [`OnUnavailable`] | whether requests run while the lock servers are unavailable |

@@ -1,9 +1,9 @@
-//! Counters and gauges, for each supported version of the crate `metrics`.
+//! Counters and gauges, for each supported version of the `metrics` crate.
 
 /// Makes a call such as `gauge!("name", "label" => value).set(1.0)`. Does nothing without the
-/// feature `metrics`.
+/// `metrics` feature.
 ///
-/// Each version of `metrics` has a recorder of its own, so the macro makes the call for both
+/// Each version of `metrics` has its own recorder, so the macro makes the call for both
 /// supported versions, and the labels are evaluated twice.
 macro_rules! emit {
     ($kind:ident!($name:literal $(, $label:literal => $value:expr)*).$update:ident($amount:expr)) => {{

@@ -48,13 +48,13 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
 ///   ``-._~!$&'()*+,;=:@``. All other bytes are encoded as `%` and two uppercase digits, whether or
 ///   not they are UTF-8.
 /// - `%2F` stays different from `/`, because it does not separate segments. A wildcard route such
-///   as `/{*path}` decodes both to the same parameter, so it needs a key function of its own.
+///   as `/{*path}` decodes both to the same parameter, so it needs its own key function.
 /// - `.`, `..`, repeated slashes and a trailing slash are kept, because most routes distinguish
 ///   them. `042` and `42` are different paths.
-/// - With axum's `nest_service`, `/p` and `/p/` reach the same handler and have two keys. Use a key
-///   function of your own there.
+/// - With axum's `nest_service`, `/p` and `/p/` reach the same handler and have two keys. Use a
+///   custom key function there.
 ///
-/// With the feature `axum`, the path comes from `OriginalUri`, so that nested routers lock the
+/// With the `axum` feature, the path comes from `OriginalUri`, so that nested routers lock the
 /// whole path. The outermost router sets it once. A layer that rewrites the URI inside that router
 /// does not change the key. Rewrite the URI outside of the outermost router instead, or use a key
 /// function that reads `parts.uri.path()`.

@@ -1,7 +1,7 @@
 //! Pays an order once, whatever keys and cards its buyer sends.
 //!
 //! An order has at most one open payment, which is a payment whose outcome is not stored yet. Each
-//! request finishes the order's open payment before it may open a payment of its own. If the buyer
+//! request finishes the order's open payment before it may open its own payment. If the buyer
 //! leaves, a job finishes the open payment.
 
 mod job;

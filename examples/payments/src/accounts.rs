@@ -34,7 +34,7 @@ pub(crate) async fn ledger(app: State<App>, Path(id): Path<Name>) -> Result<Json
     in_time(app.store.ledger(&id)).await.map(Json)
 }
 
-/// Withdraws money from an account. The argument `account` locks the account until the response is
+/// Withdraws money from an account. The `account` argument locks the account until the response is
 /// ready. The store saves the `record` with the withdrawal, so that a repeated request is not
 /// booked again.
 pub(crate) async fn withdraw(
@@ -48,7 +48,7 @@ pub(crate) async fn withdraw(
     in_time(store.withdraw(Some(&record), &account, amount_cents, fence)).await
 }
 
-/// Converts the fencing token of a lock to the type of the column `fence`.
+/// Converts the fencing token of a lock to the type of the `fence` column.
 pub(crate) fn fence(token: Option<FencingToken>) -> Result<i64> {
     let no_token = "the lock of this request has no fencing token, which the store needs";
     let fence = token.and_then(|token| i64::try_from(token.get()).ok());

@@ -71,7 +71,7 @@ async fn can_write(connection: &mut AnyConnection) -> Result<bool, sqlx::Error> 
 async fn migrate(pool: &AnyPool) -> Result<(), sqlx::Error> {
     let tables = include_str!("../migrations/1_payments.sql").into_sql_str();
     let first = Migration::new(1, "payments".into(), MigrationType::Simple, tables, false);
-    // The folder `migrations` is not read at runtime, so add each new migration to this list.
+    // The `migrations` folder is not read at runtime, so add each new migration to this list.
     let mut migrator = Migrator::with_migrations(vec![first]);
     // The migration lock of SQLx is turned off, because it belongs to a connection, which a pooler
     // may hand to another service.

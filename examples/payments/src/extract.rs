@@ -25,7 +25,7 @@ pub(crate) const TENANT: &str = "x-tenant";
 pub(crate) struct Name(String);
 
 impl Name {
-    /// The tenant of requests without the header `X-Tenant`.
+    /// The tenant of requests without the `X-Tenant` header.
     pub(crate) fn public() -> Self {
         Self("public".into())
     }

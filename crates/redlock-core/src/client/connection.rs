@@ -128,8 +128,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let requests = &mut self.requests;
         match login {
             None => {
-                // Only notifications need RESP3. Otherwise use RESP2, whose strings the crate
-                // `redis` parses faster.
+                // Only notifications need RESP3. Otherwise use RESP2, whose strings the `redis`
+                // crate parses faster.
                 let protocol = if server.gets_notifications() { "3" } else { "2" };
                 requests.command(2).arg("HELLO").arg(protocol);
             }

@@ -1,6 +1,6 @@
 //! The database of a connection that a pool has made.
 //!
-//! The crate `redis` knows only the database number in the URL of the pool. But a customizer of the
+//! The `redis` crate knows only the database number in the URL of the pool. But a customizer of the
 //! pool may select another database, so the server has to be asked.
 
 use std::io;
@@ -27,7 +27,7 @@ pub(crate) async fn settle(
         _ if pool.chooses_database() => selected.unwrap_or(in_url),
         Some(selected) if selected == set => set,
         None if in_url == 0 => set,
-        // The pool's customizer has selected another database than the configured one. Version
+        // The pool's customizer has selected a database other than the configured one. Version
         // 0.2.0 locks in the selected database. This version has to do the same, or processes of
         // both versions could hold the same lock.
         Some(selected) if in_url == set => {

@@ -1,6 +1,6 @@
 //! A stream over a connection that the pool of an application has made.
 //!
-//! The crate `redis` owns the socket of such a connection. So the stream turns written bytes into
+//! The `redis` crate owns the socket of such a connection. So the stream turns written bytes into
 //! `redis` commands, and `redis` values back into bytes. The rest of the library treats it like any
 //! other stream.
 
@@ -22,17 +22,17 @@ use tokio::time::{Instant, Sleep, sleep};
 use super::pool_database;
 use crate::config::{CheckedServer, ServerPool};
 
-/// The interval at which an idle connection sends `PING`. The crate `redis` reports a closed
+/// The interval at which an idle connection sends `PING`. The `redis` crate reports a closed
 /// connection only when a command fails.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The response timeout given to the crate `redis`. It ends an idle connection whose server no
+/// The response timeout given to the `redis` crate. It ends an idle connection whose server no
 /// longer answers `PING`. Lock commands have their own deadlines.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(60);
 
 type Replies = RedisResult<Vec<Value>>;
 
-/// A group of commands that was passed to the crate `redis`, or the replies to that group.
+/// A group of commands that was passed to the `redis` crate, or the replies to that group.
 enum Sent {
     Waiting(Pin<Box<dyn Future<Output = Replies> + Send>>),
     Answered(Replies),
@@ -155,7 +155,7 @@ impl AsyncWrite for PoolStream {
         if !self.written.is_empty() {
             if take(&mut self.is_check) {
                 // Stop waiting for the `PING` that was sent while the connection was idle. The
-                // crate `redis` discards the reply to that `PING`.
+                // `redis` crate discards the reply to that `PING`.
                 self.sent.clear();
             }
             let written = take(&mut self.written);
@@ -206,7 +206,7 @@ fn header(written: &mut &[u8], kind: u8) -> Option<usize> {
     Some(number)
 }
 
-/// Encodes a value of the crate `redis` in the Redis protocol again.
+/// Encodes a value of the `redis` crate in the Redis protocol again.
 fn write_value(value: &Value, to: &mut Vec<u8>) -> io::Result<()> {
     match value {
         Value::Nil => line(to, b'_', b""),

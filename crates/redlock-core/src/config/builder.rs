@@ -337,7 +337,7 @@ impl ConfigBuilder {
     /// always lead to the same server, so you can't use this setting with
     /// [Sentinels](crate::Server::sentinel) or a Redis Cluster.
     ///
-    /// Set it in all processes, including the program `redlock` (`REDLOCK_DURABLE=true`). The first
+    /// Set it in all processes, including the `redlock` CLI (`REDLOCK_DURABLE=true`). The first
     /// process that connects after a restart decides whether there is a quarantine.
     ///
     /// A server that [can evict keys](crate::ServerCheck::Eviction) is still in quarantine after

@@ -66,7 +66,7 @@ impl Config {
     /// name may be misspelled. Only these are ignored:
     ///
     /// - `REDLOCK_TEST_…`, for your tests
-    /// - `REDLOCK_KEY`, `REDLOCK_SLOT` and `REDLOCK_FENCING_TOKEN`, which the program `redlock run`
+    /// - `REDLOCK_KEY`, `REDLOCK_SLOT` and `REDLOCK_FENCING_TOKEN`, which `redlock run`
     ///   sets
     /// - names with `_PORT` or `_SERVICE_`, which Kubernetes sets for a service called `redlock`
     ///

@@ -76,12 +76,12 @@ pub use crate::protocol::ring::RingScheme;
 ///
 /// # Configuration files
 ///
-/// With the feature `serde`, a configuration can be deserialized. The fields have the names of the
+/// With the `serde` feature, a configuration can be deserialized. The fields have the names of the
 /// [builder](ConfigBuilder), and durations are strings such as `"10s"`. Unknown fields are errors.
 /// [`from_env`](Self::from_env) reads the same settings from environment variables, without the
 /// feature.
 ///
-/// With the feature `toml`, `Config::from_file` reads a file in TOML. Its errors give the line
+/// With the `toml` feature, `Config::from_file` reads a file in TOML. Its errors give the line
 /// number but never quote the line. Other parsers may print a line that contains a password.
 ///
 /// ```toml
@@ -118,7 +118,7 @@ pub struct Config {
     pub(crate) key_prefix: Arc<[u8]>,
     /// The key prefix as written in a variable or a file, if quotes or spaces were stripped from
     /// it. It is kept to detect other processes that use the text without stripping it. Such
-    /// processes lock other keys than this process does.
+    /// processes lock different keys from this process.
     pub(crate) written_prefix: Option<Arc<str>>,
     pub(crate) label: Arc<str>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -127,7 +127,7 @@ pub struct Config {
     pub(crate) read_only: bool,
     /// Identifies this configuration and its clones by pointer, so that `Redlock::from` gives them
     /// one lock service. A method that changes a setting has to replace this pointer, so that the
-    /// changed configuration gets a service of its own.
+    /// changed configuration gets its own service.
     pub(crate) identity: Arc<()>,
 }
 
@@ -181,7 +181,7 @@ impl Config {
         self.groups.iter().chain(self.previous.iter().filter(is_gone))
     }
 
-    /// For the program `redlock`: makes this configuration read-only. Its fingerprint is not stored
+    /// For the `redlock` CLI: makes this configuration read-only. Its fingerprint is not stored
     /// on the servers, so they still accept processes with other settings later.
     #[doc(hidden)]
     #[must_use]
@@ -369,7 +369,7 @@ impl Config {
         self.settings.max_clock_skew
     }
 
-    /// Returns whether connections, renewals and timers run on a thread of their own.
+    /// Returns whether connections, renewals and timers run on a dedicated thread.
     #[must_use]
     pub fn own_thread(&self) -> bool {
         self.settings.own_thread

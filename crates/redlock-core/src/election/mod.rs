@@ -98,7 +98,7 @@ impl Election {
     }
 
     /// Sets the label that [`Role::Following`] shows in other processes while this one leads: 1 to
-    /// 64 visible ASCII characters without `:`. Give each process a label of its own.
+    /// 64 visible ASCII characters without `:`. Give each process its own label.
     ///
     /// Default: the configured label, which is host name and process id by default.
     pub fn label(mut self, label: impl Into<String>) -> Self {
@@ -118,7 +118,7 @@ impl Election {
     /// released.
     ///
     /// `work` is dropped at once when its term is lost or [resigned](Term::resign), and the
-    /// election goes on: `work` is called again for the next term. Each term has a larger
+    /// election continues: `work` is called again for the next term. Each term has a larger
     /// [fencing token](Lease::fencing_token) than all earlier ones, except in
     /// [`Safety::Plain`](crate::Safety::Plain).
     ///
@@ -128,7 +128,7 @@ impl Election {
     ///
     /// Outages and quarantines of the servers do not end the election. Tasks that `work` has
     /// spawned keep running after the end of a term, unless they check the `Term` themselves.
-    /// [Blocking work](crate::guide::leader_election#blocking-work) needs a lock of its own.
+    /// [Blocking work](crate::guide::leader_election#blocking-work) needs its own lock.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

@@ -43,7 +43,7 @@ impl Term {
     /// live, so `remaining` should be at most half of the time to live.
     ///
     /// An error of this method ends the term, as [`resign`](Self::resign) does. The work can
-    /// therefore return the error by `?`, and the election goes on.
+    /// therefore return the error by `?`, and the election continues.
     ///
     /// The exception is a `remaining` that is longer than any term can be valid without a renewal,
     /// so that the check can never pass. That error does not end the term. If the work returns it,
@@ -87,7 +87,7 @@ impl Term {
     ///
     /// The pause is the longest pause of the [retry policy](crate::ConfigBuilder::retry_interval)
     /// plus a short margin, which makes 3.05 seconds by default. If the work resigns and then
-    /// returns before its next `await`, its output is dropped, and the election goes on.
+    /// returns before its next `await`, its output is dropped, and the election continues.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

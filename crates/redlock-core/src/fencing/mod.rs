@@ -78,7 +78,7 @@ pub use crate::protocol::fence::FenceBasis;
 /// A script that writes fields of a hash in Redis or Valkey, unless a later lock has written to it.
 ///
 /// `KEYS[1]` is the hash. `ARGV` is the token, then each field with its value. The script returns
-/// 1, or 0 if it wrote nothing because the hash has a larger token in its field `fence`.
+/// 1, or 0 if it wrote nothing because the hash has a larger token in its `fence` field.
 /// [An example](self#in-redis) is in the documentation of the module.
 pub const FENCED_HSET: &str = include_str!("hset.lua");
 
@@ -132,7 +132,7 @@ impl From<FencingToken> for u64 {
     }
 }
 
-/// Converts a token for an SQL column of the type `BIGINT`.
+/// Converts a token for an SQL column of type `BIGINT`.
 impl From<FencingToken> for i64 {
     fn from(token: FencingToken) -> Self {
         Self::try_from(token.0).unwrap_or(Self::MAX)

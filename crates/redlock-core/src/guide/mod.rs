@@ -27,7 +27,7 @@
 //!   TLS
 //! - [Moving locks](crate::guide::resharding): to other servers, while the services run
 //!
-//! Guides to locks in a web service are in the crate `tower-redlock`.
+//! Guides to locks in a web service are in the `tower-redlock` crate.
 
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a
 // repository browser. The first definition of a link applies.
@@ -102,7 +102,7 @@ pub mod leader_election {}
 /// ## In the API
 ///
 /// [`Redlock::in_memory`](crate::Redlock::in_memory), [`TokioClock`](crate::TokioClock), and the
-/// module `testing` of the feature `test-util`.
+/// `testing` module of the `test-util` feature.
 pub mod testing {}
 
 /// [cluster]: crate::guide::failovers#redis-cluster-and-valkey-cluster

@@ -94,8 +94,8 @@ struct Names {
 }
 
 impl Names {
-    /// Replaces a scenario's ordinal of a quarantine (1, 2, …) in `op` by that quarantine's random
-    /// number.
+    /// Replaces a scenario's ordinal of a quarantine (1, 2, …) in `op` with that quarantine's
+    /// random number.
     fn resolve(&self, mut op: Op) -> Op {
         if let Op::Open { number, .. } | Op::Backdate { number } = &mut op {
             let named = (1..).zip(&self.quarantines).find(|(count, _)| *count == *number);

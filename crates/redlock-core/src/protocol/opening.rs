@@ -13,7 +13,7 @@ use crate::protocol::votes::majority;
 /// The state of one server when a quarantine may end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerState {
-    /// The server kept its data. Either it votes, or it is in quarantine for another reason than a
+    /// The server kept its data. Either it votes, or it is in quarantine for a reason other than a
     /// loss of data.
     Kept {
         /// The largest fencing counter of the server.

@@ -537,7 +537,7 @@ impl Validity {
     }
 
     /// Returns a copy of this validity in which the lock counts as held again. Closing the
-    /// `Redlock` ends the lease for its holder, but the standby may go on renewing the key, and
+    /// `Redlock` ends the lease for its holder, but the standby may keep renewing the key, and
     /// tracks those renewals in this copy.
     pub(crate) fn of_kept_key(&self) -> Self {
         Self { state: State::Held, released: false, ..self.clone() }

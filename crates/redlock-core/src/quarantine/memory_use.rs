@@ -11,7 +11,7 @@ const HAS_ROOM_PERCENT: u64 = 70;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MemoryUse {
     pub(crate) used: u64,
-    /// The server's setting `maxmemory`. Zero means that there is no limit.
+    /// The server's `maxmemory` setting. Zero means that there is no limit.
     pub(crate) limit: u64,
     pub(crate) policy: Policy,
 }
@@ -28,7 +28,7 @@ pub(crate) enum Policy {
 }
 
 impl Policy {
-    /// Classifies a value of the server's setting `maxmemory-policy`.
+    /// Classifies a value of the server's `maxmemory-policy` setting.
     pub(crate) fn of(name: &str) -> Self {
         match name {
             "noeviction" => Self::NoEviction,

@@ -1,4 +1,4 @@
-//! Health checks. They find out whether locks can be acquired now by locking a key of their own.
+//! Health checks. They find out whether locks can be acquired now by locking a dedicated key.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const PROBE_TTL: Duration = Duration::from_secs(1);
 impl Redlock {
     /// Checks that a majority of every group would grant a lock on a free key now.
     ///
-    /// It acquires such a lock on a key of its own, and releases it. Servers that are full, refuse
+    /// It acquires such a lock on a dedicated key, and releases it. Servers that are full, refuse
     /// writes or are in quarantine therefore do not count as ready.
     ///
     /// ```

@@ -107,7 +107,7 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// If the future is dropped, some servers may already refuse processes that know only the
-    /// previous groups. Processes that have the setting `previous` are not affected. Call this
+    /// previous groups. Processes that have the `previous` setting are not affected. Call this
     /// method again to finish the resharding.
     pub async fn finish_resharding(&self) -> Result<(), LockError> {
         cooperate().await;

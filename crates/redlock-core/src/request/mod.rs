@@ -144,8 +144,8 @@ impl<K> LockRequest<K> {
     /// - A `tracing` subscriber or a metrics recorder that blocks, for example on a full pipe, does
     ///   not stop the standby. The library's threads leave their log events and metrics to separate
     ///   threads, and drop new reports while 65,536 are waiting. The exception is `rustls`, which
-    ///   writes its debug log directly if any dependency of your program enables its feature
-    ///   `logging`, a default feature. In that case, keep the target `rustls` at the level INFO.
+    ///   writes its debug log directly if any dependency of your program enables its `logging`
+    ///   feature, which is on by default. In that case, keep the `rustls` target at the level INFO.
     /// - New lock requests of the process wait until the runtime is free again, unless you set
     ///   [`own_thread`](crate::ConfigBuilder::own_thread).
     /// - Locks in memory ([`Redlock::in_memory`](crate::Redlock::in_memory)) have no standby
@@ -258,13 +258,13 @@ impl<K> LockRequest<K> {
         self
     }
 
-    /// Sets the name of this kind of lock, such as `"payments"`. Metrics have it as the label
-    /// `lock`, and events as the field `name`.
+    /// Sets the name of this kind of lock, such as `"payments"`. Metrics have it as the `lock`
+    /// label, and events as the `name` field.
     ///
     /// Each name adds time series to the [metrics](crate::status#metrics), so use the same name for
     /// all keys of one kind.
     ///
-    /// Default: none. The label `lock` of the metrics is `unnamed` then.
+    /// Default: none. The `lock` label of the metrics is `unnamed` then.
     pub fn name(mut self, name: &'static str) -> Self {
         self.options.name = name;
         self
@@ -452,13 +452,13 @@ impl LockRequest {
     /// [`into_token`](Guard::into_token). The options of this request apply from now on, except
     /// that [`wait`](Self::wait) has no effect.
     ///
-    /// Each server atomically replaces the token by a new token, so a message that is delivered
+    /// Each server atomically replaces the token with a new token, so a message that is delivered
     /// twice is adopted at most once. If two processes adopt the same token at the same time while
     /// one server lacks it, both may fail. The adopted lock has a larger fencing token than the
     /// original lock.
     ///
     /// A [permit or a reader](crate::guide::sharing) is adopted by the shared key, without the
-    /// option `permits` or `read`.
+    /// `permits` or `read` option.
     ///
     /// # Errors
     ///

@@ -57,7 +57,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 /// Where the tasks of a lock service run: on the runtime of the caller that needs them, or on a
-/// thread of their own.
+/// dedicated thread.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskRuntime {
     pub(crate) own: Option<Arc<OwnThread>>,

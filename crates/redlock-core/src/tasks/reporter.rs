@@ -38,8 +38,8 @@ struct Queues {
 
 #[derive(Default)]
 struct Queue {
-    /// The channel to the reporting thread, which starts with the first report. The counter
-    /// `waiting` limits the channel's length, because a bounded channel would allocate its full
+    /// The channel to the reporting thread, which starts with the first report. The `waiting`
+    /// counter limits the channel's length, because a bounded channel would allocate its full
     /// capacity at once.
     sender: RefCell<Option<Sender<Report>>>,
     waiting: Arc<AtomicUsize>,
@@ -104,7 +104,7 @@ pub(crate) fn log(call: impl FnOnce() + Send + 'static) {
 
 /// Whether events of `level` may be logged, judged without calling the subscriber. The filter `OFF`
 /// also gives `true`, because it may mean that there is no subscriber, and `tracing` may then pass
-/// events to the crate `log`.
+/// events to the `log` crate.
 pub(crate) fn may_log(level: Level) -> bool {
     let most = LevelFilter::current();
     most == LevelFilter::OFF || level <= most
@@ -186,8 +186,8 @@ macro_rules! error {
     ($($event:tt)+) => { $crate::tasks::reporter::event!(ERROR, $($event)+) };
 }
 
-// This macro is exported as `warn`. Defining it under that name would conflict with the attribute
-// `warn`.
+// This macro is exported as `warn`. Defining it under that name would conflict with the `warn`
+// attribute.
 macro_rules! warning {
     ($($event:tt)+) => { $crate::tasks::reporter::event!(WARN, $($event)+) };
 }

@@ -1,6 +1,6 @@
-//! The metrics of locks. Each has the name of the lock as the label `lock`.
+//! The metrics of locks. Each has the name of the lock as the `lock` label.
 //!
-//! Each version of the crate `metrics` has a recorder of its own, and nothing shows which one the
+//! Each version of the `metrics` crate has its own recorder, and nothing shows which one the
 //! application has installed. So every value goes to the recorders of both supported versions.
 
 use std::sync::OnceLock;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::once::OncePerRecorder;
 use crate::tasks::reporter;
 
-/// The label `lock` of locks without a name. Prometheus drops labels that are empty.
+/// The `lock` label of locks without a name. Prometheus drops labels that are empty.
 const UNNAMED: &str = "unnamed";
 
 /// The key of a metric in each version of `metrics`.

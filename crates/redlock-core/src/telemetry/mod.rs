@@ -313,7 +313,7 @@ fn add_server_errors(server: &str, kind: &'static str, errors: u64) {
     let _ = (server, kind, errors);
 }
 
-/// The field `name` of an event. It is left out if the lock has no name.
+/// The `name` field of an event. It is left out if the lock has no name.
 pub(crate) fn shown(name: &'static str) -> Option<&'static str> {
     (!name.is_empty()).then_some(name)
 }

@@ -1,4 +1,4 @@
-//! Records nothing, because the feature `metrics` is off.
+//! Records nothing, because the `metrics` feature is off.
 
 #![allow(clippy::unused_self, reason = "the methods are those of the real metrics")]
 

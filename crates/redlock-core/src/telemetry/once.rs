@@ -18,7 +18,7 @@ pub struct OncePerRecorder {
 }
 
 impl OncePerRecorder {
-    /// Calls `publish`, unless the recorders are those of the last call or the feature `metrics` is
+    /// Calls `publish`, unless the recorders are those of the last call or the `metrics` feature is
     /// off. If several threads call this method at the same time, each of them may call `publish`.
     #[inline]
     pub fn call(&self, publish: impl FnOnce()) {

@@ -119,7 +119,7 @@ impl Checker {
         let at = self.began.elapsed();
         let record = keys.entry(key.clone()).or_default();
         // Two holds overlap only if both leases are valid now. Each lease is judged by the clock of
-        // its own client, because that clock decides how long the client goes on working.
+        // its own client, because that clock decides how long the client keeps working.
         for (_, other) in
             record.current.iter().filter(|(_, other)| is_valid(other) && is_valid(lease))
         {

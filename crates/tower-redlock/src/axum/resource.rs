@@ -1,4 +1,4 @@
-//! Resources with a lock of their own.
+//! Resources with their own lock.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use axum::extract::{Path, Query};
 use axum::{Extension, Form, Json};
 use redlock_core::Key;
 
-/// A resource with a lock of its own. Implement it for the type of an id.
+/// A resource with its own lock. Implement it for the type of an id.
 ///
 /// Do not implement it for a row that an extractor or a middleware loads. [`Locked`](crate::Locked)
 /// needs the value to compute its key, so the row would be read before the lock is taken, and

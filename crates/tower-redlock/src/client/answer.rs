@@ -99,7 +99,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     if value.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return value.parse().ok().map(seconds);
     }
-    // The pause counts from the header `Date`, because the clocks of the client and the service may
+    // The pause counts from the `Date` header, because the clocks of the client and the service may
     // differ. Without that header, the local clock is the best guess.
     let now = date(DATE).unwrap_or_else(SystemTime::now);
     Some(date(RETRY_AFTER)?.duration_since(now).unwrap_or_default())

@@ -105,7 +105,7 @@ impl RetryLayer {
 
     /// Limits the total time of all attempts and pauses. An attempt that has no response by then is
     /// stopped. The limit does not apply to requests that the layer can't repeat, such as streamed
-    /// uploads, because these may take long. Default: 60 seconds, so that the retries go on for
+    /// uploads, because these may take long. Default: 60 seconds, so that the retries continue for
     /// longer than the default quarantine of a lock server.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;

@@ -147,8 +147,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// failed, the request stays unfinished until a retry or an operator ends it. If `fail` has failed,
 /// the payment stays open in your table.
 ///
-/// Without a recovery task, an operator settles interrupted requests with the command
-/// `redlock records`.
+/// Without a recovery task, an operator settles interrupted requests with the `redlock records`
+/// command.
 pub struct Recovery<T> {
     lock: Arc<lock::Settings>,
     settings: Arc<Settings>,

@@ -70,7 +70,7 @@ static CREDENTIALS: [HeaderName; 16] = [
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Unfinished {
-    /// The retry gets a 409 of the type `outcome-unknown`, until the attempt is
+    /// The retry gets a 409 of type `outcome-unknown`, until the attempt is
     /// [recovered](super::Recovery) or expires. This is the default, because no work is done twice,
     /// unless the store [loses data](crate::idempotency#limits).
     ///

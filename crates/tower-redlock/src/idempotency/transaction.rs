@@ -180,7 +180,7 @@ impl Error for SaveError {
 }
 
 /// The connections in which [`PendingRecord::save_in`] can save a record: `AnyConnection`,
-/// `PgConnection` with the feature `postgres`, `SqliteConnection` with the feature `sqlite`, and
+/// `PgConnection` with the `postgres` feature, `SqliteConnection` with the `sqlite` feature, and
 /// their transactions.
 ///
 /// The trait is sealed. The connection must come from `sqlx` 0.9.

@@ -1,4 +1,4 @@
-//! The header `Idempotency-Key`, which key functions, the `IdempotencyLayer` and the client share.
+//! The `Idempotency-Key` header, which key functions, the `IdempotencyLayer` and the client share.
 
 use std::fmt;
 

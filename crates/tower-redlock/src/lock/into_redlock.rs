@@ -3,7 +3,7 @@
 use redlock_core::Redlock;
 
 /// The first argument of a layer: a [`Redlock`], or any value that converts to a `Redlock`. With
-/// the feature `bb8-redis`, this includes a pool of `bb8-redis` 0.26.
+/// the `bb8-redis` feature, this includes a pool of `bb8-redis` 0.26.
 ///
 /// If your application uses another Redis client, create a `Redlock` from the URL of the server.
 /// The `Redlock` opens its own connections:

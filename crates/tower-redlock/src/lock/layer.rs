@@ -90,7 +90,7 @@ impl RedlockLayer {
     /// The key function returns a `String`, a `&'static str` or a [`Key`], or several of them in a
     /// `Vec` or an array. It may wrap them in an `Option`, where `None` locks nothing, or in a
     /// `Result`, whose error becomes the response. See [`IntoResourceKey`] for all return types,
-    /// and the module [`key`](mod@crate::key) for ready-made key functions.
+    /// and the [`key`](mod@crate::key) module for ready-made key functions.
     ///
     /// A request locks all of its keys or none, in an order in which requests can't deadlock.
     ///
@@ -369,7 +369,7 @@ impl RedlockLayer {
     ///
     /// Each key is a lock on the servers, so without a limit, a client that sends a long list of
     /// ids would slow down all other requests. An acquisition that would exceed the limit locks
-    /// none of its keys, and is rejected with a 400 of the type `bad-lock-key`.
+    /// none of its keys, and is rejected with a 400 of type `bad-lock-key`.
     pub fn max_keys(self, max_keys: usize) -> Self {
         self.set(|settings| settings.max_keys = max_keys)
     }
@@ -505,7 +505,7 @@ impl RedlockLayer {
 
 /// # Error responses
 impl RedlockLayer {
-    /// Sets the function that returns the response for a rejected request. With the feature `axum`,
+    /// Sets the function that returns the response for a rejected request. With the `axum` feature,
     /// it returns anything that implements `IntoResponse`. [`RejectionResponse`] has the details.
     /// The layer adds `Retry-After`. Default: [`Rejection::to_response`].
     ///
@@ -556,7 +556,7 @@ impl RedlockLayer {
 
     /// Sets the beginning of each problem's `type`, so that it points to your own documentation.
     /// The layer appends the name from the [table](crate::layer#problem-types), such as `locked`,
-    /// and adds a header `Link` with the relation `describedby`.
+    /// and adds a `Link` header with the relation `describedby`.
     ///
     /// By default, the `type` begins with `https://docs.rs/tower-redlock/#`, and there is no
     /// `Link`. That URI is only an identifier.
@@ -617,14 +617,14 @@ impl RedlockLayer {
 
 /// # Logs and metrics
 impl RedlockLayer {
-    /// Sets the name of the locks of this layer, such as `"payments"`. Metrics have it as the label
-    /// `lock`, and log events as the field `name`. Default: none.
+    /// Sets the name of the locks of this layer, such as `"payments"`. Metrics have it as the
+    /// `lock` label, and log events as the `name` field. Default: none.
     pub fn name(self, name: &'static str) -> Self {
         self.set(|settings| settings.name = name)
     }
 
     /// Sets whether the [log events](crate::guide::monitoring#logs) of this layer include the keys
-    /// of the lock, as the field `key`. Default: `false`, because keys may contain personal data or
+    /// of the lock, as the `key` field. Default: `false`, because keys may contain personal data or
     /// secrets.
     pub fn log_keys(self, log_keys: bool) -> Self {
         self.set(|settings| settings.log_keys = log_keys)

@@ -53,7 +53,7 @@ pub enum Disconnect {
     /// handlers.
     #[default]
     Cancel,
-    /// The handler runs to its end under the lock, in a task of its own. This is for work that must
+    /// The handler runs to its end under the lock, in its own task. This is for work that must
     /// not stop halfway, such as a payment. [`Detached`](crate::Detached) waits for such handlers.
     ///
     /// The locks of layers further out are also held until the handler ends. A timeout outside of
@@ -69,7 +69,7 @@ pub enum Disconnect {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Lost {
-    /// The handler is dropped, and the response is a 500 of the type `lock-lost`. With
+    /// The handler is dropped, and the response is a 500 of type `lock-lost`. With
     /// [`Hold::Body`], a body that is being sent fails. This is the default.
     ///
     /// A handler that blocks its thread can't be dropped. If it finishes after the loss, the 500

@@ -9,7 +9,7 @@ use redlock_core::{LockError, ServerAnswer};
 /// By default, such a request gets a 503. For some work, such as refreshing a cache, running twice
 /// is better than not running at all. The other two policies let these requests run. The handler
 /// can read the policy from [`LockScope::fallback`](crate::LockScope::fallback), and the response
-/// has it in the header [`Lock-Fallback`](Self::HEADER).
+/// has it in the [`Lock-Fallback`](Self::HEADER) header.
 ///
 /// A server is unavailable while it is down, in quarantine or out of memory, or if its address or
 /// password is wrong. If a majority of the servers reports the key as locked, the policy never

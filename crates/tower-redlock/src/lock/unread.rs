@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::BoxError;
 
-/// How long a client may go on sending a body that nobody reads.
+/// How long a client may keep sending a body that nobody reads.
 const DISCARD_WAIT: Duration = Duration::from_secs(1);
 
 /// The maximum number of bytes that are discarded of a body whose size is unknown. An outer layer

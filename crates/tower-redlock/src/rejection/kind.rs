@@ -18,7 +18,7 @@ pub enum RejectionKind {
     /// the client can safely send it again. The body has two durations:
     ///
     /// - `retry_after_ms` estimates when the lock will be free, based on how long recent requests
-    ///   held their locks. The header `Retry-After` is the same duration in seconds, rounded up.
+    ///   held their locks. The `Retry-After` header is the same duration in seconds, rounded up.
     ///   [`RetryAfter`](crate::layer::RetryAfter) selects another calculation.
     /// - `lease_remaining_ms` is the time until the lock expires, unless its holder renews it.
     ///
@@ -87,7 +87,7 @@ pub enum RejectionKind {
     /// a larger fencing token for this resource. The request was not handled. The sender must
     /// acquire the lock again.
     StaleToken,
-    /// `bad-fencing-token` (428 or 400). The header `Fencing-Token` is missing (428) or invalid
+    /// `bad-fencing-token` (428 or 400). The `Fencing-Token` header is missing (428) or invalid
     /// (400). The sender must hold a lock, and send the fencing token of that lock in this header.
     BadToken,
     /// `fences-unavailable` (503). The store of fencing tokens is unavailable, so the token can't

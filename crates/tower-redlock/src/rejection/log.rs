@@ -51,7 +51,7 @@ impl Rejection {
             false => is_outage && outage.affects(self.kind(), about.name),
         };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
-        // Match on the field `status` and not on the method `status()`. The method also returns 500
+        // Match on the `status` field and not on the `status()` method. The method also returns 500
         // for a lost lock, and a lost lock is logged only as a warning.
         match self.status {
             StatusCode::INTERNAL_SERVER_ERROR => log!(error, self, about, "{self}"),

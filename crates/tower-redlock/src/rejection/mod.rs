@@ -64,7 +64,7 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer). The scope remembers that the
 /// request's first lock was refused, so the layer does not store the error, and a retry runs the
 /// handler again. Your type builds the response, so it should send
-/// [`retry_after`](Self::retry_after) as the header `Retry-After`.
+/// [`retry_after`](Self::retry_after) as the `Retry-After` header.
 ///
 /// ```
 /// use axum::response::{IntoResponse, Response};
@@ -208,7 +208,7 @@ impl Rejection {
     }
 
     /// Returns the id of the interrupted request's record, with which an operator can settle it.
-    /// Returns `None` for any other rejection than [`RejectionKind::OutcomeUnknown`], and if the
+    /// Returns `None` for any rejection other than [`RejectionKind::OutcomeUnknown`], and if the
     /// record may belong to another caller.
     #[must_use]
     pub fn record_id(&self) -> Option<&str> {

@@ -45,7 +45,7 @@ struct Periods {
 
 #[derive(Default)]
 struct Period {
-    /// Whether the outage or overload is going on. While it is not, this flag lets successful
+    /// Whether the outage or overload is in progress. While it is not, this flag lets successful
     /// requests skip the mutex `affected`.
     is_on: AtomicBool,
     affected: Mutex<Option<Affected>>,

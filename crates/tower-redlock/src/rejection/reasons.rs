@@ -270,7 +270,7 @@ impl Rejection {
     /// if that record belongs to this caller.
     pub(crate) fn outcome_unknown_of(id: impl fmt::Display) -> Self {
         let rejection = Self::outcome_unknown();
-        // The id is repeated in the message, because a gRPC client gets no field `record_id`.
+        // The id is repeated in the message, because a gRPC client gets no `record_id` field.
         let detail = format!("{rejection}. Its record has the id {id}").into();
         Self { detail, record_id: Some(Arc::new(id.to_string())), ..rejection }
     }

@@ -132,7 +132,7 @@ impl Responder {
 /// The types that the function passed to [`on_rejection`](crate::RedlockLayer::on_rejection) may
 /// return.
 ///
-/// With the feature `axum`, these are all types that implement `IntoResponse`. Without it, the type
+/// With the `axum` feature, these are all types that implement `IntoResponse`. Without it, the type
 /// is a [`http::Response`] with a body that implements `http_body::Body<Data = Bytes>`, such as a
 /// `String`.
 #[diagnostic::on_unimplemented(

@@ -44,8 +44,7 @@ pub fn stop_signal() -> io::Result<impl Future<Output = ()> + Send + 'static> {
 pub(super) struct Stop {
     /// The application's shutdown future. `None` if there is none, or if it has completed.
     own: Option<BoxFuture<()>>,
-    /// The signals of the operating system. `None` if the application has a shutdown future of its
-    /// own.
+    /// The signals of the operating system. `None` if the application has its own shutdown future.
     process: Option<Signals>,
 }
 

@@ -94,7 +94,7 @@ async fn lose_data(safety: Safety) -> Result<Report, Box<dyn Error + Send + Sync
     Ok(Report { steps, two_holders })
 }
 
-/// Returns a client with connections of its own, which stands for one process.
+/// Returns a client with its own connections, which stands for one process.
 fn connect(cluster: &Cluster, safety: Safety) -> Result<Redlock, ConfigError> {
     cluster.redlock_with(|config| {
         config.safety(safety).ttl(MAX_TTL).max_ttl(MAX_TTL).server_deadline(SERVER_DEADLINE)

@@ -65,7 +65,7 @@ fn replay(payment: Payment) -> Response {
     (StatusCode::CREATED, [(REPLAYED, "true")], Json(payment)).into_response()
 }
 
-/// Returns the prefix for the column `record` of a payment without a lock. That column is unique,
+/// Returns the prefix for the `record` column of a payment without a lock. That column is unique,
 /// so the idempotency key alone would prevent the second booking that this demo has to show. Each
 /// payment therefore fills the column with this prefix and its own id. No record of
 /// `POST /payments` begins with such a prefix.

@@ -1,7 +1,7 @@
 //! Lookups of host names.
 //!
 //! The resolver of a machine can take many seconds, because it waits for each name server that is
-//! down. So a lookup has a thread of its own, and goes on when its caller gives up. The next
+//! down. So a lookup has its own thread, and continues when its caller gives up. The next
 //! connection to the same name gets the result.
 //!
 //! All connections of the process share each result for a second, so that an outage of a server

@@ -138,7 +138,7 @@ impl Sentinels {
             let sent_at = system_now();
             let has_moved = |answers: &SentinelAnswers| match answers.majority() {
                 Some(now) if *now == current => {
-                    // Confirm as soon as a majority agrees, because `ask` goes on waiting for
+                    // Confirm as soon as a majority agrees, because `ask` keeps waiting for
                     // Sentinels that are down.
                     confirmed.renew(sent_at);
                     false

@@ -45,7 +45,7 @@ const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// A connection to one server, which is opened at the first call. Dropping it ends its task.
 ///
-/// Only for `tower-redlock`. It is no part of the documented API.
+/// Only for `tower-redlock`. It is not part of the documented API.
 pub struct SharedConnection {
     server: CheckedServer,
     /// The lifetime of a connection that may miss a failover, as behind a proxy. Such a connection

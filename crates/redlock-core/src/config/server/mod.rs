@@ -136,7 +136,7 @@ const DEFAULT_PORT: u16 = 6379;
 /// The seeds in the URL are any nodes of the cluster, primaries or replicas. One of them has to
 /// answer when the process first connects. If the name of a seed has several addresses, up to 16 of
 /// them are asked. Processes can have different seeds. The login and the certificates apply to all
-/// nodes, and the user needs the permission `+cluster|nodes`.
+/// nodes, and the user needs the `+cluster|nodes` permission.
 ///
 /// To reach a node, a process tries these addresses in turn:
 ///

@@ -11,7 +11,7 @@ const SENTINEL_PORT: u16 = 26379;
 /// For how long a process may use its connection to a primary, counted from the last time that a
 /// majority of the Sentinels confirmed the primary's address.
 ///
-/// The quarantine of a new primary begins when the first process uses it. Other processes may go on
+/// The quarantine of a new primary begins when the first process uses it. Other processes may keep
 /// using the previous primary for up to `LEAVING_TIME`, so `Config::quarantine` is longer by that
 /// time.
 pub(crate) const LEAVING_TIME: Duration = Duration::from_secs(3);
@@ -87,8 +87,8 @@ impl Server {
         matches!(self.endpoint, Endpoint::Sentinel { .. })
     }
 
-    /// Checks the Sentinels of this server and returns them. The list is empty if the server has an
-    /// address of its own.
+    /// Checks the Sentinels of this server and returns them. The list is empty if the server has
+    /// its own address.
     pub(super) fn check_sentinels(&self) -> Result<Vec<CheckedServer>, ConfigError> {
         if self.is_found_by_sentinels() && self.sentinels.is_empty() {
             let fix = "it has no Sentinels: name all of them, such as redis://s1:26379";

@@ -292,7 +292,7 @@ mod tests {
 
     const CHILD: &str = "REDLOCK_TEST_CHILD";
 
-    /// Runs in a process of its own, because the variable for the file counts in the whole process.
+    /// Runs in its own process, because the variable for the file counts in the whole process.
     #[tokio::test(start_paused = true)]
     async fn the_authorities_of_the_system_are_read_again_after_a_minute() {
         let Some(file) = env::var_os(CHILD) else {

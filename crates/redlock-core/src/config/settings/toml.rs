@@ -71,8 +71,9 @@ fn position(document: DeTable<'_>, field: &str) -> Option<usize> {
                 }
             },
             DeValue::Table(fields) => {
-                // Match by prefix, because an error about `retry_interval` concerns the fields
-                // `retry_interval_base` and `retry_interval_max`. The shortest match is used.
+                // Match by prefix, because an error about `retry_interval` concerns the
+                // `retry_interval_base` and `retry_interval_max` fields. The shortest match is
+                // used.
                 let mut fields: Vec<_> = fields
                     .into_iter()
                     .filter(|(name, _)| name.get_ref().starts_with(part))

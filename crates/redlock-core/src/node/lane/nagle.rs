@@ -1,4 +1,4 @@
-//! Notices that a connection has Nagle's algorithm, which the crate `redis` leaves on by default.
+//! Notices that a connection has Nagle's algorithm, which the `redis` crate leaves on by default.
 //!
 //! With that algorithm, the system holds a small write back until the previous one is acknowledged,
 //! which takes a round trip. A batch that is sent early then gains nothing. Such a batch even does

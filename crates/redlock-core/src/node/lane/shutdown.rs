@@ -1,8 +1,8 @@
 //! Sends the last releases when a runtime ends, because the process may exit right afterwards.
 //!
 //! The end of a runtime drops the drivers of its lanes. This also happens when `main` returns right
-//! after a guard was dropped. Another driver then sends the remaining releases on a thread of its
-//! own. With `own_thread`, the drivers live on another thread anyway. In both cases the runtime
+//! after a guard was dropped. Another driver then sends the remaining releases on a separate
+//! thread. With `own_thread`, the drivers live on another thread anyway. In both cases the runtime
 //! waits a short time for the releases.
 
 use std::sync::Arc;

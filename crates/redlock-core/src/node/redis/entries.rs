@@ -20,7 +20,7 @@
 //!
 //! Entries don't expire by themselves. So each read of the server's state may run one step of the
 //! *sweep* (`scripts/sweep.lua`), which removes the expired entries of one page of fields. The
-//! field `swept` has the next page, so all processes share one sweep. `recovery/poll.rs` reads more
+//! `swept` field has the next page, so all processes share one sweep. `recovery/poll.rs` reads more
 //! often while the steps free much memory.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Notifications of released keys, by `CLIENT TRACKING` on a connection of their own.
+//! Notifications of released keys, by `CLIENT TRACKING` on a separate connection.
 //!
 //! After a key was read on this connection, the server reports the key's next change once: a write,
 //! a deletion or its expiry. The waiting request then reads the key again. So the holder sends no
@@ -58,8 +58,8 @@ pub(crate) struct Watcher {
     is_refused: AtomicBool,
 }
 
-/// Passes the reads of waiting requests to the watcher's current connection. Each connection has a
-/// queue of its own.
+/// Passes the reads of waiting requests to the watcher's current connection. Each connection has
+/// its own queue.
 #[derive(Debug, Default)]
 struct ReadQueue {
     /// The keys to read on the connection. Each watch has at most one read in this queue.

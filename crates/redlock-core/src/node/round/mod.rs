@@ -167,7 +167,7 @@ pub(crate) struct Command {
     round: Arc<Round>,
     server: u32,
     is_answered: bool,
-    /// If this flag is set, the method `op` turns an `Op::Reclaim` into an `Op::Extend`, because
+    /// If this flag is set, the `op` method turns an `Op::Reclaim` into an `Op::Extend`, because
     /// this server is not in quarantine.
     only_extends: bool,
 }
@@ -221,7 +221,7 @@ impl Command {
 
 #[cfg(test)]
 impl Command {
-    /// Creates a command with a round of its own, as for a server that is alone in its group.
+    /// Creates a command with its own round, as for a server that is alone in its group.
     pub(crate) fn alone(op: Op, key: &str, token: &Token) -> Self {
         let request = Request { op, key: Key::new(key).unwrap(), token: token.clone() };
         Self::new(&Arc::new(Round::new(request, 1)), 0)

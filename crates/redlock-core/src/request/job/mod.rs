@@ -36,7 +36,7 @@ const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// run the job.
 type Attempted = Result<Result<Guard, LockError>, LockError>;
 
-/// The state of one request that has the option `server_wait`.
+/// The state of one request that has the `server_wait` option.
 pub(super) struct Job<'r> {
     request: &'r LockRequest,
     key: &'r Key,
@@ -68,7 +68,7 @@ impl<'r> Job<'r> {
         self.delay.check(options.min_hold)?;
         let lock = &guard.lease().0;
         lock.store_long_hold(options.min_hold).await?;
-        // Begin `min_hold` before reading the flag `finishing_jobs`. A concurrent `finish_jobs`
+        // Begin `min_hold` before reading the `finishing_jobs` flag. A concurrent `finish_jobs`
         // then either sees the hold and waits for this job, or has already set the flag, which
         // stops the job here.
         //
@@ -152,8 +152,8 @@ impl<'r> Job<'r> {
     }
 
     /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. If
-    /// the key is held but the servers were too slow to name its holder, the attempts go on after
-    /// `RETRY_PERIOD`. This extra time is subtracted from `left`, the rest of `server_wait`.
+    /// the key is held but the servers were too slow to name its holder, the attempts continue
+    /// after `RETRY_PERIOD`. This extra time is subtracted from `left`, the rest of `server_wait`.
     async fn decide(&mut self, left: &mut Duration) -> Attempted {
         let began = Instant::now();
         let mut was_denied = false;

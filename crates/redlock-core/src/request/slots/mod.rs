@@ -1,6 +1,6 @@
 //! Locks with several holders: each of them locks one of the numbered slots of the key.
 //!
-//! A slot is an ordinary lock with a key of its own, so two holders never have the same slot.
+//! A slot is an ordinary lock with its own key, so two holders never have the same slot.
 //! Requests of this process that find no free slot wait in a [queue](crate::lock::waiters), and
 //! only the one with its [`Ticket`] searches the servers.
 

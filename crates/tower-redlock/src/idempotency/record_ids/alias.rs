@@ -1,11 +1,11 @@
 //! Aliases, which keep a retry with a refreshed access token from running a second time.
 //!
-//! Without `caller`, the id of a record hashes the whole access token, so such a retry has another
-//! id than its first request. The computation of ids can't change, because released versions have
-//! to get the same ids. So the layer stores a second entry, the alias. The id of the alias hashes
-//! only the token's [subject](crate::idempotency::identity::credentials::subject), such as the user
-//! of a JWT, and its fingerprint field holds the id of the first request. The retry finds the
-//! alias, and is refused.
+//! Without `caller`, the id of a record hashes the whole access token, so such a retry has a
+//! different id from its first request. The computation of ids can't change, because released
+//! versions have to get the same ids. So the layer stores a second entry, the alias. The id of the
+//! alias hashes only the token's [subject](crate::idempotency::identity::credentials::subject),
+//! such as the user of a JWT, and its fingerprint field holds the id of the first request. The
+//! retry finds the alias, and is refused.
 //!
 //! An alias is stored as an [`Attempt`] until the request has a response, because a store can
 //! replace only attempts. An alias that a crash leaves behind does no harm: it refuses nothing
@@ -61,8 +61,8 @@ impl Alias {
         self.0.lock_key()
     }
 
-    /// Follows the alias, to learn whether the request was sent before under another id than `own`.
-    /// Call this only while the lock of the alias is held.
+    /// Follows the alias, to learn whether the request was sent before under an id other than
+    /// `own`. Call this only while the lock of the alias is held.
     pub(in crate::idempotency) async fn find(
         self,
         store: &impl RecordStore,

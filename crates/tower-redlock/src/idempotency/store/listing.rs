@@ -9,7 +9,7 @@ use crate::BoxError;
 use crate::cause::root_cause;
 use crate::idempotency::identity::record_id::RecordId;
 
-/// The unfinished requests and the damaged records of a store. The program `redlock` uses this type
+/// The unfinished requests and the damaged records of a store. The `redlock` CLI uses this type
 /// to show an operator everything that can be read.
 #[doc(hidden)]
 #[derive(Debug, Default)]
@@ -38,8 +38,8 @@ pub(super) fn rest_of_list(error: &BoxError) -> Option<&Readable> {
     root_cause(error).downcast_ref::<DamagedRecord>()?.rest.as_deref()
 }
 
-/// The error for a record that a store has but can't read. The type is public for the program
-/// `redlock`.
+/// The error for a record that a store has but can't read. The type is public for the `redlock`
+/// CLI.
 #[doc(hidden)]
 #[non_exhaustive]
 pub struct DamagedRecord {

@@ -37,8 +37,8 @@ pub(super) const KEEP_UNFINISHED: Duration = Duration::from_secs(30 * 24 * 60 * 
 
 /// The storage in which an [`IdempotencyLayer`](super::IdempotencyLayer) keeps its records.
 ///
-/// This crate has three stores: `SqlRecords` with the feature `sqlite` or `postgres`,
-/// `RedisRecords` with the feature `bb8-redis`, and [`MemoryRecords`](super::MemoryRecords) for
+/// This crate has three stores: `SqlRecords` with the `sqlite` or `postgres` feature,
+/// `RedisRecords` with the `bb8-redis` feature, and [`MemoryRecords`](super::MemoryRecords) for
 /// tests. Implement this trait for any other database.
 ///
 /// A store has at most one [`Entry`] for each id: an [`Attempt`] while the request is unfinished,

@@ -24,7 +24,7 @@ pub(crate) struct Damage {
 impl Readable {
     /// Converts the result of `RecordStore::unfinished`. If a record is damaged, that result is an
     /// error, which carries the list of the readable requests. This function takes the list from
-    /// the error, so it also works if the application has wrapped the store in a type of its own.
+    /// the error, so it also works if the application has wrapped the store in a custom type.
     pub(crate) fn of(listed: Result<Vec<(RecordId, Attempt)>, BoxError>) -> Result<Self, BoxError> {
         #[cfg(any(feature = "bb8-redis", feature = "sql"))]
         if let Err(error) = &listed

@@ -86,7 +86,7 @@ impl LockScope {
     }
 }
 
-/// Replaces the rejection for a taken key by the rejection for a shutdown. Without the shutdown,
+/// Replaces the rejection for a taken key with the rejection for a shutdown. Without the shutdown,
 /// the request would have waited for the key. Its client should therefore retry with another
 /// instance of the service, which can still wait.
 fn closing_if_taken(rejection: Rejection) -> Rejection {

@@ -110,7 +110,7 @@ impl LockScope {
     }
 
     /// Returns the leases of all locks that the layer acquired for this request, in the order of
-    /// its key function. Each has a fencing token of its own.
+    /// its key function. Each has its own fencing token.
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
         let own = self.shared.held.lock().of_layer();
@@ -144,7 +144,7 @@ impl LockScope {
     ///
     /// The lock excludes other requests only. If parts of one request run concurrently, as the
     /// resolvers of a GraphQL batch do, this method succeeds for all of them at once. Give each
-    /// part a lock of its own with [`redlock.lock(key).run(…)`](redlock_core::LockRequest::run)
+    /// part its own lock with [`redlock.lock(key).run(…)`](redlock_core::LockRequest::run)
     /// instead, as [the guide](crate::guide::keys#what-the-lock-does-not-cover) describes.
     ///
     /// # Lock before you work
@@ -436,7 +436,7 @@ impl ScopeOwner {
         let outer = parts.extensions.get::<LockScope>().cloned();
         let tenant = match (&settings.tenant, &outer) {
             (Some(tenant), _) => tenant(parts),
-            // Without a `tenant` function of its own, a layer inherits the tenant of the outer
+            // Without its own `tenant` function, a layer inherits the tenant of the outer
             // layer.
             (None, Some(outer)) => outer.shared.tenant.clone(),
             (None, None) => Ok(None),

@@ -242,7 +242,7 @@ impl Dataset {
         }
     }
 
-    /// Runs a request with the function `run`. For a read, the vote also says whether the holder's
+    /// Runs a request with the `run` function. For a read, the vote also says whether the holder's
     /// token is that of a writer.
     pub(crate) fn vote_by(
         &mut self,
@@ -344,7 +344,7 @@ impl Dataset {
         self.process = Process::default();
     }
 
-    /// Evicts the keys of all locks, as a full server with the policy `volatile-ttl` does.
+    /// Evicts the keys of all locks, as a full server with the `volatile-ttl` policy does.
     #[cfg(feature = "test-util")]
     pub(crate) fn evict(&mut self) {
         self.held = Expiring::default();
@@ -370,7 +370,7 @@ impl Dataset {
         self.process.started = None;
     }
 
-    /// Replaces the data by an older copy, as a failover to a replica and back does.
+    /// Replaces the data with an older copy, as a failover to a replica and back does.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn replace_by(&mut self, older: &Self) {
         let process = Process { role_changes: self.process.role_changes + 1, ..self.process };

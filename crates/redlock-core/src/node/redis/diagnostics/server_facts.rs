@@ -334,7 +334,7 @@ async fn lengths(
 }
 
 /// Returns a warning if the quarantine script can't tell a backup from a failover. It checks the
-/// same statistics as the script's function `role_changes`.
+/// same statistics as the script's `role_changes` function.
 async fn backups(
     connection: &mut PrimaryConnection,
     info: &ServerInfo,

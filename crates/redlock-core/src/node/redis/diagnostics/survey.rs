@@ -1,4 +1,4 @@
-//! Queries of the program `redlock`: the key prefixes on a server, whether it accepts writes, and
+//! Queries of the `redlock` CLI: the key prefixes on a server, whether it accepts writes, and
 //! the servers behind its address.
 
 use std::collections::BTreeSet;

@@ -149,7 +149,7 @@ impl Owner {
         has_note(record, COPY) && !self.has_random_key
     }
 
-    /// Returns the value of the header [`NOTE`] to store with the response: [`OF_GUEST`] if the
+    /// Returns the value of the [`NOTE`] header to store with the response: [`OF_GUEST`] if the
     /// request has neither credentials nor a random key.
     pub(crate) fn note(self) -> Option<HeaderValue> {
         let is_guest = self.others.is_none() && !self.is_in_id && !self.has_random_key;

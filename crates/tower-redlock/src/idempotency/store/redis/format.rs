@@ -101,7 +101,7 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         }
     };
     let of_record = |field: fn(&Record) -> Bytes| record.map(field).unwrap_or_default();
-    // An attempt stores `latest_at` in the field `body`, and not in a field of its own. The reason
+    // An attempt stores `latest_at` in the `body` field, and not in a separate field. The reason
     // is that older versions, which do not know `latest_at`, may write the same entry. They clear
     // `body` with each new attempt. They would not clear a separate field, which would then still
     // hold the time of an earlier attempt.
@@ -146,7 +146,7 @@ pub(super) fn decode(id: &RecordId, fields: Fields) -> Result<Option<Entry>, Dam
     })
 }
 
-/// The error for a key that has another type than a hash.
+/// The error for a key that has a type other than a hash.
 pub(super) fn no_hash(id: &RecordId) -> DamagedRecord {
     DamagedRecord::new(id, format!("the record {id} in Redis is not a hash: {REPAIR}"))
 }

@@ -48,7 +48,7 @@ const PAUSE_FACTOR: u32 = 3;
 /// calls, which leaves room for writes.
 const MAX_LOOKUPS: usize = 512;
 
-/// A store of records in Redis or Valkey. It needs the feature `bb8-redis`.
+/// A store of records in Redis or Valkey. It needs the `bb8-redis` feature.
 ///
 /// **Records are only as durable as this Redis:** if it loses a record in a restart or a failover,
 /// a retry of that request is handled again.
@@ -111,7 +111,7 @@ impl RedisRecords {
     /// [replaced](crate::guide::redis_records#failovers) every few seconds. The pool does not count
     /// it, so the store and the handlers never wait for each other.
     ///
-    /// The crate `redis` leaves `TCP_NODELAY` off by default, which can delay concurrent requests.
+    /// The `redis` crate leaves `TCP_NODELAY` off by default, which can delay concurrent requests.
     /// Turn it on with `ConnectionInfo::set_tcp_settings`, or use `connect`, which does that.
     #[must_use]
     pub fn new<M>(pool: Pool<M>) -> Self
@@ -124,7 +124,7 @@ impl RedisRecords {
 
     /// Connects to a server, and checks its settings. The URL is any that
     /// [locks take](redlock_core::Server), such as `rediss://user:password@host:6379/0`, or the URL
-    /// of Sentinels or of a cluster. Other URLs of the crate `redis` work
+    /// of Sentinels or of a cluster. Other URLs of the `redis` crate work
     /// [with a warning](crate::guide::redis_records#other-urls).
     ///
     /// # Errors
@@ -140,7 +140,7 @@ impl RedisRecords {
         url::connect(url).await.map(Self::at)
     }
 
-    /// For the program `redlock`: creates a store on the lock server with this address, with the
+    /// For the `redlock` CLI: creates a store on the lock server with this address, with the
     /// key prefix of the locks.
     #[doc(hidden)]
     #[must_use]
@@ -166,7 +166,7 @@ impl RedisRecords {
     }
 
     /// Like `unfinished`, but continues after a damaged record. Damaged records count for the
-    /// limit. This method is for the program `redlock`.
+    /// limit. This method is for the `redlock` CLI.
     #[doc(hidden)]
     pub async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
         let Listing { mut attempts, mut damaged } = Listing::default();

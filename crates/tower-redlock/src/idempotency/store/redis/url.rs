@@ -1,5 +1,5 @@
 //! Connects `RedisRecords` to a URL. The URL is parsed like that of a lock server. If that does not
-//! work, the store falls back to the parser of the crate `redis`, so that URLs from version 0.2.2
+//! work, the store falls back to the parser of the `redis` crate, so that URLs from version 0.2.2
 //! keep working.
 
 use std::io;
@@ -24,7 +24,7 @@ pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
     // An `@` after the `?` suggests a password with an unescaped `?`. The parsed address may then
     // contain part of the password, so errors must not quote it.
     let may_cut_password = query.contains('@');
-    // Drop the parameter `protocol`, because the client chooses the RESP version itself.
+    // Drop the `protocol` parameter, because the client chooses the RESP version itself.
     let is_kept = |one: &&str| !one.starts_with("protocol=") || one.contains('@');
     let parameters: Vec<_> = query.split('&').filter(is_kept).collect();
     let server = Server::from(match parameters.join("&") {
@@ -86,7 +86,7 @@ pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
     Err(objection)
 }
 
-/// Parses the URL with the crate `redis`, as version 0.2.2 did. Returns `None` if the parser fails,
+/// Parses the URL with the `redis` crate, as version 0.2.2 did. Returns `None` if the parser fails,
 /// or if the host is not valid for a lock server. The host is checked because a mistyped host such
 /// as `17000` would be read as a numeric IP address, which belongs to a stranger.
 fn meaning_in_0_2_2(url: &str) -> Option<ConnectionInfo> {

@@ -2,7 +2,7 @@
 //!
 //! A SQLx pool silently retries until its timeout if the server is at its connection limit, is
 //! starting or stopping, or does not listen. So while a statement waits for the pool, the store
-//! probes with a connection of its own, and reports the error.
+//! probes with a separate connection, and reports the error.
 
 use std::convert::Infallible;
 use std::io::ErrorKind;

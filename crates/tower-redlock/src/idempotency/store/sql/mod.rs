@@ -56,8 +56,8 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
                             current_schema() AND to_regclass(quote_ident(searched) || \
                             '.idempotency_records') = to_regclass('idempotency_records')";
 
-/// A store in the table `idempotency_records` of SQLite (feature `sqlite`) or PostgreSQL (feature
-/// `postgres`).
+/// A store in the `idempotency_records` table of SQLite (`sqlite` feature) or PostgreSQL
+/// (`postgres` feature).
 ///
 /// Give the store the pool that the application already has, or the URL of a database:
 #[cfg_attr(feature = "postgres", doc = "```no_run")]
@@ -124,8 +124,8 @@ impl SqlRecords {
     /// The statements that create the table in PostgreSQL.
     pub const POSTGRES: &str = include_str!("../../../../migrations/postgres.sql");
 
-    /// Creates a store on a pool of the application: an `AnyPool`, a `PgPool` with the feature
-    /// `postgres`, or a `SqlitePool` with the feature `sqlite`.
+    /// Creates a store on a pool of the application: an `AnyPool`, a `PgPool` with the `postgres`
+    /// feature, or a `SqlitePool` with the `sqlite` feature.
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
     /// # #[tokio::main(flavor = "current_thread")]
@@ -143,9 +143,9 @@ impl SqlRecords {
     /// **If your code runs `SET search_path` on this pool, keep only one table of records,** in a
     /// schema that every path includes, such as `public`. The store uses any connection of the
     /// pool, with the path that was last set on it. With a table in each tenant's schema, a retry
-    /// can look into another table than its first attempt, and is then handled again. All tenants
-    /// share the one table, so the layer's [`caller`](crate::idempotency::IdempotencyLayer::caller)
-    /// has to include the tenant.
+    /// can look into a different table from its first attempt, and is then handled again. All
+    /// tenants share the one table, so the layer's
+    /// [`caller`](crate::idempotency::IdempotencyLayer::caller) has to include the tenant.
     ///
     /// **If your own tables are in the same SQLite file, begin each transaction that writes with
     /// `pool.begin_with("BEGIN IMMEDIATE")`.** The store writes to the file for each new request.
@@ -207,7 +207,7 @@ impl SqlRecords {
     ///   the server's message may quote the password. The error is then an `Error::Configuration`
     ///   that names only the reason.
     /// - A timeout, if PostgreSQL accepts no connection for 30 seconds. The log has the reason.
-    /// - A missing driver, if the feature `sqlite` or `postgres` is not enabled, or the application
+    /// - A missing driver, if the `sqlite` or `postgres` feature is not enabled, or the application
     ///   has installed other drivers.
     /// - A pooler that refuses a parameter of the connection. The error names the setting of the
     ///   pooler that allows this parameter.
@@ -254,7 +254,7 @@ impl SqlRecords {
     /// and their requests would be handled again.
     ///
     /// The warning matters if another service uses the same table: a webhook that one service has
-    /// handled then counts as a duplicate in the other. To give a service a table of its own, stop
+    /// handled then counts as a duplicate in the other. To give a service its own table, stop
     /// it, run [`POSTGRES`](Self::POSTGRES) in its schema, and copy its records there. If the table
     /// is where you want it, put its schema first in the path, or do not call this function.
     ///
@@ -330,7 +330,7 @@ impl SqlRecords {
     }
 
     /// Like `unfinished`, but continues after a damaged record. Damaged records count for the
-    /// limit. This method is for the program `redlock`.
+    /// limit. This method is for the `redlock` CLI.
     #[doc(hidden)]
     pub async fn listing(&self, limit: usize) -> Result<Listing, BoxError> {
         let rows = self.run(row::unfinished(limit)?).await?.rows;

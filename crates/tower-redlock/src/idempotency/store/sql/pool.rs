@@ -11,7 +11,7 @@ use super::statement::{Statement, StatementResult};
 use super::url::{is_postgres, is_sqlite_in_memory};
 
 /// The pools that [`SqlRecords::from_pool`](super::SqlRecords::from_pool) accepts: an `AnyPool`, a
-/// `PgPool` with the feature `postgres`, and a `SqlitePool` with the feature `sqlite`.
+/// `PgPool` with the `postgres` feature, and a `SqlitePool` with the `sqlite` feature.
 ///
 /// The trait is sealed. The pool must come from `sqlx` 0.9.
 #[diagnostic::on_unimplemented(

@@ -1,4 +1,4 @@
-//! The rows of the table `idempotency_records`.
+//! The rows of the `idempotency_records` table.
 
 use std::time::Duration;
 
@@ -151,7 +151,7 @@ pub(crate) fn write(
             .bytes(Vec::new())
             .bytes(Vec::new())
             .bytes(Vec::new())
-            // An attempt stores `latest_at` in the column `kept`. Versions that do not know
+            // An attempt stores `latest_at` in the `kept` column. Versions that do not know
             // `latest_at` reset that column with each new attempt, so it never holds a stale time.
             .number(attempt.latest_at.map_or(0, saturated))
             .number(token)
@@ -240,7 +240,7 @@ where
     if let Some(since) = row.try_get::<Option<i64>, _>("unfinished_since")? {
         let since = u64::try_from(since).map_err(|_| "its `unfinished_since` is negative")?;
         let attempt = Attempt::new(fingerprint, since, expires_at);
-        // In the row of an attempt, the column `kept` holds `latest_at`. In the row of a response,
+        // In the row of an attempt, the `kept` column holds `latest_at`. In the row of a response,
         // the column is a flag that says whether the body is stored. So the values 0 and 1 are
         // never read as times: in an attempt, they mean that `latest_at` is not stored.
         let latest_at = u64::try_from(kept).ok().filter(|time| *time > 1);

@@ -1,4 +1,4 @@
-//! Reads the keys of one server, for the program `redlock`.
+//! Reads the keys of one server, for the `redlock` CLI.
 
 mod entries;
 mod pattern;
