@@ -31,11 +31,11 @@ impl LastMark {
     /// Returns whether a response without a mark was probably built from the marked one.
     pub(super) fn fits(self, status: StatusCode, answer: Answer) -> bool {
         // Each gRPC response has the status 200, so that status shows nothing.
-        let has_same_status = status == self.status && status != StatusCode::OK;
+        if status == self.status && status != StatusCode::OK {
+            return true;
+        }
         match answer {
-            // If only the handler has seen the mark, a success is its final response.
-            Answer::Success => has_same_status && self.origin == Origin::LockLayer,
-            _ if has_same_status => true,
+            Answer::Success => false,
             Answer::Failure if self.mark == Mark::Unfinished => true,
             // If only the handler has seen the mark, another error may be its final response.
             Answer::Failure | Answer::Refusal | Answer::RefusedLock => {

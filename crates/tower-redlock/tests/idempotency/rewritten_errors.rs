@@ -150,6 +150,18 @@ async fn a_marked_response_that_is_not_returned_does_not_undo_a_final_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_finished_success_is_final_beside_an_unused_response_with_the_same_status() {
+    let pay = async |record: PendingRecord, charges: Extension<Charges>| {
+        let work = record.begin_work();
+        charges.add();
+        let _fallback = record.leave_unfinished(answer(202));
+        work.finish(answer(202))
+    };
+
+    assert_is_final(post(pay), 202).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_batch_that_pays_one_item_and_answers_with_the_423_of_the_next_runs_once() {
     let redlock = Redlock::in_memory();
     let _busy = redlock.lock("account").await.unwrap();
