@@ -24,7 +24,7 @@ const ADDRESS: &str = "README_ADDRESS";
 
 /// The README's program, with a free port and with the provider of this test.
 mod program {
-    include!("readme_service/program.rs");
+    include!("program.rs");
 
     pub(super) fn run() {
         main().unwrap();
@@ -113,9 +113,8 @@ async fn pay(address: SocketAddr, number: usize) -> u16 {
 
 #[test]
 fn the_readme_has_the_program_that_is_tested() {
-    let program =
-        include_str!("readme_service/program.rs").replace("address()", "\"127.0.0.1:3000\"");
-    assert_printed(include_str!("../../README.md"), &program);
+    let program = include_str!("program.rs").replace("address()", "\"127.0.0.1:3000\"");
+    assert_printed(include_str!("../../../README.md"), &program);
 }
 
 #[test]

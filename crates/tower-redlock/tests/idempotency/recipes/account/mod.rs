@@ -12,7 +12,7 @@ use tracing::Level;
 
 use crate::support::{Gate, send};
 
-include!("account/printed.rs");
+include!("printed.rs");
 
 /// A lock server, and a database with the account 7.
 struct Bank {
@@ -78,7 +78,7 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 
 #[test]
 fn the_guide_has_the_account_that_is_tested() {
-    assert_printed(include_str!("../../../src/guide/keys.md"), include_str!("account/printed.rs"));
+    assert_printed(include_str!("../../../../src/guide/keys.md"), include_str!("printed.rs"));
 }
 
 #[tokio::test]

@@ -548,7 +548,7 @@ async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
 async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let docs = include_str!("../../src/guide/redis_records.md");
+    let docs = include_str!("../../../src/guide/redis_records.md");
     let permissions = docs.lines().find_map(|line| line.strip_prefix('~')).unwrap();
     let server = RedisServer::options()
         .config("appendonly", "yes")
@@ -597,7 +597,7 @@ async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
 
 #[tokio::test]
 async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
-    let users = include_str!("../../../../deploy/redis/users.acl");
+    let users = include_str!("../../../../../deploy/redis/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}", server.port());
     let records = RedisRecords::connect(&url).await.unwrap().key_prefix("app:");

@@ -15,7 +15,7 @@ use tower_redlock::{LockScope, RedlockLayer, Rejection};
 use crate::support::text;
 use crate::{Store, is_replayed, keyed, send};
 
-include!("rendered_errors/printed.rs");
+include!("printed.rs");
 
 #[derive(Clone)]
 struct ApiError {
@@ -62,8 +62,8 @@ async fn call(app: &Router, fault: &str) -> Response {
 
 #[test]
 fn the_guide_has_the_code_that_is_tested() {
-    let guide = include_str!("../../../src/guide/existing_application.md");
-    assert_printed(guide, include_str!("rendered_errors/printed.rs"));
+    let guide = include_str!("../../../../src/guide/existing_application.md");
+    assert_printed(guide, include_str!("printed.rs"));
 }
 
 #[tokio::test(start_paused = true)]

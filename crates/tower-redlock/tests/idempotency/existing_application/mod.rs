@@ -225,9 +225,9 @@ impl Instance {
 
 #[test]
 fn the_readme_and_the_guide_have_the_code_that_is_tested() {
-    let readme = include_str!("../../README.md");
-    let guide = include_str!("../../src/guide/existing_application.md");
-    assert_printed(&[readme, guide].concat(), include_str!("existing_application/printed.rs"));
+    let readme = include_str!("../../../README.md");
+    let guide = include_str!("../../../src/guide/existing_application.md");
+    assert_printed(&[readme, guide].concat(), include_str!("printed.rs"));
 }
 
 #[tokio::test]

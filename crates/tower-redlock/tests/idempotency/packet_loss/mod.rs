@@ -84,7 +84,7 @@ async fn refusals(service: SocketAddr, request: fn() -> Builder, count: u32, rat
 
 #[test]
 fn the_readme_has_the_route_that_is_tested() {
-    assert_printed(include_str!("../../../../README.md"), include_str!("packet_loss.rs"));
+    assert_printed(include_str!("../../../../../README.md"), include_str!("mod.rs"));
 }
 
 #[tokio::test]
