@@ -4,7 +4,7 @@
 #![allow(dead_code, reason = "the README's `main` needs Redis, so it is not called")]
 
 // A test of `tower-redlock` keeps this file equal to the README.
-include!("../../../../crates/tower-redlock/tests/idempotency/readme_service/program.rs");
+include!("../../../../crates/tower-redlock/tests/idempotency/recipes/readme_service/program.rs");
 
 use tower_redlock::idempotency::MemoryRecords;
 use tower_redlock_test::{self as crash_test, Service};

@@ -15,10 +15,12 @@ mod late_answers;
 mod lease_states;
 mod needless_outages;
 mod quarantine;
+mod quarantine_scenarios;
 mod required_rights;
 mod rolling_restarts;
 mod server_checks;
 mod shared_calls;
+mod time_without_locks;
 mod traffic;
 
 use std::collections::HashMap;

@@ -3,6 +3,7 @@
 mod bodies;
 mod connections;
 mod locks;
+mod log;
 mod rules;
 
 use std::fmt::Debug;

@@ -6,6 +6,8 @@ mod account;
 #[cfg(feature = "postgres")]
 mod checked_writes;
 mod client;
+#[cfg(all(feature = "postgres", feature = "serve"))]
+mod existing_application;
 mod fingerprint;
 #[cfg(feature = "postgres")]
 mod interrupted_commits;
@@ -13,6 +15,8 @@ mod locks;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod readme_lookup;
 mod readme_provider;
+#[cfg(all(feature = "serve", feature = "sqlite"))]
+mod readme_service;
 mod readme_table;
 mod recovery;
 mod rendered_errors;

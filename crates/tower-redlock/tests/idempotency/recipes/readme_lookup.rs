@@ -4,7 +4,7 @@
 
 use crate::{Store, is_replayed, keyed, once, send};
 
-include!("../readme_service/program.rs");
+include!("readme_service/program.rs");
 
 fn address() -> &'static str {
     "127.0.0.1:0"

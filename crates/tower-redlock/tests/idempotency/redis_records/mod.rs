@@ -1,4 +1,5 @@
-//! `RedisRecords` on real servers. `stores` and `crashes` run the suite of all stores on it.
+//! `RedisRecords` on real servers. `stores` and `interruptions::crashes` run the suite of all stores
+//! on it.
 
 mod checks;
 mod clusters;

@@ -1,11 +1,18 @@
 //! The requirements of `RecordStore`, and the specifics of each store.
 
+#[cfg(all(feature = "postgres", feature = "sqlite"))]
+mod connecting;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]
 mod network;
+#[cfg(feature = "postgres")]
+mod postgresql;
+#[cfg(feature = "sqlite")]
+mod released_records;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]
 mod round_trips;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]
 mod silent_connections;
+mod store_calls;
 
 use std::sync::Arc;
 use std::time::Duration;

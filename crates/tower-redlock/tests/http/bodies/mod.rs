@@ -1,0 +1,5 @@
+//! The bodies of requests and responses.
+
+mod request_bodies;
+mod response_bodies;
+mod unread_bodies;

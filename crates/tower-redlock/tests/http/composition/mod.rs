@@ -1,0 +1,6 @@
+//! The layer together with other layers and services.
+
+mod inner_readiness;
+mod layer_stacks;
+mod pitfalls;
+mod shared_config;

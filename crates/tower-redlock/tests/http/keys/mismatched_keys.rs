@@ -1,0 +1,272 @@
+//! One name that is locked in two ways: the warnings, and the steps that lead back to one way.
+
+use axum::routing::post;
+use axum::{Router, extract::Path};
+use http::{Request, StatusCode, request::Parts};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use redlock_core::{Key, Redlock};
+use redlock_tests::{Fleet, HANG, Log, assert_printed, own_process};
+use tonic::Status;
+use tower_redlock::extract::{Permits, Read, Write};
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
+use tracing::Level;
+
+use crate::support::{Gate, redlock_on, send};
+
+/// The fixes that the three warnings name.
+const FIXES: [&str; 3] = ["`Key::hashed(…)`", "`Locked<_, Write>`", "scope_only(…).tenant(…)"];
+
+#[derive(serde::Deserialize)]
+struct AccountId(String);
+
+impl LockResource for AccountId {
+    fn lock_key(&self) -> Key {
+        Key::hashed(format!("account:{}", self.0))
+    }
+}
+
+async fn unhashed(scope: LockScope, Path(id): Path<String>) -> Result<(), Rejection> {
+    scope.lock(format!("account:{id}")).await.map(drop)
+}
+
+async fn transfer(scope: LockScope, Path(from): Path<String>) -> Result<(), Rejection> {
+    let to = "savings".to_owned();
+    // The recipe begins.
+    scope.lock_all([from, to].map(|id| Key::hashed(format!("account:{id}")))).await?;
+    // The recipe ends.
+    Ok(())
+}
+
+async fn withdraw(scope: LockScope, request: tonic::Request<String>) -> Result<(), Status> {
+    let status = |rejection: Rejection| Status::aborted(rejection.detail());
+    // The recipe begins.
+    scope.lock(Key::hashed(format!("account:{}", request.get_ref()))).await.map_err(status)?;
+    // The recipe ends.
+    Ok(())
+}
+
+async fn lock_both(scope: &LockScope, name: &str) -> Result<(), Rejection> {
+    // The recipe begins.
+    let old = Key::new(name).unwrap_or_else(|_| Key::hashed(name));
+    scope.lock_all([old, Key::hashed(name)]).await?;
+    // The recipe ends.
+    Ok(())
+}
+
+/// A service with one route for each way to lock an account.
+fn service(redlock: &Redlock) -> Router {
+    let account = key::path_params(|id: String| format!("account:{id}"));
+    let grpc = async |scope, Path(id)| withdraw(scope, tonic::Request::new(id)).await.unwrap();
+    Router::new()
+        .route("/unhashed/{id}", post(unhashed))
+        .route("/transfer/{id}", post(transfer))
+        .route("/grpc/{id}", post(grpc))
+        .route("/locked/{id}", post(async |_: Locked<Path<AccountId>>| ()))
+        .route("/read/{id}", post(async |_: Locked<Path<AccountId>, Read>| ()))
+        .route("/write/{id}", post(async |_: Locked<Path<AccountId>, Write>| ()))
+        .route("/permit/{id}", post(async |_: Locked<Path<AccountId>, Permits<2>>| ()))
+        .layer(RedlockLayer::scope_only(redlock.clone()))
+        .route("/layer/{id}", post(async || ()).layer(RedlockLayer::new(redlock.clone(), account)))
+}
+
+async fn status(app: &Router, way: &str, id: &str) -> StatusCode {
+    let path = format!("/{way}/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+    send(app.clone(), Request::post(path)).await.status()
+}
+
+/// Counts the warnings with each of the [`FIXES`].
+fn warnings(log: &Log) -> [usize; 3] {
+    assert!(!log.text().contains("account:") && !log.text().contains("sha256"), "{}", log.text());
+    FIXES.map(|fix| log.lines(fix).len())
+}
+
+/// Locks an account in these ways, one after the other, on a new handle.
+async fn warnings_of(ways: &[&str], id: &str) -> [usize; 3] {
+    let (log, app) = (Log::listen(Level::WARN), service(&Redlock::in_memory()));
+    for way in ways {
+        assert_eq!(status(&app, way, id).await, 200, "{way}");
+    }
+    warnings(&log)
+}
+
+#[test]
+fn the_manual_has_the_hashed_keys_that_are_tested() {
+    let pages = [
+        include_str!("../../../src/lock/scope/mod.rs"),
+        include_str!("../../../src/guide/grpc.md"),
+        include_str!("../../../../../docs/upgrading-older.md"),
+    ];
+    assert_printed(&pages.concat(), include_str!("mismatched_keys.rs"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_that_lock_a_name_in_two_ways_log_each_cause_once_in_either_order() {
+    own_process!();
+    for (a, b, id, expected) in [
+        ("layer", "unhashed", "Blue Room", [1, 0, 0]),
+        ("locked", "unhashed", "Zürich", [1, 0, 0]),
+        ("locked", "write", "Atrium", [0, 1, 0]),
+        ("locked", "read", "Atrium", [0, 1, 0]),
+        ("layer", "write", "Blue Room", [0, 1, 0]),
+        ("unhashed", "write", "Blue Room", [1, 1, 0]),
+    ] {
+        for ways in [&[a, b][..], &[b, a], &[a, b, a, b], &[a, "permit", b]] {
+            assert_eq!(warnings_of(ways, id).await, expected, "{ways:?} {id}");
+        }
+    }
+    assert_eq!(warnings_of(&["unhashed", "locked", "read"], "Zürich").await, [1, 1, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn routes_that_lock_a_name_in_one_way_log_nothing() {
+    own_process!();
+    for ways in [
+        &["layer", "locked", "transfer", "grpc", "permit", "layer"][..],
+        &["read", "write", "permit", "read"],
+        &["unhashed", "permit", "unhashed"],
+    ] {
+        assert_eq!(warnings_of(ways, "Blue Room").await, [0; 3], "{ways:?}");
+    }
+    assert_eq!(warnings_of(&["layer", "unhashed"], "Atrium").await, [0; 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_name_that_hashing_changes_is_logged_for_each_kind_of_lock() {
+    own_process!();
+    let digest = Key::hashed("an image");
+    for name in [&b"a\tb"[..], b"\xff\0", &[b'x'; 129], b"sha256:1", digest.as_bytes()] {
+        let log = Log::listen(Level::WARN);
+        let handles = [(); 4].map(|()| Redlock::in_memory());
+        for key in [Key::new(name).unwrap(), Key::hashed(name)] {
+            let [ordinary, reader, writer, permit] =
+                handles.each_ref().map(|redlock| redlock.lock(&key).name("rooms"));
+            drop(tokio::try_join!(ordinary, reader.read(), writer.write(), permit.permits(2)));
+        }
+        assert_eq!(warnings(&log), [4, 0, 0], "{name:?}");
+        assert_eq!(log.lines("name=\"rooms\"").len(), 4);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn different_names_and_different_handles_may_lock_in_different_ways() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let (redlock, other) = (Redlock::in_memory(), Redlock::in_memory());
+    // More names than a handle remembers.
+    for id in 0..2_000 {
+        for request in [
+            redlock.lock(format!("a {id}")),
+            other.lock(Key::hashed(format!("a {id}"))).read(),
+            redlock.lock(Key::hashed(format!("b {id}"))),
+            redlock.lock(format!("c:{id}")).read(),
+        ] {
+            request.await.unwrap().release().await;
+        }
+    }
+    assert_eq!(warnings(&log), [0; 3]);
+}
+
+#[tokio::test]
+async fn a_handler_that_locks_both_keys_excludes_the_code_before_and_after_it() {
+    own_process!();
+    let fleet = Fleet::start(1).await;
+    let other = redlock_on(&fleet);
+    for (id, expected) in [("Atrium", 0), ("Blue Room", 1), ("Zürich", 1)] {
+        let (log, gate) = (Log::listen(Level::WARN), Gate::default());
+        let pass = gate.handler();
+        let both = async move |scope: LockScope| {
+            lock_both(&scope, &format!("account:{id}")).await.map_err(|_| StatusCode::LOCKED)?;
+            pass().await;
+            Ok::<_, StatusCode>(())
+        };
+        let lock = RedlockLayer::scope_only(redlock_on(&fleet));
+        let app = Router::new().route("/both/{id}", post(both)).layer(lock);
+        let compete = async {
+            gate.entered().await;
+            assert_eq!(warnings(&log), [expected, 0, 0], "{id}");
+            for way in ["unhashed", "layer", "locked"] {
+                assert_eq!(status(&service(&other), way, id).await, 423, "{way} {id}");
+            }
+            gate.open();
+        };
+        assert_eq!(tokio::join!(status(&app, "both", id), compete).0, 200);
+
+        let name = format!("account:{id}");
+        for key in [Key::new(&name).unwrap(), Key::hashed(&name)] {
+            let refused = other.lock(key).wait(HANG).run(|_| status(&app, "both", id));
+            assert_eq!(refused.await.unwrap(), 423, "{id}");
+        }
+    }
+}
+
+/// A layer and its tenant.
+#[derive(Clone, Copy, Debug)]
+enum Layer {
+    Lock(Option<&'static str>),
+    Idempotency(Option<&'static str>),
+}
+
+/// Wraps the routes in these layers, of which the first is the outermost.
+fn wrapped(routes: Router, layers: &[Layer], redlock: &Redlock) -> Router {
+    let with_tenant = |lock: RedlockLayer, tenant: Option<&'static str>| match tenant {
+        Some(tenant) => lock.tenant(move |_: &Parts| tenant),
+        None => lock,
+    };
+    layers.iter().rev().fold(routes, |app, layer| match *layer {
+        Layer::Lock(tenant) => {
+            app.layer(with_tenant(RedlockLayer::scope_only(redlock.clone()), tenant))
+        }
+        Layer::Idempotency(tenant) => {
+            let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
+            let once = once.shared_between_callers().optional();
+            app.layer(once.lock(|lock| Ok(with_tenant(lock, tenant))).unwrap())
+        }
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_ignored_tenant_of_an_idempotency_layer_is_logged_once_if_it_would_change_a_key() {
+    use Layer::{Idempotency, Lock};
+
+    own_process!();
+    let acme = Some("acme");
+    for (layers, key, expected) in [
+        (&[Lock(None), Idempotency(acme)][..], "account:7", 1),
+        (&[Lock(Some("eu")), Idempotency(acme)], "tenant:2:eu:account:7", 1),
+        (&[Lock(acme), Idempotency(acme)], "tenant:4:acme:account:7", 0),
+        (&[Lock(acme), Idempotency(None)], "tenant:4:acme:account:7", 0),
+        (&[Idempotency(acme)], "tenant:4:acme:account:7", 0),
+        (&[Idempotency(acme), Lock(None)], "tenant:4:acme:account:7", 0),
+        (&[Lock(None), Idempotency(acme), Lock(acme)], "tenant:4:acme:account:7", 0),
+    ] {
+        for path in ["/locked/7", "/scope/7"] {
+            let (log, redlock) = (Log::listen(Level::WARN), Redlock::in_memory());
+            let routes = Router::new()
+                .route("/locked/{id}", post(async |_: Locked<Path<AccountId>>| ()))
+                .route("/scope/{id}", post(unhashed))
+                .route("/unlocked", post(async || ()));
+            let app = wrapped(routes, layers, &redlock);
+            let request = |path| Request::post(path).header("idempotency-key", fastrand::u64(..));
+            assert_eq!(send(app.clone(), request("/unlocked")).await.status(), 200);
+            assert_eq!(warnings(&log), [0; 3], "{layers:?}");
+
+            let _held = redlock.lock(key).await.unwrap();
+            for _ in 0..2 {
+                assert_eq!(send(app.clone(), request(path)).await.status(), 423, "{layers:?}");
+                assert_eq!(warnings(&log), [0, 0, expected], "{layers:?} {path}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_without_an_idempotency_key_gets_its_tenant_only_from_a_lock_layer() {
+    let (redlock, acme) = (Redlock::in_memory(), Some("acme"));
+    let _held = redlock.lock("tenant:4:acme:account:7").await.unwrap();
+    for (tenant, expected) in [(None, 200), (acme, 423)] {
+        let routes = Router::new().route("/scope/{id}", post(unhashed));
+        let app = wrapped(routes, &[Layer::Idempotency(acme), Layer::Lock(tenant)], &redlock);
+        assert_eq!(status(&app, "scope", "7").await, expected);
+    }
+}

@@ -1,0 +1,11 @@
+//! The keys that a request locks, and who may share them.
+
+mod key_limit;
+mod mismatched_keys;
+mod occupied_keys;
+mod path_params;
+mod path_spellings;
+mod permits;
+mod readers_and_writers;
+mod several_keys;
+mod tenants;

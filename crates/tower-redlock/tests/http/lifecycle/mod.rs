@@ -1,0 +1,9 @@
+//! A request from its wait for the lock to the release, however its handler ends.
+
+mod continued_handlers;
+mod end_of_lock;
+mod hanging_handlers;
+mod late_handlers;
+mod setting_combinations;
+mod stopped_handlers;
+mod waiting_requests;

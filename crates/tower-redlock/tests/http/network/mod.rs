@@ -1,0 +1,7 @@
+//! The layer with real connections, clients and proxies.
+
+mod connections;
+mod end_to_end;
+mod grpc;
+mod hostile_clients;
+mod nginx;

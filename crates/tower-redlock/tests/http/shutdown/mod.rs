@@ -1,0 +1,4 @@
+//! The end of a service.
+
+mod serve;
+mod shared_redlock;

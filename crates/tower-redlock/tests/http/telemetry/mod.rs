@@ -1,0 +1,8 @@
+//! The log and the metrics of locks.
+
+mod lock_log;
+mod metrics;
+mod metrics_at_zero;
+mod named_locks;
+mod outage_log;
+mod secrets_in_logs;

@@ -1,0 +1,6 @@
+//! Whose request a record belongs to.
+
+mod added_callers;
+pub(crate) mod default_callers;
+mod extension_keys;
+mod separation;

@@ -1,0 +1,389 @@
+//! What stays in the store if a write fails, is confirmed late, or meets another request's entry.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::post;
+use futures_util::future::join_all;
+use http::request::{Builder, Parts};
+use http::{Response, StatusCode};
+use redlock_core::Safety::{Guarded, Plain};
+use redlock_core::{Config, Redlock, Safety};
+use redlock_tests::own_process;
+use tokio::time::{sleep, timeout};
+use tower_redlock::Disconnect;
+use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, Unfinished};
+
+use crate::callers::default_callers::{interrupt, jwt};
+use crate::support::{Gate, text};
+use crate::test_store::TestStore;
+use crate::{Work, is_replayed, keyed, send};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn locks(safety: Safety) -> Redlock {
+    Redlock::new(Config::memory().safety(safety).build().unwrap())
+}
+
+/// Each layer has its own locks, so two of them act like two holders of one lock.
+fn layer<T: RecordStore + Clone>(
+    store: &T,
+    safety: Safety,
+    policy: Unfinished,
+) -> IdempotencyLayer<T> {
+    IdempotencyLayer::new(locks(safety), store.clone()).on_unfinished(policy)
+}
+
+/// Returns a store whose writes of attempts wait at the gate.
+fn slow_store() -> (Arc<TestStore>, Gate) {
+    let gate = Gate::default();
+    (Arc::new(TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() }), gate)
+}
+
+fn silent_store() -> TestStore {
+    TestStore { begin_is_silent: true.into(), ..TestStore::default() }
+}
+
+async fn attempts(store: &TestStore) -> usize {
+    store.unfinished(usize::MAX).await.unwrap().len()
+}
+
+fn with_jwt(expires: u32) -> Builder {
+    let token = jwt(&format!(r#"{{"sub":"ann","exp":{expires}}}"#));
+    keyed("k").header("authorization", format!("Bearer {token}"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_first_charge() {
+    for safety in [Guarded, Plain] {
+        for (is_late, fails) in [(false, true), (true, false), (true, true)] {
+            let ((store, gate), work) = (slow_store(), Work::ungated());
+            let redlock = locks(safety);
+            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
+            interrupt(&work.app(first), keyed("k")).await;
+            sleep(SECOND).await;
+
+            let layer = IdempotencyLayer::new(redlock, Arc::clone(&store));
+            let app = work.app(layer.clone().on_unfinished(PassToHandler));
+            store.begin_fails.store(fails, SeqCst);
+            if !is_late {
+                gate.open();
+            }
+            assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+            gate.open();
+            layer.detached().finished().await;
+            let case = format!("{safety:?}, late: {is_late}, fails: {fails}");
+            assert_eq!((attempts(&store).await, work.times()), (1, 1), "{case}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocked() {
+    let requests: [fn() -> Builder; 3] =
+        [|| keyed("k"), || with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
+    for request in requests {
+        for patience in [SECOND, 10 * SECOND] {
+            let (store, work) = (Arc::new(silent_store()), Work::ungated());
+            let layer = layer(&store, Guarded, Refuse);
+            let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
+            let app = work.app(layer.clone());
+            _ = timeout(patience, send(&app, request(), "")).await;
+            assert_eq!((attempts(&store).await, work.times()), (1, 0));
+            store.begin_is_silent.store(false, SeqCst);
+            sleep(29 * SECOND).await;
+            assert_eq!(attempts(&store).await, 0);
+            sleep(2 * SECOND).await;
+            assert_eq!(send(&app, request(), "").await.status(), 201);
+            layer.detached().finished().await;
+            assert!(is_replayed(&send(&app, request(), "").await));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_a_reply_keeps_the_trace_of_an_earlier_handler() {
+    for safety in [Guarded, Plain] {
+        for is_unseen in [false, true] {
+            let (store, work, redlock) = (Arc::new(silent_store()), Work::ungated(), locks(safety));
+            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
+            interrupt(&work.app(first), keyed("k")).await;
+            sleep(SECOND).await;
+            store.finds_nothing.store(is_unseen, SeqCst);
+            let retry = IdempotencyLayer::new(redlock, Arc::clone(&store));
+            let app = work.app(retry.clone().on_unfinished(PassToHandler));
+            assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+            retry.detached().finished().await;
+            assert_eq!(attempts(&store).await, 1, "{safety:?}, unseen: {is_unseen}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_a_reply_keeps_the_trace_of_a_later_handler() {
+    for safety in [Guarded, Plain] {
+        // The removal arrives after the retry has begun.
+        let store = Arc::new(TestStore { abort_delay: 25 * SECOND, ..silent_store() });
+        let layer = layer(&store, safety, PassToHandler);
+        let app = Work::ungated().app(layer.clone());
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+        store.begin_is_silent.store(false, SeqCst);
+        sleep(31 * SECOND).await;
+        interrupt(&app, keyed("k")).await;
+        layer.detached().finished().await;
+        assert_eq!(attempts(&store).await, 1, "{safety:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_attempt_is_removed_and_only_a_very_late_one_costs_a_second_call() {
+    for (seconds, calls) in [(14, 1), (16, 2), (100, 2)] {
+        let (store, gate) = slow_store();
+        let app = Work::ungated().app(layer(&store, Guarded, Refuse));
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+        sleep(seconds * SECOND).await;
+        gate.open();
+        sleep(SECOND).await;
+        assert_eq!((attempts(&store).await, store.aborts.load(SeqCst)), (0, calls), "{seconds} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_removals_are_tried_once_and_do_not_crowd_out_a_response() {
+    // The limit on repeated writes is shared by the whole process.
+    own_process!();
+    let store = Arc::new(TestStore { abort_fails: true.into(), ..silent_store() });
+    let app = Work::ungated().app(layer(&store, Guarded, Refuse).shared_between_callers());
+    join_all((0..1000).map(|key| send(&app, keyed(&key.to_string()), ""))).await;
+    sleep(20 * SECOND).await;
+    store.begin_is_silent.store(false, SeqCst);
+    store.save_fails.store(true, SeqCst);
+    assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+    store.save_fails.store(false, SeqCst);
+    sleep(60 * SECOND).await;
+    assert!(is_replayed(&send(&app, keyed("k"), "").await));
+    assert_eq!(store.aborts.load(SeqCst), 1000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_attempt_does_not_remove_that_of_the_next_holder() {
+    for safety in [Guarded, Plain] {
+        for (policy, fails) in [(Refuse, false), (Refuse, true), (PassToHandler, false)] {
+            let (store, gate) = slow_store();
+            let redlock = locks(safety);
+            let slow = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
+            let app = Work::ungated().app(slow.clone().on_unfinished(policy));
+            assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+            // The write keeps its key locked for only 30 seconds.
+            sleep(60 * SECOND).await;
+            let next = IdempotencyLayer::new(redlock, store.records.clone());
+            interrupt(&Work::ungated().app(next), keyed("k")).await;
+            store.begin_fails.store(fails, SeqCst);
+            gate.open();
+            slow.detached().finished().await;
+            assert_eq!(attempts(&store).await, 1, "{safety:?}, {policy:?}, fails: {fails}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_fencing_tokens_a_late_attempt_stays_if_a_retry_may_replace_it() {
+    let gate = Gate::default();
+    let (begin_gate, abort_delay) = (Some(gate.clone()), 60 * SECOND);
+    let store = Arc::new(TestStore { begin_gate, abort_delay, ..TestStore::default() });
+    let layer = layer(&store, Plain, PassToHandler);
+    let app = Work::ungated().app(layer.clone());
+    assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+    gate.open();
+    sleep(abort_delay - SECOND).await;
+    interrupt(&app, keyed("k")).await;
+    layer.detached().finished().await;
+    assert_eq!(attempts(&store).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_fencing_tokens_a_removal_is_not_repeated_because_it_could_hit_the_next_attempt() {
+    let store = Arc::new(TestStore { lost_answers: usize::MAX.into(), ..TestStore::default() });
+    let layer = layer(&store, Plain, Refuse).record_if(|_| false);
+    let app = Work::ungated().app(layer.clone());
+    assert_eq!(send(&app, keyed("k").header("answer", 429), "").await.status(), 429);
+    assert_eq!(attempts(&store).await, 0);
+    interrupt(&Work::ungated().app(self::layer(&store, Plain, Refuse)), keyed("k")).await;
+    layer.detached().finished().await;
+    assert_eq!(attempts(&store).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_save_is_repeated_only_if_it_cannot_end_the_attempt_of_a_retry() {
+    for (safety, policy, is_repeated) in [
+        (Guarded, Refuse, true),
+        (Plain, Refuse, true),
+        (Guarded, PassToHandler, true),
+        (Plain, PassToHandler, false),
+        (Guarded, Rerun, false),
+    ] {
+        let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
+        let layer = layer(&store, safety, policy);
+        let app = Work::ungated().app(layer.clone());
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+        store.save_fails.store(false, SeqCst);
+        layer.detached().finished().await;
+        let retry = send(&app, keyed("k"), "").await;
+        assert_eq!(is_replayed(&retry), is_repeated, "{safety:?}, {policy:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_1000_responses_wait_in_memory_for_a_store_that_is_down() {
+    // The limit is shared by the whole process.
+    own_process!();
+    let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
+    let layer = layer(&store, Plain, Refuse).shared_between_callers();
+    let app = Work::ungated().app(layer.clone());
+    join_all((0..1003).map(|key| send(&app, keyed(&key.to_string()), ""))).await;
+    store.save_fails.store(false, SeqCst);
+    layer.detached().finished().await;
+    assert_eq!(attempts(&store).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repeated_save_does_not_take_the_response_of_another_holder_for_its_own() {
+    let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
+    let app = Work::ungated().app(layer(&store, Plain, Refuse));
+    let recovers = async {
+        sleep(SECOND).await;
+        let recovery = layer(&store.records, Plain, Refuse).recovery();
+        let (id, _) = recovery.unfinished(1).await.unwrap()[0];
+        let attempt = recovery.lock(&id).await.unwrap().unwrap();
+        attempt.complete(Response::new("recovered")).await.unwrap();
+        store.save_fails.store(false, SeqCst);
+    };
+    let (response, ()) = tokio::join!(send(&app, keyed("k"), ""), recovers);
+    assert_eq!(text(response).await, "recovered");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request() {
+    for (cookie, body, status, grpc, gives_way) in [
+        ("s=ann", "10", StatusCode::OK, "0", true),
+        ("s=bob", "10", StatusCode::OK, "0", false),
+        ("s=ann", "99", StatusCode::OK, "0", false),
+        ("s=ann", "10", StatusCode::PAYMENT_REQUIRED, "0", false),
+        ("s=ann", "10", StatusCode::OK, "14", false),
+    ] {
+        let (store, work) = (Arc::new(TestStore::default()), Work::default());
+        let app = work.app(layer(&store, Plain, Rerun));
+        let other = post(async move || (status, [("grpc-status", grpc)], "other"));
+        let other = Router::new().route("/", other).layer(layer(&store, Plain, Rerun));
+        let overtakes = async {
+            work.gate.entered().await;
+            send(&other, keyed("k").header("cookie", cookie), body).await;
+            work.gate.open();
+        };
+        let request = send(&app, keyed("k").header("cookie", "s=ann"), "10");
+        let (response, ()) = tokio::join!(request, overtakes);
+        let case = format!("{cookie}, {body}, {status}, gRPC {grpc}");
+        assert_eq!(response.headers().contains_key(EXPIRES_IN), gives_way, "{case}");
+        assert_eq!(text(response).await, if gives_way { "other" } else { "1" }, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_interrupted() {
+    let ((store, gate), work) = (slow_store(), Work::ungated());
+    let app = work.app(layer(&store, Guarded, Refuse));
+    let other = work.app(layer(&store.records, Guarded, Refuse));
+    let overtakes = async {
+        gate.entered().await;
+        assert_eq!(send(&other, with_jwt(2), "").await.status(), 201);
+        gate.open();
+    };
+    assert_eq!(tokio::join!(send(&app, with_jwt(1), ""), overtakes).0.status(), 503);
+    assert_eq!((attempts(&store).await, work.times()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leftover_alias_of_a_403_causes_no_second_charge_while_a_caller_is_added() {
+    let store = Arc::new(TestStore { abort_fails: true.into(), ..TestStore::default() });
+    let (work, before) = (Work::ungated(), layer(&store, Guarded, Refuse));
+    let after = before.clone().caller(|_: &Parts| "ann");
+    let apps = [before, after.clone().previously_without_caller(), after].map(|one| work.app(one));
+    assert_eq!(send(&apps[0], with_jwt(1).header("answer", 403), "").await.status(), 403);
+    assert_eq!(attempts(&store).await, 1, "the alias is left");
+    assert_eq!(send(&apps[1], with_jwt(2), "").await.status(), 201);
+    for (stage, app) in apps.iter().enumerate() {
+        assert!(is_replayed(&send(app, with_jwt(2), "").await), "stage {stage}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_is_sent_and_replayed_although_the_store_fails_before_it_is_copied() {
+    let requests: [fn() -> Builder; 2] =
+        [|| with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
+    for request in requests {
+        for adds_caller in [false, true] {
+            let (store, work) = (Arc::new(TestStore::default()), Work::default());
+            let before = layer(&store, Guarded, Refuse);
+            let during = before.clone().caller(|_: &Parts| "ann").previously_without_caller();
+            let app = work.app(if adds_caller { during } else { before.clone() });
+            let fails = async {
+                work.gate.entered().await;
+                store.find_fails.store(true, SeqCst);
+                work.gate.open();
+            };
+            assert_eq!(tokio::join!(send(&app, request(), ""), fails).0.status(), 201);
+            store.find_fails.store(false, SeqCst);
+            assert!(is_replayed(&send(&app, request(), "").await));
+            send(&work.app(before), request(), "").await;
+            assert_eq!(work.times(), 1);
+        }
+    }
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test(start_paused = true)]
+async fn a_key_does_not_stay_locked_for_the_removal_of_an_attempt_that_the_database_has_refused() {
+    use sqlx::{Connection, SqliteConnection};
+
+    for is_late in [false, true] {
+        let mut database = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let refused = sqlx::raw_sql("DELETE FROM missing").execute(&mut database).await;
+        let (store, gate) = slow_store();
+        *store.begin_refusal.lock() = Some(refused.unwrap_err().into());
+        store.abort_fails.store(true, SeqCst);
+        let app = Work::ungated().app(layer(&store, Guarded, Refuse));
+        if !is_late {
+            gate.open();
+        }
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+        gate.open();
+        sleep(SECOND).await;
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 201, "late: {is_late}");
+    }
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn a_database_that_refuses_an_attempt_still_returns_the_response_of_a_duplicate() {
+    use http::HeaderMap;
+    use sqlx::sqlite::SqlitePoolOptions;
+    use tower_redlock::idempotency::{Attempt, Begun, Entry, Fingerprint, Record, SqlRecords};
+
+    let pool = SqlitePoolOptions::new().max_connections(1).acquire_timeout(redlock_tests::HANG);
+    let pool = pool.connect("sqlite::memory:").await.unwrap();
+    let store = SqlRecords::from_pool(pool.clone());
+    store.create_table().await.unwrap();
+    let [paid, new] = ["a", "b"].map(|digit| digit.repeat(64).parse().unwrap());
+    let fingerprint = Fingerprint::from_bytes([0; 32]);
+    let record = Record::new(fingerprint, StatusCode::CREATED, HeaderMap::new(), None, u64::MAX);
+    store.save(&paid, record, None).await.unwrap();
+    sqlx::raw_sql("PRAGMA query_only = ON").execute(&pool).await.unwrap();
+
+    let attempt = Attempt::new(fingerprint, 1, u64::MAX);
+    let found = store.find_or_begin(&paid, attempt, None).await;
+    assert!(matches!(found, Ok(Begun::Found(Entry::Finished(_)))), "{found:?}");
+    store.find_or_begin(&new, attempt, None).await.unwrap_err();
+}

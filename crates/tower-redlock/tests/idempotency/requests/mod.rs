@@ -1,0 +1,8 @@
+//! How a request is recognized, and how it reaches its handler.
+
+mod fingerprints;
+mod first_requests;
+mod inner_service;
+mod key_sources;
+mod waiting_duplicates;
+mod webhooks;

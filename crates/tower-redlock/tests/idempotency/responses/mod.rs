@@ -1,0 +1,9 @@
+//! Which responses are stored, and what a retry gets.
+
+mod refused_locks;
+mod rewritten_errors;
+mod stored_bodies;
+mod stored_outcomes;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+mod transactions;
+mod verdicts;

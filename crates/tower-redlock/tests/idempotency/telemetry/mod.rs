@@ -1,0 +1,10 @@
+//! The log and the metrics of idempotency.
+
+mod ignored_records;
+#[cfg(feature = "metrics")]
+mod metrics;
+#[cfg(all(feature = "bb8-redis", feature = "metrics", feature = "sqlite"))]
+mod overdue_requests;
+mod request_log;
+mod unstored_response_log;
+mod warnings;

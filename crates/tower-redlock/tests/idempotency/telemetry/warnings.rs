@@ -1,0 +1,178 @@
+//! The warnings about mistakes in the use of `IdempotencyLayer`.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::post;
+use http::request::Parts;
+use http::{HeaderName, Method, Request};
+use redlock_core::{Config, Redlock};
+use redlock_tests::{HANG, Log, own_process};
+use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
+use tracing::Level;
+
+use crate::callers::default_callers::interrupt;
+use crate::support::send;
+use crate::{Store, Work, keyed, once};
+
+#[tokio::test]
+async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_the_next_step() {
+    own_process!();
+    let log = Log::listen(Level::INFO);
+
+    // Without a runtime, it does not connect.
+    let on_servers = || Redlock::new(Config::servers(["redis://127.0.0.1:1"]).build().unwrap());
+    let on_servers = std::thread::spawn(on_servers).join().unwrap();
+    for (redlock, warnings) in [(Redlock::in_memory(), 0), (on_servers.clone(), 1), (on_servers, 1)]
+    {
+        let _layer = IdempotencyLayer::new(redlock, MemoryRecords::new());
+        assert_eq!(log.text().matches("`RedisRecords` in production").count(), warnings);
+    }
+
+    let once = once(&Store::default());
+    let user = |parts: &Parts| (parts.headers.get("cookie")? == "user=alice").then_some("alice");
+    let by_user = once.clone().caller(user);
+    let longer = by_user.clone().keep_for(Duration::MAX);
+    let app =
+        |layer| Router::new().route("/", post(async || ())).layer::<IdempotencyLayer<_>>(layer);
+    let alice = ("cookie", "user=alice");
+    for (app, header, warning) in [
+        (app(by_user.clone()), alice, None),
+        (app(by_user.clone()).layer(by_user.clone()), alice, None),
+        (app(once.clone().shared_between_callers()), alice, None),
+        (app(once.clone().webhooks(EventId::header(HEADER))), alice, None),
+        (app(by_user.clone().previously_without_caller()), alice, None),
+        (app(by_user.clone()), ("cookie", "session=1"), Some("has returned `None`")),
+        (app(once.clone()), ("x-consumer-id", "alice"), Some("`previously_without_caller`")),
+        (app(once), ("authorization", "Bearer 1"), None),
+        (app(crate::once(&Store::default())), alice, Some("does not know whose requests")),
+        (app(longer).layer(by_user), alice, Some("add only one of them to each route")),
+    ] {
+        let earlier = log.text().len();
+        for _ in 0..2 {
+            let request = Request::post("/").header("idempotency-key", fastrand::u64(..));
+            let response = send(app.clone(), request.header(header.0, header.1)).await;
+            assert_eq!(response.status(), 200);
+        }
+        let logged = log.text().split_off(earlier);
+        assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{logged}");
+        assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
+    }
+    assert_eq!(log.lines(" tower_redlock::idempotency::entries::matching: ").len(), 1);
+}
+
+#[tokio::test]
+async fn the_first_unsafe_request_whose_key_has_no_effect_is_logged() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app = Work::ungated().app(once(&Store::default()));
+    for (request, warnings) in [
+        (keyed("k").method("GET"), 0),
+        (Request::put("/"), 0),
+        (keyed("k").method("PUT"), 1),
+        (keyed("k").method("DELETE"), 1),
+    ] {
+        assert_eq!(send(app.clone(), request).await.status(), 201);
+        assert_eq!(log.lines("`IdempotencyLayer::methods`").len(), warnings);
+    }
+    assert!(log.text().contains("method=PUT"), "{}", log.text());
+}
+
+#[tokio::test]
+async fn the_first_live_record_that_a_store_in_memory_evicts_is_logged() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let store = Store::new(MemoryRecords::new().max_records(2));
+    let (day, expired) = (Duration::from_secs(86_400), Duration::ZERO);
+    for (key, keep_for, warnings) in
+        [("a", expired, 0), ("b", day, 0), ("c", day, 0), ("d", day, 1), ("e", day, 1)]
+    {
+        send(Work::ungated().app(once(&store).keep_for(keep_for)), keyed(key)).await;
+        assert_eq!(log.lines("`MemoryRecords` is full").len(), warnings, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_request_is_logged_once_however_often_it_is_repeated() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app =
+        Work::ungated().app(once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap());
+    for (key, warnings) in [("a", 1), ("b", 2)] {
+        interrupt(&app, keyed(key)).await;
+        for _ in 0..3 {
+            assert_eq!(send(app.clone(), keyed(key)).await.status(), 409);
+        }
+        assert_eq!(log.lines("was interrupted").len(), warnings);
+    }
+}
+
+#[tokio::test]
+async fn responses_that_are_too_large_are_logged_once_for_each_route() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let app = Work::ungated().app(once(&Store::default()).max_response_body(0));
+    for (path, key, warnings) in [("/", "a", 1), ("/", "b", 1), ("/other", "c", 2)] {
+        send(app.clone(), keyed(key).uri(path)).await;
+        assert_eq!(log.lines("`max_response_body`").len(), warnings, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_header() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let (layer, name) = (|| once(&Store::default()), HeaderName::from_static);
+    for (layer, header, expected) in [
+        (layer().key_field("id"), "id", 0),
+        (layer().key_header(name("x-put")).methods([Method::POST, Method::PUT]), "x-put", 0),
+        (layer().key_header(name("x-order")), "x-order", 1),
+        (layer().webhooks(EventId::header(name("webhook-id"))), "webhook-id", 1),
+        (layer().key_field("id"), "Idempotency-Key", 1),
+    ] {
+        let warnings = || log.lines("`IdempotencyLayer::methods`");
+        let (app, before) = (Work::ungated().app(layer), warnings().len());
+        send(app.clone(), Request::put("/")).await;
+        for method in ["GET", "POST"] {
+            send(app.clone(), Request::builder().method(method).header(header, "s3cret")).await;
+        }
+        assert_eq!(warnings().len(), before, "{header}");
+        for _ in 0..2 {
+            send(app.clone(), Request::put("/").header(header, "s3cret")).await;
+        }
+        assert_eq!(warnings().len(), before + expected, "{header}");
+        assert!(warnings()[before..].iter().all(|line| line.contains(header)), "{}", log.text());
+    }
+    assert!(!log.text().contains("s3cret"));
+}
+
+/// Users filter their logs by target.
+#[test]
+fn each_event_of_a_renamed_module_has_its_released_target() {
+    for (source, module) in [
+        (include_str!("../../../src/idempotency/record_ids/mod.rs"), "entries"),
+        (include_str!("../../../src/idempotency/record_ids/alias.rs"), "entries::alias"),
+        (include_str!("../../../src/idempotency/record_ids/legacy.rs"), "entries::earlier"),
+        (include_str!("../../../src/idempotency/record_ids/matching.rs"), "entries::matching"),
+        (include_str!("../../../src/idempotency/store/redis/keyspace.rs"), "store::redis::place"),
+    ] {
+        let target = format!("target: \"tower_redlock::idempotency::{module}\",");
+        let events = source.matches("tracing::").count();
+        assert!(events > 0 && source.matches(&target).count() == events, "{module}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_key_that_is_an_unset_variable_is_logged() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    for (key, warnings) in [("nullable", 0), ("undefined", 1), ("null", 2), ("None", 3)] {
+        let app = Work::ungated().app(once(&Store::default()));
+
+        send(app.clone(), keyed(key)).await;
+        let retry = send(app, keyed(key)).await;
+
+        assert_eq!(retry.status(), 201);
+        assert_eq!(log.lines("an unset variable").len(), warnings, "{key}");
+    }
+}

@@ -1,0 +1,5 @@
+//! The commands that servers receive, and their replies.
+
+mod batches;
+mod compare_and_delete;
+mod differential;

@@ -1,0 +1,7 @@
+//! The keys on the servers, and the data of other programs beside them.
+
+mod occupied_key_warnings;
+mod occupied_keys;
+mod read_only_requests;
+mod released_data;
+mod reserved_keys;

@@ -1,0 +1,8 @@
+//! A single server, servers that fail over, and several groups of servers.
+
+mod haproxy;
+mod one_server;
+mod replaced_primary;
+mod ring;
+mod sentinel;
+mod stalled_primary_checks;
