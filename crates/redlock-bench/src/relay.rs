@@ -132,7 +132,8 @@ mod tests {
 
     #[tokio::test]
     async fn replies_arrive_in_order_and_not_before_the_round_trip_has_passed() {
-        let (fleet, round_trip) = (Fleet::start(1).await, Duration::from_millis(20));
+        let fleet = Fleet::start(1).await;
+        let round_trip = Duration::from_millis(20);
         let relay = Relay::in_front_of(&fleet, round_trip).unwrap();
         let client = Client::open(relay.urls().remove(0)).unwrap();
         let connection = client.get_multiplexed_async_connection().await.unwrap();

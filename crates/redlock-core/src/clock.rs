@@ -326,7 +326,8 @@ mod tests {
     fn the_clock_follows_each_forward_step_of_the_wall_clock_but_no_step_back() {
         let machine = Machine::new();
         let start = machine.now();
-        let (real, step) = (machine.real.get(), Duration::from_secs(60));
+        let real = machine.real.get();
+        let step = Duration::from_secs(60);
         machine.real.set(real + step);
         assert_eq!(machine.now().since(start), step);
         machine.real.set(real - 500 * step);
@@ -340,7 +341,8 @@ mod tests {
     #[test]
     fn a_pause_between_the_reads_of_two_clocks_is_no_forward_step() {
         let machine = Machine::new();
-        let (start, began) = (machine.now(), machine.boot.get());
+        let start = machine.now();
+        let began = machine.boot.get();
         for millis in [0, 20, 0, 300, 2, 0] {
             machine.pause.set(Duration::from_millis(millis));
             machine.now();
@@ -352,7 +354,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_pause_during_the_first_look_at_the_clocks_is_no_forward_step() {
-        let (machine, pause) = (Machine::new(), Duration::from_millis(300));
+        let machine = Machine::new();
+        let pause = Duration::from_millis(300);
         machine.pause.set(pause);
         let start = machine.now();
         machine.pause.set(Duration::ZERO);

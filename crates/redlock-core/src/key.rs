@@ -328,7 +328,8 @@ mod tests {
 
     #[test]
     fn a_key_has_the_hash_of_its_bytes() {
-        let (hasher, key) = (FixedState::default(), Key::new("order:42").unwrap());
+        let hasher = FixedState::default();
+        let key = Key::new("order:42").unwrap();
         assert_eq!(hasher.hash_one(key), hasher.hash_one(&b"order:42"[..]));
     }
 
@@ -460,7 +461,8 @@ mod tests {
 
         #[test]
         fn hashed_keys_are_valid_and_differ_for_different_inputs(a: Vec<u8>, b: Vec<u8>) {
-            let (key, other) = (Key::hashed(&a), Key::hashed(&b));
+            let key = Key::hashed(&a);
+            let other = Key::hashed(&b);
             prop_assert_eq!(key == other, a == b);
             prop_assert!((1..=Key::PLAIN_LEN).contains(&key.as_bytes().len()));
             prop_assert!(key.as_bytes().iter().all(u8::is_ascii_graphic));

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn bytes_are_never_used_twice_and_not_kept_for_long() {
-        let (mut drawn, start) = (Drawn::default(), Instant::now());
+        let mut drawn = Drawn::default();
+        let start = Instant::now();
         let bytes: HashSet<_> = (0..1_000).map(|_| drawn.next(start).unwrap()).collect();
         assert_eq!(bytes.len(), 1_000);
         let unused = drawn.unused.clone();

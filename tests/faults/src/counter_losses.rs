@@ -235,7 +235,8 @@ fn at_once(gaps: &[Gap], majority: usize) -> Vec<(Stamp, Stamp)> {
     let mut turns: Vec<_> = begin.chain(end).collect();
     // Starts sort before ends, so gaps that touch overlap.
     turns.sort_unstable();
-    let (mut there, mut since) = (0, None);
+    let mut there = 0;
+    let mut since = None;
     let mut found = Vec::new();
     for (at, is_end) in turns {
         there = if is_end { there - 1 } else { there + 1 };
@@ -279,7 +280,8 @@ mod tests {
             lose(&counter_losses);
             let history = History::default();
             for number in 0..6 {
-                let (at, client) = (Stamp::now(), format!("c{}/0", number / 5));
+                let at = Stamp::now();
+                let client = format!("c{}/0", number / 5);
                 let fence = Some(Fence { requested: at, token: number, by_clock: true });
                 history.record(Event::Acquired {
                     key: "a".to_owned(),

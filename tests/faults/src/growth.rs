@@ -120,14 +120,16 @@ pub(crate) fn exceeded(samples: &[Sample]) -> Vec<String> {
     let most = |samples: &[Sample], of: fn(&Sample) -> u64| {
         samples.iter().map(of).max().unwrap_or_default()
     };
-    let (first, last) = (&warm[..warm.len() / 4], &warm[warm.len() - warm.len() / 4..]);
+    let first = &warm[..warm.len() / 4];
+    let last = &warm[warm.len() - warm.len() / 4..];
     let grows: [(_, Figure); 3] = [
         ("files", |sample| sample.files),
         ("tasks", |sample| sample.tasks),
         ("connections", |sample| sample.connections),
     ];
     for (what, of) in grows {
-        let (before, after) = (most(first, of), most(last, of));
+        let before = most(first, of);
+        let after = most(last, of);
         if after > before + SLACK {
             exceeded.push(format!("{after} {what} at the end, {before} at the start"));
         }
@@ -149,8 +151,10 @@ pub(crate) fn exceeded(samples: &[Sample]) -> Vec<String> {
 fn slope(samples: &[Sample]) -> f64 {
     let count = samples.len() as f64;
     let mean = |of: fn(&Sample) -> f64| samples.iter().map(of).sum::<f64>() / count;
-    let (time, memory) = (mean(|sample| sample.at), mean(|sample| sample.memory as f64));
-    let (mut both, mut square) = (0.0, 0.0);
+    let time = mean(|sample| sample.at);
+    let memory = mean(|sample| sample.memory as f64);
+    let mut both = 0.0;
+    let mut square = 0.0;
     for sample in samples {
         both += (sample.at - time) * (sample.memory as f64 - memory);
         square += (sample.at - time).powi(2);
@@ -195,7 +199,8 @@ mod tests {
 
     fn exceeded_after(change: impl Fn(u64, &mut Sample)) -> Vec<String> {
         let sample = |number: u64| {
-            let (at, memory) = (60.0 * number as f64, 20 << 20);
+            let at = 60.0 * number as f64;
+            let memory = 20 << 20;
             let mut sample = Sample {
                 at,
                 memory,
@@ -238,7 +243,8 @@ mod tests {
             let requested = Stamp::default() + Duration::from_secs(number);
             let at = requested + Duration::from_millis(if number < 300 { 10 } else { 14 });
             let fence = Some(Fence { requested, token: number, by_clock: false });
-            let (key, client) = (locks::key(0), "c0/0".to_owned());
+            let key = locks::key(0);
+            let client = "c0/0".to_owned();
             history.record(Event::Acquired { key, client, at, until: at, fence });
         }
         let latencies = latencies(&history);

@@ -118,7 +118,8 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     }
     let load = Processes::start(options, |client| network.urls(client), program, folder).await;
 
-    let (began, first) = (Instant::now(), Stamp::now());
+    let began = Instant::now();
+    let first = Stamp::now();
     let keys = || locks::recorded_keys(options.keys);
     let counter_losses = CounterLosses::new(options.all_servers(), keys());
     let counter_losses = counter_losses.in_groups_of(options.servers);

@@ -48,7 +48,8 @@ pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender
     let history = job.folder.join(HISTORY).join(&job.name);
     let history = Arc::new(History::to_file(&history).expect("a history"));
     all_clients_ready(job, stop).await;
-    let (tasks, keys) = (job.options.tasks, job.options.keys);
+    let tasks = job.options.tasks;
+    let keys = job.options.keys;
     let hot = job.options.hot.unwrap_or(keys).min(keys);
     let holder = |number| Holder {
         redlock: redlock.clone(),
@@ -113,7 +114,8 @@ impl Holder {
     }
 
     async fn lock_once(&mut self, stop: &mut watch::Receiver<bool>) -> Result<(), LockError> {
-        let (ttl, hold) = (self.job.options.ttl, self.job.options.hold());
+        let ttl = self.job.options.ttl;
+        let hold = self.job.options.hold();
         let sharing = Sharing::choose(&mut self.random);
         let keys: Vec<String> = match sharing {
             Sharing::Exclusive => vec![key(self.random.usize(..self.keys))],
@@ -203,8 +205,10 @@ impl Holder {
     /// Stands for election until the load stops, and records the terms.
     async fn lead(mut self, mut stop: watch::Receiver<bool>) -> Tally {
         while !*stop.borrow_and_update() {
-            let (requested, longest) = (Stamp::now(), self.share_of(6 * self.job.options.hold()));
-            let (holder, resigns) = (&self, longest.as_millis() % 2 == 0);
+            let requested = Stamp::now();
+            let longest = self.share_of(6 * self.job.options.hold());
+            let holder = &self;
+            let resigns = longest.as_millis().is_multiple_of(2);
             let election = holder.redlock.election(LEADER).run(|term| async move {
                 let recorded = holder.record_acquired(LEADER, &term, requested);
                 if holder.job.options.early_release {
@@ -246,7 +250,8 @@ impl Holder {
         // A release in the same instant would count for an earlier hold.
         let seen_valid = at + Duration::from_nanos(1);
         let recorded = RecordedHold { key: key.to_owned(), until, seen_valid };
-        let (key, client) = (key.to_owned(), self.name.clone());
+        let key = key.to_owned();
+        let client = self.name.clone();
         self.history.record(Event::Acquired { key, client, at, until, fence });
         recorded
     }
@@ -301,7 +306,8 @@ impl Holder {
         until: Instant,
         stop: watch::Receiver<bool>,
     ) -> Result<Option<LostReason>, LockError> {
-        let (key, requested) = (Sharing::Exclusive.locked_key(&guard), Stamp::now());
+        let key = Sharing::Exclusive.locked_key(&guard);
+        let requested = Stamp::now();
         let adopted = self.redlock.adopt(&key, &guard.into_token()).await?;
         let mut recorded = self.record_acquired(&key, &adopted, requested);
         Ok(self.hold(&adopted, &mut recorded, Some(until), stop).await)
@@ -311,13 +317,15 @@ impl Holder {
         let until = Stamp::of(lease.valid_until());
         if until > recorded.until + Duration::from_millis(1) {
             recorded.until = until;
-            let (key, client) = (recorded.key.clone(), self.name.clone());
+            let key = recorded.key.clone();
+            let client = self.name.clone();
             self.history.record(Event::Extended { key, client, at, until });
         }
     }
 
     fn released(&self, recorded: &RecordedHold, at: Stamp) {
-        let (key, client) = (recorded.key.clone(), self.name.clone());
+        let key = recorded.key.clone();
+        let client = self.name.clone();
         self.history.record(Event::Released { key, client, at });
     }
 

@@ -57,14 +57,16 @@ impl Pair {
         let proxy = |side: usize| Proxy::start_at((ADDRESSES[side], port), servers[side].port());
         let proxies = tokio::join!(proxy(0), proxy(1)).into();
         let rivalry = options.ttl + MAX_TTL_MARGIN + BEYOND_QUARANTINE;
-        let (clients, folder) = (options.clients, folder.to_owned());
+        let clients = options.clients;
+        let folder = folder.to_owned();
         let pair = Self { servers, proxies, primary: 0, clients, rivalry, folder };
         (0..clients).for_each(|client| pair.lead_to_primary(client));
         pair
     }
 
     fn lead_to_primary(&self, client: usize) {
-        let (file, next) = (self.folder.join(host(client)), self.folder.join("next.address"));
+        let file = self.folder.join(host(client));
+        let next = self.folder.join("next.address");
         fs::write(&next, ADDRESSES[self.primary].to_string()).expect("an address can be written");
         fs::rename(next, file).expect("an address can be replaced");
     }

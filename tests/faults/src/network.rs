@@ -31,7 +31,8 @@ impl Network {
 
     /// The proxies that a fault affects.
     fn touched(&self, fault: &Fault) -> impl Iterator<Item = &Proxy> {
-        let (server, only) = (fault.server, fault.client);
+        let server = fault.server;
+        let only = fault.client;
         let clients = self.proxies.iter().enumerate();
         clients
             .filter(move |(client, _)| only.is_none_or(|only| *client == only))

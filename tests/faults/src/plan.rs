@@ -232,7 +232,8 @@ impl Plan {
     /// turns, in a new order in each round.
     pub(crate) fn of_a_cluster(options: &Options) -> Self {
         let mut random = fastrand::Rng::with_seed(options.seed);
-        let (mut faults, mut round) = (Vec::new(), Vec::new());
+        let mut faults = Vec::new();
+        let mut round = Vec::new();
         let mut at = options.every.min(FIRST_OF_A_CLUSTER);
         while at < Duration::from_secs(options.seconds) {
             if round.is_empty() {

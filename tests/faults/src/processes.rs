@@ -133,7 +133,8 @@ impl Processes {
             let line = slot.get_mut().process.next_line().await;
             assert_eq!(line.as_deref(), Some(READY), "a client is ready");
         }
-        let (killed, ended) = (Mutex::default(), Mutex::default());
+        let killed = Mutex::default();
+        let ended = Mutex::default();
         Self { program: program.to_owned(), ports, slots, killed, ended }
     }
 

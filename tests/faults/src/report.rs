@@ -87,9 +87,10 @@ impl Report {
     /// The violations.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
-        let (options, tokens) = (&self.options, &self.tokens);
-        let (overlaps, charges) =
-            (&self.exclusion.overlaps, self.charges.clone().unwrap_or_default());
+        let options = &self.options;
+        let tokens = &self.tokens;
+        let overlaps = &self.exclusion.overlaps;
+        let charges = self.charges.clone().unwrap_or_default();
         let mut problems = charges.violations;
         problems.extend(all("duplicate fencing tokens", &tokens.duplicates));
         problems.extend(all("fencing tokens smaller than an earlier one", &tokens.regressions));

@@ -57,7 +57,8 @@ impl Groups {
 /// Reshards once, and returns the time until the operator had ended it. All three configurations
 /// are in use for a sixth of the run at least.
 pub(crate) async fn reshard(scene: &Scene, options: &Options) -> Duration {
-    let (began, part) = (Instant::now(), Duration::from_secs(options.seconds) / 6);
+    let began = Instant::now();
+    let part = Duration::from_secs(options.seconds) / 6;
     let last = options.clients - 1;
     sleep(part).await;
     scene.load.change_groups(last..last + 1, Groups::Next).await;

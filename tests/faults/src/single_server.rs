@@ -44,7 +44,8 @@ pub(crate) async fn run<S: Service>(
     let mut service = start(folder).await;
     let load = Processes::start(options, |client| service.urls(client), program, folder).await;
 
-    let (began, first) = (Instant::now(), Stamp::now());
+    let began = Instant::now();
+    let first = Stamp::now();
     let end = began + Duration::from_secs(options.seconds);
     let mut injected = Vec::new();
     for fault in Plan::of_a_cluster(options).0 {

@@ -25,7 +25,8 @@ impl Redis {
     pub fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let certificates = Certificates::create_in(folder.path());
-        let (port, tls_port) = (free_port().unwrap(), free_port().unwrap());
+        let port = free_port().unwrap();
+        let tls_port = free_port().unwrap();
         let process = Command::new("redis-server")
             .env("LC_ALL", "C")
             .args(["--bind", "127.0.0.1", "--save", "", "--tls-auth-clients", "no"])

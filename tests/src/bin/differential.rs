@@ -26,7 +26,8 @@ async fn main() -> ExitCode {
     let began = Instant::now();
     let mut differential = Differential::start(seed).await;
     let compared = differential.run(ops).await;
-    let (done, seconds) = (differential.operations(), began.elapsed().as_secs_f64());
+    let done = differential.operations();
+    let seconds = began.elapsed().as_secs_f64();
     match compared {
         Ok(()) => {
             println!("{done} operations, 0 differences, seed {seed}, {seconds:.1} s");

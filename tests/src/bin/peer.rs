@@ -76,7 +76,8 @@ async fn compete(redlock: Redlock, client: String, stopped: watch::Receiver<bool
 
 /// Holds a lock until `until`, and prints when it could rely on it.
 async fn hold(guard: &Guard, who: &str, requested: u64, until: Instant) {
-    let (mut at, mut valid_until) = (nanos(), guard.valid_until());
+    let mut at = nanos();
+    let mut valid_until = guard.valid_until();
     let token = guard.fencing_token().unwrap().get();
     let by_clock = guard.fence_basis() == Some(FenceBasis::Clock);
     println!(

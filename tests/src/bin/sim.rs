@@ -44,7 +44,10 @@ fn main() -> ExitCode {
         return check_progress(&wanted);
     }
     let began = Instant::now();
-    let (mut runs, mut holds, mut faults, mut trace) = (0, 0, 0, 0);
+    let mut runs = 0;
+    let mut holds = 0;
+    let mut faults = 0;
+    let mut trace = 0;
     let mut failed = Vec::new();
     for seed in wanted.from..wanted.from + wanted.seeds {
         let servers = wanted.servers.unwrap_or_else(|| Simulation::servers_of(seed));
@@ -88,7 +91,8 @@ fn main() -> ExitCode {
 }
 
 fn check_progress(wanted: &Options) -> ExitCode {
-    let (mut requests, mut failed) = (0, 0);
+    let mut requests = 0;
+    let mut failed = 0;
     for seed in wanted.from..wanted.from + wanted.seeds {
         let workload = Workload::of_seed(seed);
         let mut run = workload.run(seed);

@@ -11,7 +11,8 @@ use redlock_core::Server;
 ///
 /// If there is a pool and the URL is not valid, or no runtime.
 pub fn lock_server(url: impl AsRef<str>) -> Server {
-    let (url, server) = (url.as_ref(), Server::from(url.as_ref()));
+    let server = Server::from(url.as_ref());
+    let url = url.as_ref();
     if std::env::var_os("REDLOCK_TEST_POOL").is_none() {
         return server;
     }

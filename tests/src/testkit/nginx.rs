@@ -45,7 +45,8 @@ impl Nginx {
                 }}
             }}"
         );
-        let (file, log) = (directory.path().join("nginx.conf"), directory.path().join("log"));
+        let file = directory.path().join("nginx.conf");
+        let log = directory.path().join("log");
         fs::write(&file, settings).unwrap();
         let arguments = [Path::new("-p"), directory.path(), Path::new("-c"), &file];
         let process = Process::start(program.to_str().unwrap(), &arguments, &log, &[]).unwrap();

@@ -38,7 +38,8 @@ impl PgBouncer {
     pub fn start(server: &Postgres, pool_mode: &str) -> Self {
         let program = find("pgbouncer").unwrap_or_else(|| panic!("{}", not_found("pgbouncer")));
         let directory = tempfile::Builder::new().prefix("redlock-pgb-").tempdir().unwrap();
-        let (own, of_server) = (directory.path().display(), server.directory().display());
+        let own = directory.path().display();
+        let of_server = server.directory().display();
         let settings = format!(
             "[databases]\n* = host={of_server}\n[pgbouncer]\nunix_socket_dir = {own}\n\
              listen_port = 5432\nauth_type = trust\nauth_file = {own}/users\n\

@@ -23,7 +23,9 @@ impl Certificates {
     /// If a file cannot be written.
     pub fn create_in(dir: &Path) -> io::Result<Self> {
         let (ca_pem, cert_pem, key_pem) = generate().map_err(io::Error::other)?;
-        let (ca, cert, key) = (dir.join("ca.pem"), dir.join("server.pem"), dir.join("server.key"));
+        let ca = dir.join("ca.pem");
+        let cert = dir.join("server.pem");
+        let key = dir.join("server.key");
         std::fs::write(&ca, &ca_pem)?;
         std::fs::write(&cert, cert_pem)?;
         std::fs::write(&key, key_pem)?;

@@ -32,13 +32,15 @@ fn out_of_memory() -> Reply {
 /// After a failover, a load balancer may still send new connections to the previous primary.
 #[tokio::test]
 async fn a_release_is_sent_on_new_connections_until_one_reaches_the_primary() {
-    let (server, on_replica) = (RedisServer::start().await, Mutex::new(Vec::new()));
+    let server = RedisServer::start().await;
+    let on_replica = Mutex::new(Vec::new());
     let balancer = FakeServer::in_front_of(&server, move |command| {
         if !names_the_key(command) || acquires(command) {
             return None;
         }
         // The fake server has a thread for each connection.
-        let (mut on_replica, connection) = (on_replica.lock(), thread::current().id());
+        let mut on_replica = on_replica.lock();
+        let connection = thread::current().id();
         if on_replica.len() < 2 && !on_replica.contains(&connection) {
             on_replica.push(connection);
         }
@@ -52,8 +54,10 @@ async fn a_release_is_sent_on_new_connections_until_one_reaches_the_primary() {
 /// On such a connection, the reply to one command could be taken for the vote on another.
 #[tokio::test]
 async fn a_connection_is_replaced_after_a_reply_without_a_request() {
-    let (server, is_killed) = (RedisServer::start().await, Arc::new(AtomicBool::new(false)));
-    let (kills, has_replied) = (Arc::clone(&is_killed), AtomicBool::new(false));
+    let server = RedisServer::start().await;
+    let is_killed = Arc::new(AtomicBool::new(false));
+    let kills = Arc::clone(&is_killed);
+    let has_replied = AtomicBool::new(false);
     let proxy = FakeServer::in_front_of(&server, move |command| {
         if has_replied.fetch_or(acquires(command), Ordering::SeqCst) {
             kills.fetch_or(command.args().contains(&"KILL".into()), Ordering::SeqCst);
@@ -68,7 +72,8 @@ async fn a_connection_is_replaced_after_a_reply_without_a_request() {
 
 #[tokio::test]
 async fn a_request_keeps_waiting_for_a_free_permit_that_the_server_refuses_to_lock() {
-    let (server, attempts) = (RedisServer::start().await, AtomicUsize::new(0));
+    let server = RedisServer::start().await;
+    let attempts = AtomicUsize::new(0);
     let full = FakeServer::in_front_of(&server, move |command| {
         (acquires(command) && attempts.fetch_add(1, Ordering::SeqCst) < 5).then(out_of_memory)
     });
@@ -81,7 +86,8 @@ async fn a_request_keeps_waiting_for_a_free_permit_that_the_server_refuses_to_lo
 async fn a_job_keeps_waiting_when_an_outage_turns_into_one_that_needs_an_operator() {
     /// A job treats failures as an outage once they have lasted this long.
     const RETRY_PERIOD: Duration = Duration::from_secs(2);
-    let (server, began) = (RedisServer::start().await, OnceLock::new());
+    let server = RedisServer::start().await;
+    let began = OnceLock::new();
     let last_errors = [out_of_memory(), Reply::Error("NOPERM no permission".into())];
     let last_errors = Mutex::new(last_errors.into_iter());
     let failing = FakeServer::in_front_of(&server, move |command| match acquires(command) {

@@ -181,8 +181,8 @@ async fn a_failed_lock_all_releases_its_keys_before_min_hold() {
 async fn min_hold_of_several_keys_begins_with_the_last_one() {
     let fleet = Fleet::start(3).await;
     for safety in [Safety::Plain, Safety::Guarded] {
-        let [ours, theirs] =
-            [redlock(&fleet, safety, SHORT).await, redlock(&fleet, safety, SHORT).await];
+        let ours = redlock(&fleet, safety, SHORT).await;
+        let theirs = redlock(&fleet, safety, SHORT).await;
         let held = theirs.lock("last").ttl(LONG_TTL).await.unwrap();
         let all = ours.lock_all(["job", "last"]).min_hold(BEYOND_SHORT).wait(HANG);
         let release = async {
@@ -227,7 +227,8 @@ async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension
 #[tokio::test(start_paused = true)]
 async fn a_job_that_a_stopping_process_refuses_is_logged_by_its_name_and_a_taken_one_is_not() {
     own_process!();
-    let (log, redlock) = (Log::listen(Level::INFO), Redlock::in_memory());
+    let log = Log::listen(Level::INFO);
+    let redlock = Redlock::in_memory();
     let job = |key| redlock.lock(key).name("report").min_hold(MIN_HOLD).server_wait(LONG_TTL);
     job("monday").run(async |_| ()).await.unwrap();
     assert!(job("monday").await.unwrap_err().is_contended());

@@ -34,7 +34,8 @@ impl Contest {
 /// to 200 ms between. Returns how many requests got the key, and how many there were.
 async fn other_library(fleet: &Fleet, contest: &Contest) -> (usize, usize) {
     let locks = LockManager::new(fleet.urls());
-    let (mut locked, mut requests) = (0, 0);
+    let mut locked = 0;
+    let mut requests = 0;
     while !contest.is_over() {
         requests += 1;
         if let Ok(lock) = locks.lock(b"order", Duration::from_secs(30)).await {
@@ -76,7 +77,8 @@ async fn contest(wake_up: WakeUp, locks: usize) -> (f64, Vec<(usize, usize)>) {
     let redlock = Redlock::new(config.build().unwrap());
     let contest = Arc::new(Contest { locks_left: AtomicUsize::new(locks) });
     let tasks = (0..8).map(|_| {
-        let (redlock, contest) = (redlock.clone(), Arc::clone(&contest));
+        let redlock = redlock.clone();
+        let contest = Arc::clone(&contest);
         tokio::spawn(async move {
             let mut locked = 0;
             while !contest.is_over() {

@@ -133,7 +133,8 @@ fn an_overdue_renewal_that_arrives_after_the_release_leaves_no_key() {
 #[test]
 fn a_lock_is_acquired_while_a_handler_blocks_the_runtime_for_longer_than_the_server_deadline() {
     // Both are long enough for a machine that stalls several times.
-    let (ttl, server_deadline) = (12 * TTL, 3 * TTL);
+    let ttl = 12 * TTL;
+    let server_deadline = 3 * TTL;
     let servers = Runtime::new().unwrap();
     let fleet = servers.block_on(Fleet::start(3));
     let runtime = runtime(0);

@@ -178,7 +178,8 @@ fn a_rare_visitor_gets_a_busy_key_and_causes_no_refusals() {
 async fn a_reader_that_has_died_with_the_writer_key_delays_no_reader() {
     let cluster = Cluster::new(3);
     let process = || cluster.redlock_at(Duration::ZERO, |config| config.max_readers(4)).unwrap();
-    let (ours, theirs) = (process(), process());
+    let ours = process();
+    let theirs = process();
     let _left_behind = theirs.lock("catalog#w").await.unwrap().into_token();
     let mut held = Vec::new();
     for _ in 0..4 {
@@ -197,8 +198,10 @@ async fn a_reader_that_has_died_with_the_writer_key_delays_no_reader() {
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_that_has_died_delays_readers_for_its_ttl() {
-    let (cluster, ttl) = (Cluster::new(3), Duration::from_secs(2));
-    let (ours, theirs) = (cluster.redlock(), cluster.redlock());
+    let cluster = Cluster::new(3);
+    let ttl = Duration::from_secs(2);
+    let ours = cluster.redlock();
+    let theirs = cluster.redlock();
     let mut guards = Vec::from_iter(theirs.lock("catalog").write().ttl(ttl).await.unwrap());
     let died = Instant::now();
     assert!(ours.try_lock("catalog").read().await.is_err());

@@ -17,7 +17,8 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_exit_with_lock");
 const ROUNDS: usize = 10;
 
 async fn nothing_is_left_behind(flavor: &str, end: &str) {
-    let (fleet, clock) = (Fleet::start(3).await, SlowClock::build());
+    let fleet = Fleet::start(3).await;
+    let clock = SlowClock::build();
     for _ in 0..ROUNDS {
         for safety in ["plain", "guarded"] {
             let mut main = clock.command(PROGRAM);

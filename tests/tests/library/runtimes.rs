@@ -80,7 +80,8 @@ fn a_lease_is_renewed_after_the_end_of_the_runtime_that_renewed_it() {
     let fleet = servers.block_on(Fleet::start(3));
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(TTL);
     let redlock = Redlock::new(config.server_deadline(SERVER_DEADLINE).build().unwrap());
-    let (first, second) = (runtime(1), runtime(1));
+    let first = runtime(1);
+    let second = runtime(1);
     first.block_on(async {
         let guard = redlock.lock("first").wait(HANG).await.unwrap();
         assert_eq!(guard.release().await, Released::Released);
@@ -147,7 +148,8 @@ fn a_release_that_min_hold_delays_is_sent_after_the_end_of_the_runtime_of_the_ti
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL);
     let config = config.max_ttl(LONG_TTL).server_deadline(SERVER_DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
-    let (first, second) = (runtime(1), runtime(1));
+    let first = runtime(1);
+    let second = runtime(1);
     drop(first.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap());
     let delayed = redlock.lock("order").min_hold(Duration::from_secs(3)).wait(HANG);
     drop(second.block_on(delayed.into_future()).unwrap());
@@ -163,7 +165,8 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
     let config = config.server_deadline(SERVER_DEADLINE).build().unwrap();
     let redlock = Redlock::new(config);
     for waits in [true, false] {
-        let (first, next) = (runtime(1), runtime(1));
+        let first = runtime(1);
+        let next = runtime(1);
         let _held = first.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();
         drop(first);
         let locked = next.block_on(async {

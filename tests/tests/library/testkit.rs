@@ -156,7 +156,8 @@ async fn a_monitor_counts_commands_from_the_network_but_not_from_scripts() {
 async fn the_checker_finds_a_single_overlap_among_many_holds() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("history");
-    let (one, two) = (History::to_file(&path).unwrap(), History::to_file(&path).unwrap());
+    let one = History::to_file(&path).unwrap();
+    let two = History::to_file(&path).unwrap();
     let until = Stamp::now() + HANG;
     for _ in 0..500 {
         for (history, client) in [(&one, "one"), (&two, "two")] {

@@ -107,7 +107,8 @@ async fn a_loss_is_reported_when_the_validity_ends_and_before_the_keys_expire() 
         let guard = redlock.lock("order").renew(true).await.unwrap();
         // Between two renewals, so that none is in flight.
         sleep(MAX_TTL * 3 / 4).await;
-        let (began, validity) = (Instant::now(), guard.remaining());
+        let began = Instant::now();
+        let validity = guard.remaining();
         cluster.servers().for_each(|server| silence(&server));
         assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::Expired);
         // Timers count whole milliseconds.

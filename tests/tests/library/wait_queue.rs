@@ -217,7 +217,8 @@ async fn wait_limits_the_time_for_a_lock_of_the_same_process() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet);
     let guard = redlock.lock("order").label("holder").await.unwrap();
-    let (budget, began) = (Duration::from_millis(300), Instant::now());
+    let budget = Duration::from_millis(300);
+    let began = Instant::now();
     let error = timeout(HANG, waiter(&redlock, budget)).await.expect("an end").unwrap_err();
     assert!(began.elapsed() >= budget);
     assert_eq!(error.kind(), ErrorKind::Contended);
@@ -233,10 +234,12 @@ async fn wait_limits_the_time_for_a_lock_of_the_same_process() {
 #[tokio::test]
 async fn wait_limits_the_time_for_a_lock_of_another_process() {
     let fleet = Fleet::start(3).await;
-    let (here, there) = (redlock(&fleet), redlock(&fleet));
+    let here = redlock(&fleet);
+    let there = redlock(&fleet);
     let guard = there.lock("order").label("there").await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == 3).await;
-    let (budget, began) = (Duration::from_millis(300), Instant::now());
+    let budget = Duration::from_millis(300);
+    let began = Instant::now();
     let asks = here.lock("order").wait(budget);
     let error = timeout(HANG, asks.into_future()).await.expect("an end").unwrap_err();
     assert!(began.elapsed() >= budget);

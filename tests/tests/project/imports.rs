@@ -113,7 +113,8 @@ fn imports<'s>(source: &'s str, parent: &str) -> Vec<&'s str> {
 #[test]
 fn modules_import_only_what_the_architecture_allows() {
     let architecture = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let (sources, mut faults) = (files("rs"), Vec::new());
+    let sources = files("rs");
+    let mut faults = Vec::new();
     for (library, room, modules) in [
         ("redlock-core", "", table(&architecture, "redlock-core").as_slice()),
         ("redlock-core", "node", NODE),
@@ -124,7 +125,8 @@ fn modules_import_only_what_the_architecture_allows() {
     ] {
         let heading = format!("the table of {library}/src/{room}");
         let floor = |name: &str| modules.iter().position(|(module, _)| *module == name);
-        let (folder, mut checked) = (root().join("crates").join(library).join("src").join(room), 0);
+        let folder = root().join("crates").join(library).join("src").join(room);
+        let mut checked = 0;
         for (path, source) in &sources {
             let Ok(file) = path.strip_prefix(&folder) else { continue };
             let module = file.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");

@@ -20,7 +20,8 @@ pub(super) fn root() -> PathBuf {
 
 /// Returns the paths and texts of all files with this extension.
 pub(super) fn files(extension: &str) -> Vec<(PathBuf, String)> {
-    let (mut folders, mut files) = (vec![root()], Vec::new());
+    let mut folders = vec![root()];
+    let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
@@ -200,8 +201,10 @@ fn split_name(text: &str) -> (&str, &str) {
 /// heading.
 #[test]
 fn links_from_the_libraries_to_guides_lead_to_headings() {
-    let (core, tower) = (root().join("crates/redlock-core"), root().join("crates/tower-redlock"));
-    let (mut checked, mut faults) = (0_usize, Vec::new());
+    let core = root().join("crates/redlock-core");
+    let tower = root().join("crates/tower-redlock");
+    let mut checked = 0_usize;
+    let mut faults = Vec::new();
     for (file, text) in files("rs") {
         if !file.starts_with(&core) && !file.starts_with(&tower) {
             continue;

@@ -133,10 +133,12 @@ fn assert_exclusive(histories: &TempDir) {
 }
 
 async fn take_over_the_servers_of_each_other(released: &Path) {
-    let (released, current) = (("released", released), ("current", Path::new(CURRENT)));
+    let released = ("released", released);
+    let current = ("current", Path::new(CURRENT));
     for (servers, pair) in [(1, [released, current]), (3, [current, released])] {
         for [(first, opener), (second, follower)] in [pair, [pair[1], pair[0]]] {
-            let (fleet, histories) = (Fleet::start(servers).await, TempDir::new().unwrap());
+            let fleet = Fleet::start(servers).await;
+            let histories = TempDir::new().unwrap();
             let peer = Peer::start(first, opener, &fleet, &histories);
             peer.works("on new servers").await;
             peer.stop();
@@ -151,7 +153,8 @@ async fn take_over_the_servers_of_each_other(released: &Path) {
 }
 
 async fn exclude_each_other_on(servers: usize, released: &Path) {
-    let (fleet, histories) = (Fleet::start(servers).await, TempDir::new().unwrap());
+    let fleet = Fleet::start(servers).await;
+    let histories = TempDir::new().unwrap();
     let replica = RedisServer::start().await;
     let peers = [
         Peer::start("released", released, &fleet, &histories),
@@ -184,9 +187,11 @@ async fn exclude_each_other(released: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
 async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
-    let (fleet, histories) = (Fleet::start(1).await, TempDir::new().unwrap());
+    let fleet = Fleet::start(1).await;
+    let histories = TempDir::new().unwrap();
     let process = || Redlock::new(plain_config(fleet.urls()).build().unwrap());
-    let (ours, theirs) = (process(), process());
+    let ours = process();
+    let theirs = process();
     let mut held = Vec::new();
     for _ in 0..32 {
         held.push(theirs.lock("catalog").read().wait(HANG).await.unwrap());
@@ -207,7 +212,8 @@ async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
 /// `max_ttl` after it has left.
 async fn exclude_each_other_through_evictions(released: &Path) {
     let server = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
-    let (fleet, histories) = (Fleet::start_with(1, server).await, TempDir::new().unwrap());
+    let fleet = Fleet::start_with(1, server).await;
+    let histories = TempDir::new().unwrap();
     let evict = async || {
         loop {
             fleet[0].evict_all().await;

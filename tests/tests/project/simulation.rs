@@ -14,7 +14,8 @@ fn run(seed: u64, mistake: Option<Mistake>) -> Outcome {
 
 #[test]
 fn simulated_runs_violate_no_guarantee() {
-    let (mut holds, mut faults) = (0, 0);
+    let mut holds = 0;
+    let mut faults = 0;
     for seed in 0..40 {
         let outcome = run(seed, None);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);

@@ -82,7 +82,8 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
         RedisCluster::options().shards(1).start(),
         RedisServer::options().password(SECRET).start()
     );
-    let (address, web) = (format!("127.0.0.1:{}", server.port()), FakeServer::http());
+    let address = format!("127.0.0.1:{}", server.port());
+    let web = FakeServer::http();
     for (url, reason) in [
         (cluster.node_url(0), "use redis+cluster://"),
         (format!("redis+cluster://:{SECRET}@{address}"), "use redis://"),
@@ -197,7 +198,8 @@ async fn doctor_says_for_what_it_waits() {
 async fn doctor_names_announced_addresses_that_it_can_not_reach() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().shards(1).replicas(0).password(SECRET).start().await;
-    let (url, closed) = (cluster.url(), free_port().unwrap().to_string());
+    let url = cluster.url();
+    let closed = free_port().unwrap().to_string();
     let text = says(&url.replace(SECRET, "wrong"), &["doctor"], 69, "WRONGPASS").await;
     assert!(!text.contains("list several nodes"), "{text}");
     for node in cluster.iter() {
@@ -210,8 +212,11 @@ async fn doctor_names_announced_addresses_that_it_can_not_reach() {
 
 /// Stores an attempt as `RedisRecords` does.
 async fn store_attempt(server: &RedisServer, number: u8, started_at: u64) {
-    let (id, start, end) = (format!("{number:064x}"), started_at.to_string(), "99999999999");
-    let (key, fingerprint) = (format!("{{redlock}}:records:{id}"), "f".repeat(32));
+    let id = format!("{number:064x}");
+    let start = started_at.to_string();
+    let end = "99999999999";
+    let key = format!("{{redlock}}:records:{id}");
+    let fingerprint = "f".repeat(32);
     server.run(&["HSET", &key, "version", "1", "state", "attempt", "token", "0"]).await;
     server
         .run(&["HSET", &key, "fingerprint", &fingerprint, "started_at", &start, "expires_at", end])

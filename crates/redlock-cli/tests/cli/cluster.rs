@@ -24,7 +24,8 @@ async fn succeeds(command: impl Fn() -> Command) -> Ended {
 async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().password(SECRET).start().await;
-    let (url, owner) = (cluster.url(), cluster.owner("{locks}:").await);
+    let url = cluster.url();
+    let owner = cluster.owner("{locks}:").await;
     let output = async |arguments: &[&str]| succeeds(|| redlock(&url, arguments)).await.stdout;
     output(&["provision"]).await;
     let doctor = output(&["doctor"]).await;
@@ -66,7 +67,8 @@ async fn keys_move_from_one_cluster_to_a_ring_of_two() {
     needs(Optional::Redis7);
     let one_shard = || RedisCluster::options().shards(1);
     let (eu, us) = tokio::join!(one_shard().replicas(1).start(), one_shard().start());
-    let (old, ring) = (eu.url(), format!("eu={};us={}", eu.url(), us.url()));
+    let old = eu.url();
+    let ring = format!("eu={};us={}", eu.url(), us.url());
     let with = |servers: &str, epoch: &str, previous: &str, arguments: &[&str]| {
         let mut command = redlock(servers, arguments);
         command.envs([("REDLOCK_MAX_TTL", "10s"), ("REDLOCK_EPOCH", epoch)]);

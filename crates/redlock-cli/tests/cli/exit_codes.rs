@@ -65,7 +65,8 @@ async fn an_invalid_argument_ends_with_64_and_is_named_without_passwords() {
 async fn no_error_repeats_a_part_of_a_url() {
     let fleet = Fleet::start(1).await;
     let part = format!("{SECRET}@127.0.0.1");
-    let (option, short) = (format!("--{part}"), format!("-{part}"));
+    let option = format!("--{part}");
+    let short = format!("-{part}");
     for (arguments, hint) in [
         (&["doctor", "--servers", "redis://u:my", &part][..], "without spaces"),
         (&["--servers", "redis://u:my", &part, "doctor"], "without spaces"),

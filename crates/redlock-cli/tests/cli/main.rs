@@ -166,7 +166,8 @@ impl Running {
 
     /// Waits until `redlock` has ended, and all processes that have its output.
     async fn ended(mut self) -> Ended {
-        let (mut stdout, mut stderr) = (String::new(), String::new());
+        let mut stdout = String::new();
+        let mut stderr = String::new();
         let ended = async {
             let status = self.child.wait().await?;
             self.stdout.read_to_string(&mut stdout).await?;

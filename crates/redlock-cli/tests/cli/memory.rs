@@ -22,7 +22,8 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
     let report = doctor(0, "% of 32.0 MB").await;
     assert!(!report.contains("Warning"), "{report}");
 
-    let (entry, mut entries) = ("x".repeat(1 << 18), 0);
+    let entry = "x".repeat(1 << 18);
+    let mut entries = 0;
     while server.used_memory().await < 28 << 20 {
         entries += 1;
         server.set_foreign(&format!("cache:{entries}"), &entry, LONG_TTL).await;

@@ -143,7 +143,8 @@ async fn provision_opens_new_servers_once() {
 /// The steps of the guide `one_server`.
 #[tokio::test]
 async fn locks_move_from_one_server_to_three() {
-    let (old, new) = (Fleet::start(1).await, Fleet::start(3).await);
+    let old = Fleet::start(1).await;
+    let new = Fleet::start(3).await;
     let redlock = |fleet: &Fleet, epoch: &str, arguments: &[&str]| {
         let mut command = with_servers(fleet, arguments);
         command.envs([

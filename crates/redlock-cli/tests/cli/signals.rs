@@ -173,7 +173,8 @@ async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
     let mut running =
         with_worker(&fleet, &["--max-hold", "5s", "--kill-after", "1h", "job"], "setsid", STUBBORN);
     let ids = running.line().await;
-    let (ended, worker) = (running.ended().await, ids.split_once(' ').unwrap().1);
+    let ended = running.ended().await;
+    let worker = ids.split_once(' ').unwrap().1;
     assert_eq!((ended.code, ended.stderr.lines().count()), (Some(70), 1), "{ended:?}");
     assert!(ended.stderr.contains(&format!("sleep {worker}")), "{ended:?}");
     assert!(!exists(worker));

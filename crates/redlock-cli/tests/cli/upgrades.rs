@@ -59,7 +59,8 @@ async fn first_contact(fleet: &Fleet, variables: &[(&str, &str)]) {
 #[tokio::test]
 async fn doctor_fails_before_a_move_until_the_new_servers_refuse_a_process_without_previous() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
-    let (old, new) = (Fleet::start(1).await, Fleet::start(3).await);
+    let old = Fleet::start(1).await;
+    let new = Fleet::start(3).await;
     used_with(settings(&old)).await;
     // The new servers are old enough to vote for the first process that connects.
     let looking = settings(&new).previous([old.urls()]).epoch(1).build().unwrap().only_looks();
@@ -75,7 +76,8 @@ async fn doctor_fails_before_a_move_until_the_new_servers_refuse_a_process_witho
 
 #[tokio::test]
 async fn doctor_fails_before_a_group_is_removed_until_the_other_one_knows_of_it() {
-    let (eu, us) = (Fleet::start(1).await, Fleet::start(1).await);
+    let eu = Fleet::start(1).await;
+    let us = Fleet::start(1).await;
     used_with(Config::cluster([eu.urls(), us.urls()]).max_ttl(MAX_TTL)).await;
     let previous = format!("{};{}", eu[0].url(), us[0].url());
     let moving = [("REDLOCK_EPOCH", "1"), ("REDLOCK_PREVIOUS", &previous)];
@@ -85,7 +87,8 @@ async fn doctor_fails_before_a_group_is_removed_until_the_other_one_knows_of_it(
 
 #[tokio::test]
 async fn doctor_fails_if_a_process_without_previous_has_reached_the_new_servers_first() {
-    let (old, new) = (Fleet::start(1).await, Fleet::start(3).await);
+    let old = Fleet::start(1).await;
+    let new = Fleet::start(3).await;
     used_with(settings(&old)).await;
     used_with(settings(&new).epoch(1)).await;
     let previous = old[0].url();

@@ -200,11 +200,13 @@ mod tests {
     #[test]
     fn the_leader_has_the_key_on_a_majority() {
         let held = |label: Option<&str>, secs| {
-            let (label, remaining) = (label.map(Arc::from), Some(Duration::from_secs(secs)));
+            let label = label.map(Arc::from);
+            let remaining = Some(Duration::from_secs(secs));
             ServerReport::new("n:1", ServerAnswer::Held { label, remaining })
         };
         let free = || ServerReport::new("n:1", ServerAnswer::NotHeld);
-        let (one, two) = (held(Some("one"), 7), held(Some("two"), 10));
+        let one = held(Some("one"), 7);
+        let two = held(Some("two"), 10);
         assert_eq!(leader(&[two.clone(), one.clone(), one.clone()]), Some(Some("one".into())));
         assert_eq!(leader(&[two, one, free()]), None);
         assert_eq!(leader(&[held(None, 5), held(None, 5), free()]), Some(None));

@@ -184,7 +184,8 @@ mod tests {
     #[test]
     fn a_quarantine_is_told_apart_from_servers_that_are_down_and_from_closing() {
         let quarantined = || report(ServerAnswer::Quarantined { ready_in: Duration::from_secs(8) });
-        let (down, voted) = (|| report(ServerAnswer::TimedOut), || report(ServerAnswer::NotHeld));
+        let down = || report(ServerAnswer::TimedOut);
+        let voted = || report(ServerAnswer::NotHeld);
         let missing = || report(ServerAnswer::NoAnswer);
         let error = |servers| LockError::unavailable(servers, Duration::from_secs(1));
         for servers in [
@@ -216,7 +217,8 @@ mod tests {
     #[test]
     fn a_key_is_occupied_if_the_servers_without_data_of_another_type_are_no_majority() {
         let list = || refused(CauseKind::WrongType);
-        let (full, voted) = (|| refused(CauseKind::OutOfMemory), || held("a", 9));
+        let full = || refused(CauseKind::OutOfMemory);
+        let voted = || held("a", 9);
         let error = |servers| LockError::unavailable(servers, Duration::from_secs(1));
         for servers in [vec![list(), list(), voted()], vec![list(), full(), list()], vec![list()]] {
             let error = error(servers);

@@ -79,12 +79,14 @@ mod tests {
 
     #[test]
     fn the_first_token_of_a_counter_that_began_at_a_time_has_the_basis_clock() {
-        let (recorded, key) = (ClockBasis::new(3), Key::new("k").unwrap());
+        let recorded = ClockBasis::new(3);
+        let key = Key::new("k").unwrap();
         let basis = |by_clock: [u64; 2]| {
             let [one, two] = by_clock.map(|by_clock| Counter::Raised { by_clock });
             recorded.basis(&key, [(0, one), (2, two)].into_iter())
         };
-        let (clock, majority) = (FenceBasis::Clock, FenceBasis::Majority);
+        let clock = FenceBasis::Clock;
+        let majority = FenceBasis::Majority;
         assert_eq!(
             [[0, 0], [5, 0], [5, 0], [5, 6], [5, 6]].map(basis),
             [majority, clock, majority, clock, majority]

@@ -135,7 +135,8 @@ mod tests {
         proposals.observe(6_000_000);
         assert!(proposals.next() >= 5_000_000);
         proposals.observe(1 << 50);
-        let (last, after) = (proposals.next(), proposals.clock() + 30_000_000);
+        let last = proposals.next();
+        let after = proposals.clock() + 30_000_000;
         assert!(last < after, "{last} {after}");
     }
 }

@@ -220,7 +220,8 @@ mod tests {
     async fn a_reclaim_of_the_standby_that_arrives_after_the_release_leaves_no_key() {
         const SECOND: Duration = Duration::from_secs(1);
         let cluster = crate::testing::Cluster::new(1);
-        let (redlock, server) = (cluster.redlock(), cluster.server(0));
+        let redlock = cluster.redlock();
+        let server = cluster.server(0);
         let guard = redlock.lock("order").renew(true).await.unwrap();
         let lock = Arc::clone(&guard.lease().0);
         server.restart_empty();

@@ -273,7 +273,8 @@ mod tests {
         fn the_order_of_groups_has_no_effect_on_xxh3_placement(names in names()) {
             let mut sorted = names.clone();
             sorted.sort();
-            let (ring, other) = (xxh3(&names), xxh3(&sorted));
+            let ring = xxh3(&names);
+            let other = xxh3(&sorted);
             for key in keys() {
                 let key = key.as_bytes();
                 prop_assert_eq!(&names[ring.group_of(key)], &sorted[other.group_of(key)]);
@@ -284,7 +285,8 @@ mod tests {
         fn removing_a_group_moves_only_its_keys(names in names(), at: prop::sample::Index) {
             let mut fewer = names.clone();
             let removed = fewer.remove(at.index(names.len()));
-            let (ring, other) = (xxh3(&names), xxh3(&fewer));
+            let ring = xxh3(&names);
+            let other = xxh3(&fewer);
             for key in keys() {
                 let key = key.as_bytes();
                 let owner = &names[ring.group_of(key)];

@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn another_group_shows_the_end_of_a_resharding_to_one_that_lost_its_data() {
-        let (lost, kept) = ((Stage::Both, false), (Stage::Both, true));
+        let lost = (Stage::Both, false);
+        let kept = (Stage::Both, true);
         assert_eq!(stage_beside([lost, lost, kept], true), Stage::Next);
         assert_eq!(stage_beside([lost, kept, kept], true), Stage::Both);
         assert_eq!(stage_beside([lost, lost, kept], false), Stage::Both);

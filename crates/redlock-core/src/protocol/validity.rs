@@ -623,7 +623,8 @@ mod tests {
     #[test]
     fn an_extension_to_another_ttl_uses_its_drift_and_renewal_time() {
         for ttl in [200, 5_000] {
-            let (ttl, drift) = (Duration::from_millis(ttl), Duration::from_millis(ttl / 50));
+            let drift = Duration::from_millis(ttl / 50);
+            let ttl = Duration::from_millis(ttl);
             let mut validity = renewing(Moment::NEVER);
             let extension = validity.extending(at(100), ttl, drift);
             validity.extended(extension, at(110));

@@ -330,7 +330,8 @@ mod tests {
 
     #[test]
     fn a_clock_is_distrusted_only_if_a_majority_agrees_with_ours() {
-        let (granted, skewed) = (ServerAnswer::Granted, ServerAnswer::skewed(5_000));
+        let granted = ServerAnswer::Granted;
+        let skewed = ServerAnswer::skewed(5_000);
         let quarantined = ServerAnswer::Quarantined { ready_in: Duration::from_secs(1) };
         let distrusted = |answers: &[ServerAnswer]| tally(answers).distrusted();
         assert_eq!(distrusted(&[granted.clone(), skewed.clone(), quarantined]), [1]);
@@ -455,7 +456,8 @@ mod tests {
             tally.deciding()
         };
         let held = || ServerAnswer::Held { label: None, remaining: None };
-        let (free, down) = (ServerAnswer::NotHeld, ServerAnswer::TimedOut);
+        let free = ServerAnswer::NotHeld;
+        let down = ServerAnswer::TimedOut;
         let granted = ServerAnswer::Granted;
         assert_eq!(deciding([held(), held(), held(), granted.clone()]), 0..3);
         assert_eq!(deciding([free.clone(), free.clone(), free, held()]), 3..4);

@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn a_server_stays_nearly_full_until_it_has_clearly_more_room() {
-        let (mut is_nearly_full, policy) = (false, Policy::NoEviction);
+        let mut is_nearly_full = false;
+        let policy = Policy::NoEviction;
         let seen = [79, 80, 70, 69, 79, 300].map(|used| {
             is_nearly_full = MemoryUse { used, limit: 100, policy }.is_nearly_full(is_nearly_full);
             is_nearly_full

@@ -335,7 +335,8 @@ mod tests {
     #[test]
     fn the_error_about_another_configuration_has_only_what_differs() {
         let groups = r#"group "a" servers a:1/0 b:1/0, group "b" servers c:1/0"#;
-        let (ketama, xxh3) = (format!("ring ketama, {groups}"), format!("ring xxh3, {groups}"));
+        let ketama = format!("ring ketama, {groups}");
+        let xxh3 = format!("ring xxh3, {groups}");
         let owned = |one: &str, other: &str| (one.to_owned(), other.to_owned());
         assert_eq!(without_common_parts(&ketama, &xxh3), owned("ring ketama", "ring xxh3"));
         let readers = format!("{xxh3}, 5 readers");

@@ -212,7 +212,8 @@ mod tests {
     #[test]
     fn a_thread_of_the_library_goes_on_while_its_reports_block_and_keeps_a_bounded_number() {
         const HANG: Duration = Duration::from_secs(5 * 60);
-        let ((unblock, blocked), (posted, all_posted)) = (channel::<()>(), channel());
+        let (unblock, blocked) = channel::<()>();
+        let (posted, all_posted) = channel();
         let (made, reports) = channel();
         let work = move || async move {
             log(|| panic!("the log is full"));

@@ -47,7 +47,8 @@ async fn keys_are_renewed_until_the_last_one_of_a_request_is_acquired() {
     sleep(minute / 2).await;
     held.release().await;
     read.release().await;
-    let (both, write) = (both.await.unwrap().unwrap(), write.await.unwrap().unwrap());
+    let both = both.await.unwrap().unwrap();
+    let write = write.await.unwrap().unwrap();
     assert!(redlock.held().iter().all(|lock| !lock.is_renewed));
     sleep(minute / 2).await;
     assert!(both.iter().chain(&write).all(|guard| guard.is_lost()));
@@ -64,7 +65,8 @@ async fn all_locks_of_a_request_are_new_when_the_last_one_is_acquired() {
         sleep(Duration::from_millis(waited)).await;
         held.release().await;
         read.release().await;
-        let (both, write) = (both.await.unwrap().unwrap(), write.await.unwrap().unwrap());
+        let both = both.await.unwrap().unwrap();
+        let write = write.await.unwrap().unwrap();
         assert!(both.remaining() > TTL * 9 / 10, "{:?} after {waited} ms", both.remaining());
         assert!(write.remaining() > TTL * 9 / 10, "{:?} after {waited} ms", write.remaining());
         both.release().await;
@@ -76,7 +78,8 @@ async fn all_locks_of_a_request_are_new_when_the_last_one_is_acquired() {
 async fn permits_with_a_min_hold_are_given_in_the_order_of_arrival() {
     let redlock = Redlock::in_memory();
     let permit = |name| redlock.lock("provider").permits(2).min_hold(TTL).label(name);
-    let (first, second) = (permit("a").await.unwrap(), permit("b").await.unwrap());
+    let first = permit("a").await.unwrap();
+    let second = permit("b").await.unwrap();
     let waiting = ["c", "d", "e", "f"].map(|name| {
         let request = permit(name).wait(4 * TTL);
         tokio::spawn(async move {
@@ -242,7 +245,8 @@ async fn a_lock_that_was_handed_off_is_extended_and_released_by_its_token() {
 
 #[tokio::test(start_paused = true)]
 async fn an_early_release_is_sent_at_the_end_of_min_hold() {
-    let (redlock, min_hold) = (Redlock::in_memory(), Duration::from_secs(2));
+    let redlock = Redlock::in_memory();
+    let min_hold = Duration::from_secs(2);
     let start = Instant::now();
     let guard = redlock.lock("k").min_hold(min_hold).await.unwrap();
     assert_eq!(guard.release().await, Released::Deferred);
@@ -278,7 +282,8 @@ fn a_runtime_ends_while_its_tasks_hold_locks_with_min_hold() {
 #[tokio::test(start_paused = true)]
 async fn a_lease_can_end_at_max_hold_before_its_min_hold() {
     let redlock = Redlock::in_memory();
-    let (max_hold, min_hold) = (Duration::from_secs(1), Duration::from_secs(20));
+    let max_hold = Duration::from_secs(1);
+    let min_hold = Duration::from_secs(20);
     let guard = redlock.lock("k").max_hold(max_hold).min_hold(min_hold).await.unwrap();
     assert_eq!(guard.lost().await, LostReason::MaxHold);
     assert_eq!(guard.release().await, Released::AlreadyExpired);
@@ -365,7 +370,8 @@ async fn a_permit_or_a_reader_is_adopted_once_by_the_shared_key() {
     for key in ["pool", "pool#0"] {
         for request in [redlock.lock(key).permits(1), redlock.lock(key).read()] {
             let guard = request.await.unwrap();
-            let (slot, token) = (guard.slot(), guard.into_token());
+            let slot = guard.slot();
+            let token = guard.into_token();
             assert_eq!(redlock.adopt("another", &token).await.unwrap_err().kind(), ErrorKind::Lost);
             let adopted = redlock.adopt(key, &token).await.unwrap();
             assert_eq!((adopted.key().as_bytes(), adopted.slot()), (key.as_bytes(), slot));

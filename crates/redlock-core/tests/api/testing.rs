@@ -40,7 +40,8 @@ async fn all_vote(redlock: &Redlock) {
 #[tokio::test(start_paused = true)]
 async fn clients_of_a_cluster_exclude_each_other() {
     let cluster = Cluster::new(3);
-    let (one, other) = (cluster.redlock(), cluster.redlock());
+    let one = cluster.redlock();
+    let other = cluster.redlock();
     let guard = one.lock("k").label("one").await.unwrap();
     let error = other.try_lock("k").await.unwrap_err();
     assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("one")));
@@ -55,7 +56,8 @@ async fn clients_of_a_cluster_exclude_each_other() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_locks_a_key_again_and_again_leaves_it_to_others() {
     let cluster = Cluster::new(3);
-    let (busy, other) = (cluster.redlock(), cluster.redlock());
+    let busy = cluster.redlock();
+    let other = cluster.redlock();
     let working = tokio::spawn(async move {
         loop {
             let guard = busy.lock("k").wait(LONG).await.unwrap();
@@ -112,7 +114,8 @@ async fn a_held_lock_is_lost_at_the_end_of_its_validity_if_its_servers_are_silen
     let cluster = Cluster::new(3);
     let redlock = cluster.redlock();
     let guard = redlock.lock("k").await.unwrap();
-    let (start, validity) = (Instant::now(), guard.remaining());
+    let start = Instant::now();
+    let validity = guard.remaining();
     cluster.servers().for_each(|server| server.pause());
     assert_eq!(guard.lost().await, LostReason::Expired);
     assert!(start.elapsed() <= validity + millis(2));
@@ -215,7 +218,8 @@ async fn a_cut_connection_is_replaced_at_once() {
 #[tokio::test(start_paused = true)]
 async fn keys_expire_too_soon_if_the_clock_of_a_server_is_set_forward() {
     let cluster = Cluster::new(1);
-    let (one, other) = (cluster.redlock(), cluster.redlock());
+    let one = cluster.redlock();
+    let other = cluster.redlock();
     let checker = Checker::new();
     let guard = one.lock("k").await.unwrap();
     let _hold = checker.enter("k", &guard);
@@ -230,7 +234,8 @@ async fn keys_expire_too_soon_if_the_clock_of_a_server_is_set_forward() {
 #[tokio::test(start_paused = true)]
 async fn the_checker_ends_a_hold_with_its_lease_or_when_it_is_dropped() {
     let cluster = Cluster::new(3);
-    let (one, other) = (cluster.redlock(), cluster.redlock());
+    let one = cluster.redlock();
+    let other = cluster.redlock();
     let checker = Checker::new();
     let slow = one.lock("k").await.unwrap();
     let _slow = checker.enter("k", &slow);

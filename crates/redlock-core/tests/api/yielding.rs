@@ -55,7 +55,8 @@ async fn sockets_are_polled_while_two_tasks_ask_for_a_held_key() {
 async fn a_loop_of_errors_after_a_shutdown_yields() {
     let redlock = Redlock::in_memory();
     let guard = redlock.lock("order").await.unwrap();
-    let (token, ttl) = (guard.token(), Duration::from_secs(1));
+    let token = guard.token();
+    let ttl = Duration::from_secs(1);
     redlock.shutdown(Duration::ZERO).await;
     assert_yields("lock", || redlock.lock("order")).await;
     assert_yields("lock_all", || redlock.lock_all(["a", "b"])).await;

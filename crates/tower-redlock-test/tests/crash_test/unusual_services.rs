@@ -86,7 +86,8 @@ async fn load_session(request: Request, next: Next) -> Result<Response, NoAnswer
 /// Runs `second_clicks` with a new order in each run.
 fn click_twice(faults: usize, route: impl Fn(Redlock, MemoryRecords) -> MethodRouter<Order>) {
     second_clicks(|| {
-        let (order, route) = (Order::default(), &route);
+        let order = Order::default();
+        let route = &route;
         App(faults, move |redlock, records| route(redlock, records).with_state(Arc::clone(&order)))
     });
 }

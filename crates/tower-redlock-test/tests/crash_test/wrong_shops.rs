@@ -46,7 +46,8 @@ async fn pay(
     let own = Payment { reference: record.id().to_string(), card, is_paid: false };
     let work = record.begin_work();
     loop {
-        let (row, new) = (Arc::clone(&shop.0), own.clone());
+        let row = Arc::clone(&shop.0);
+        let new = own.clone();
         let payment = call("open", move || row.lock().unwrap().get_or_insert(new).clone()).await?;
         let decision = decide(&payment).await?;
         shop.close(&payment, decision).await?;
@@ -72,7 +73,8 @@ async fn decide(Payment { reference, card, is_paid }: &Payment) -> Result<Decisi
 
 impl Shop {
     async fn close(&self, payment: &Payment, decision: Decision) -> Result<(), NoAnswer> {
-        let (Self(row, mistake), reference) = (self.clone(), payment.reference.clone());
+        let Self(row, mistake) = self.clone();
+        let reference = payment.reference.clone();
         call("close", move || {
             let mut row = row.lock().unwrap();
             let Some(held) = &mut *row else { return };

@@ -114,7 +114,8 @@ mod tests {
     async fn keys_are_locked_together_and_leave_nothing_behind() {
         let locks = ProcessLocks::default();
         let lock = |names: &[&str], wait: u64| {
-            let (locks, keys) = (locks.clone(), keys(names));
+            let locks = locks.clone();
+            let keys = keys(names);
             async move { locks.lock_all(keys, 1, Duration::from_secs(wait)).await }
         };
         let held = lock(&["a", "b", "a"], 0).await.unwrap();

@@ -359,7 +359,8 @@ async fn a_request_shares_its_own_locks_and_locks_out_of_order_without_deadlock(
             "/own",
             post(|scope: LockScope| async move {
                 let (first, again) = tokio::join!(scope.lock("own"), scope.lock("own"));
-                let [first, again] = [first?.unwrap(), again?.unwrap()];
+                let first = first?.unwrap();
+                let again = again?.unwrap();
                 assert_eq!(first.token(), again.token());
                 Ok::<_, Rejection>(())
             }),
@@ -411,7 +412,8 @@ async fn a_header_in_latin_1_and_in_utf_8_is_one_lock() {
         let value = HeaderValue::from_bytes(bytes).unwrap();
         send(app.clone(), Request::post("/").header(&order, value))
     };
-    let (latin_1, utf_8) = (&b"gr\xfcn"[..], "grün".as_bytes());
+    let latin_1 = &b"gr\xfcn"[..];
+    let utf_8 = "grün".as_bytes();
     let key = |value: &[u8]| Key::hashed([b"header:x-order:", value].concat());
     let held = redlock.lock(key(utf_8)).await.unwrap();
     assert_eq!(send_in(latin_1).await.status(), StatusCode::LOCKED);

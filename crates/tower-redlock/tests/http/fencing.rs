@@ -120,7 +120,8 @@ async fn excluded_methods_and_requests_without_a_resource_need_no_token() {
 async fn routes_with_a_shared_store_reject_stale_tokens_of_each_other() {
     let fences = Arc::new(MemoryFences::new());
     let layer = |fences: &Arc<MemoryFences>| FenceLayer::new(Arc::clone(fences), key::path());
-    let [one, two] = [store().layer(layer(&fences)), store().layer(layer(&fences))];
+    let one = store().layer(layer(&fences));
+    let two = store().layer(layer(&fences));
     assert_eq!(send(one, write("/7", 5)).await.status(), StatusCode::OK);
     assert_eq!(send(two, write("/7", 4)).await.status(), StatusCode::PRECONDITION_FAILED);
 }
@@ -187,7 +188,8 @@ async fn a_handler_passes_the_token_of_its_lock_to_another_service() {
         let bank = bank.clone();
         async move { send(bank, write("/7", token.unwrap())).await.into_response() }
     };
-    let (by_argument, by_layer) = (forward.clone(), forward);
+    let by_argument = forward.clone();
+    let by_layer = forward;
     let redlock = Redlock::in_memory();
     let app = Router::new()
         .route(

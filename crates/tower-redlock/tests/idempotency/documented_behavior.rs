@@ -76,7 +76,8 @@ async fn an_invalid_key_is_400() {
 #[tokio::test]
 async fn a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_response() {
     let work = Work::default();
-    let (store, redlock) = (Store::default(), Redlock::in_memory());
+    let store = Store::default();
+    let redlock = Redlock::in_memory();
     let layer = || IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
     let app = work.app(layer());
     let first = tokio::spawn(async move { send(&app, keyed("k"), "").await });
@@ -324,7 +325,8 @@ async fn a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
-    let (app, detached) = (work.app(layer.clone()), layer.detached());
+    let app = work.app(layer.clone());
+    let detached = layer.detached();
     store.find_fails.store(true, Ordering::SeqCst);
     let refused = send(&app, keyed("k"), "").await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -353,7 +355,8 @@ async fn a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
 /// As a database does that fails over.
 #[tokio::test(start_paused = true)]
 async fn the_end_of_a_request_is_stored_although_the_answers_of_the_store_are_lost() {
-    let (work, store) = (Work::ungated(), Arc::new(TestStore::default()));
+    let work = Work::ungated();
+    let store = Arc::new(TestStore::default());
     let inside = work.clone();
     let handler = move |record: PendingRecord, request: Request<Body>| async move {
         let is_refused = request.headers().contains_key("refused");
@@ -411,13 +414,15 @@ async fn a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_seconds
 #[tokio::test(start_paused = true)]
 async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
     for safety in [Safety::Guarded, Safety::Plain] {
-        let (work, gate) = (Work::ungated(), Gate::default());
+        let work = Work::ungated();
+        let gate = Gate::default();
         let begin_gate = Some(gate.clone());
         let abort_delay = Duration::from_secs(20);
         let store = TestStore { begin_gate, abort_delay, ..TestStore::default() };
         let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
         let layer = IdempotencyLayer::new(redlock, store);
-        let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+        let app = work.app(layer.clone());
+        let recovery = layer.recovery();
         assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::SERVICE_UNAVAILABLE);
         gate.open();
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -432,11 +437,13 @@ async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
 /// As one whose lock is lost in that moment.
 #[tokio::test]
 async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
-    let (work, gate) = (Work::ungated(), Gate::default());
+    let work = Work::ungated();
+    let gate = Gate::default();
     let store = TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
     let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
-    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
     let mut request = Box::pin(send(&app, keyed("k"), ""));
     tokio::select! {
         _ = &mut request => panic!("a response before the attempt was stored"),
@@ -454,7 +461,8 @@ async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
 async fn a_store_that_never_answers_does_not_keep_tasks_running() {
     let store = TestStore { save_gate: Some(Gate::default()), ..TestStore::default() };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
-    let (app, detached) = (Work::ungated().app(layer.clone()), layer.detached());
+    let app = Work::ungated().app(layer.clone());
+    let detached = layer.detached();
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
     let finished = tokio::time::timeout(Duration::from_secs(600), detached.finished());
     finished.await.expect("the task ends");
@@ -465,7 +473,8 @@ async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
     let gate = Gate::default();
     let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
-    let (app, detached) = (Work::ungated().app(layer.clone()), layer.detached());
+    let app = Work::ungated().app(layer.clone());
+    let detached = layer.detached();
     let start = tokio::time::Instant::now();
     let first = send(&app, keyed("k"), "").await;
     assert_eq!(start.elapsed().as_secs(), 5);
@@ -484,7 +493,8 @@ async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
 async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() {
     let store = Arc::new(TestStore::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
-    let (layer, inside) = (layer.on_unfinished(Unfinished::Rerun), Arc::clone(&store));
+    let layer = layer.on_unfinished(Unfinished::Rerun);
+    let inside = Arc::clone(&store);
     // The transaction of the first request is committed while its retry runs.
     let withdraw = async move || match inside.finds_nothing.swap(false, Ordering::SeqCst) {
         false => StatusCode::CREATED,
@@ -522,7 +532,8 @@ async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
     let work = Work::default();
     let redlock = Redlock::in_memory();
     let store = Store::default();
-    let (thief, inside) = (redlock.clone(), work.clone());
+    let thief = redlock.clone();
+    let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         let lease = scope.lease().unwrap();
         thief.unlock(lease.key(), lease.token()).await.unwrap();
@@ -548,7 +559,8 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
         let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
         let redlock = Redlock::in_memory();
         let layer = interruptible(IdempotencyLayer::new(redlock.clone(), store));
-        let (app, detached) = (Work::ungated().app(layer.clone()), layer.detached());
+        let app = Work::ungated().app(layer.clone());
+        let detached = layer.detached();
         let first = app.clone();
         let request = tokio::spawn(async move { send(&first, keyed("k"), "").await });
         gate.entered().await;
@@ -667,7 +679,8 @@ async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
 async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() {
     let gate = Gate::default();
     let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));
-    let (inside, see) = (gate.clone(), Arc::clone(&seen));
+    let inside = gate.clone();
+    let see = Arc::clone(&seen);
     let handler = move |record: PendingRecord| async move {
         see.lock().push(record.unfinished_since());
         if record.unfinished_since().is_none() {
@@ -692,7 +705,8 @@ async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() 
 async fn a_recovered_request_gets_its_response_or_is_handled_again() {
     let work = Work::default();
     let layer = interruptible(once(&Store::default()));
-    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
     for is_done in [false, true] {
         interrupt(&work, &app).await;
         let unfinished = recovery.unfinished(10).await.unwrap();
@@ -737,13 +751,15 @@ async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_
 
 #[tokio::test]
 async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
-    let (work, store) = (Work::default(), Arc::new(TestStore::default()));
+    let work = Work::default();
+    let store = Arc::new(TestStore::default());
     // Each instance has locks of its own, like servers that have forgotten a lock after a failover.
     let instance = || {
         let plain = Config::memory().safety(Safety::Plain).build().unwrap();
         work.app(IdempotencyLayer::new(plain, Arc::clone(&store)))
     };
-    let (first, second) = (instance(), instance());
+    let first = instance();
+    let second = instance();
     let running = tokio::spawn(async move { send(&first, keyed("k"), "").await });
     work.gate.entered().await;
     // The second request has searched the store before the first one began.

@@ -107,7 +107,8 @@ impl Orders for Shop {
         payment: &Payment,
         decision: Decision,
     ) -> Result<(), BoxError> {
-        let (row, reference) = (Arc::clone(&self.0), payment.reference.clone());
+        let row = Arc::clone(&self.0);
+        let reference = payment.reference.clone();
         let update = move || {
             let mut row = row.lock().unwrap();
             if let Some(order) = &mut *row

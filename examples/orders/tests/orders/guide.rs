@@ -38,7 +38,8 @@ async fn mark_as_paid(pool: &SqlitePool, id: i64, reference: String) -> Result<(
 async fn pay(pool: &SqlitePool, card: &str) -> Result<StatusCode, BoxError> {
     loop {
         let open = sqlx::query_as(OPEN_PAYMENT).bind(7).bind("alice");
-        let (open, db) = (open.bind(card.to_owned()).bind(card.to_owned()), pool.clone());
+        let open = open.bind(card.to_owned()).bind(card.to_owned());
+        let db = pool.clone();
         let (_, held, _, is_paid): (i64, String, String, bool) =
             sql("open_payment", async move { open.fetch_all(&db).await }).await?.remove(0);
         if is_paid || finish_payment(pool, &held).await? == Decision::Paid {
@@ -67,7 +68,8 @@ async fn finish_payment(pool: &SqlitePool, card: &str) -> Result<Decision, BoxEr
 }
 
 async fn finish_open_payments(_: &Redlock, pool: &SqlitePool) -> Result<(), BoxError> {
-    let (list, db) = (sqlx::query_as::<_, (i64, i64, String, String)>(OPEN_ORDERS), pool.clone());
+    let list = sqlx::query_as::<_, (i64, i64, String, String)>(OPEN_ORDERS);
+    let db = pool.clone();
     for (.., card) in sql("open_orders", async move { list.fetch_all(&db).await }).await? {
         finish_payment(pool, &card).await?;
     }

@@ -116,7 +116,8 @@ async fn payments_that_fail_hang_or_panic_are_logged_and_the_others_get_their_tu
 #[tokio::test(start_paused = true)]
 async fn any_number_of_instances_makes_a_pass_every_four_to_six_minutes() {
     for instances in [1, 3, 6] {
-        let (shop, redlock) = (Shop::default(), Redlock::in_memory());
+        let shop = Shop::default();
+        let redlock = Redlock::in_memory();
         for _ in 0..instances {
             tokio::spawn(shop.job(redlock.clone()).run());
             sleep(MINUTE).await;
@@ -149,7 +150,8 @@ async fn an_instance_that_cannot_reach_the_provider_leaves_the_next_pass_to_anot
     for (fault, orders, minutes) in
         [(Fault::Unreachable, 1, 5), (Fault::Hangs, 1, 5), (Fault::Hangs, 200, 30)]
     {
-        let (shop, redlock) = (Shop::with(&vec!["good"; orders]), Redlock::in_memory());
+        let shop = Shop::with(&vec!["good"; orders]);
+        let redlock = Redlock::in_memory();
         for instance in [&shop.with_fault(fault), &shop, &shop] {
             tokio::spawn(instance.job(redlock.clone()).run());
             sleep(MINUTE / 2).await;
@@ -165,7 +167,8 @@ async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
     // `serve` takes over the signals of the process.
     own_process!();
     let log = Log::listen(Level::ERROR);
-    let (shop, redlock) = (Shop::with(&["hangs"; 200]), Redlock::in_memory());
+    let shop = Shop::with(&["hangs"; 200]);
+    let redlock = Redlock::in_memory();
     tokio::spawn(shop.job(redlock.clone()).run());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let serve = tower_redlock::serve(listener, axum::Router::new(), redlock);
@@ -178,7 +181,8 @@ async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
 #[tokio::test(start_paused = true)]
 async fn a_pass_that_is_canceled_by_close_or_shutdown_is_no_error() {
     for is_graceful in [false, true] {
-        let (shop, redlock) = (Shop::with(&["hangs"; 200]), Cluster::new(3).redlock());
+        let shop = Shop::with(&["hangs"; 200]);
+        let redlock = Cluster::new(3).redlock();
         let mut job = shop.job(redlock.clone());
         let pass = tokio::spawn(async move { job.run_once().await });
         sleep(MINUTE / 2).await;
@@ -206,7 +210,8 @@ async fn a_pass_that_loses_its_lock_logs_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn a_pass_that_outlasts_the_hold_runs_alone_and_tries_each_payment() {
-    let (shop, redlock) = (Shop::with(&["hangs"; 200]), Redlock::in_memory());
+    let shop = Shop::with(&["hangs"; 200]);
+    let redlock = Redlock::in_memory();
     for _ in 0..3 {
         tokio::spawn(shop.job(redlock.clone()).run());
     }
@@ -216,7 +221,8 @@ async fn a_pass_that_outlasts_the_hold_runs_alone_and_tries_each_payment() {
 
 #[tokio::test(start_paused = true)]
 async fn the_job_takes_turns_with_that_of_version_0_2_6() {
-    let (shop, redlock) = (Shop::default(), Redlock::in_memory());
+    let shop = Shop::default();
+    let redlock = Redlock::in_memory();
     let old_turn = || redlock.lock("open-payments").min_hold(4 * MINUTE).server_wait(MINUTE);
     let old_pass = old_turn().run(|_lease| async {
         sleep(10 * MINUTE).await;

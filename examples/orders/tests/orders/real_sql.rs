@@ -111,7 +111,9 @@ impl Orders for Shop {
         buyer: &User,
         payment: &Payment,
     ) -> Result<Option<Order>, BoxError> {
-        let (orders, buyer, payment) = (self.orders.clone(), buyer.clone(), payment.clone());
+        let orders = self.orders.clone();
+        let buyer = buyer.clone();
+        let payment = payment.clone();
         let open = async move { orders.open_payment(id, &buyer, &payment).await };
         call_async("open_payment", open).await?
     }
@@ -122,7 +124,8 @@ impl Orders for Shop {
         payment: &Payment,
         decision: Decision,
     ) -> Result<(), BoxError> {
-        let (orders, payment) = (self.orders.clone(), payment.clone());
+        let orders = self.orders.clone();
+        let payment = payment.clone();
         let close = async move { orders.close_payment(id, &payment, decision).await };
         call_async("close_payment", close).await?
     }

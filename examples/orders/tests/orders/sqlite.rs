@@ -63,7 +63,8 @@ impl Service {
         let records = SqlRecords::connect(&url).await.unwrap();
         records.create_table().await.unwrap();
         let pool = SqlitePool::connect(&url).await.unwrap();
-        let (orders, bank) = (SqliteOrders::new(pool.clone()).await.unwrap(), Bank::default());
+        let orders = SqliteOrders::new(pool.clone()).await.unwrap();
+        let bank = Bank::default();
         let insert =
             "INSERT INTO orders (id, buyer, cents) VALUES (7, 'alice', 500), (8, 'alice', 900)";
         sqlx::query(insert).execute(&pool).await.unwrap();
@@ -73,7 +74,8 @@ impl Service {
     }
 
     fn route_without_job(&self) -> Router {
-        let (orders, bank) = (self.orders.clone(), self.bank.clone());
+        let orders = self.orders.clone();
+        let bank = self.bank.clone();
         orders::app(Redlock::in_memory(), self.records.clone(), orders, bank).unwrap()
     }
 
@@ -203,7 +205,8 @@ async fn a_webhook_and_a_click_mark_an_order_as_paid_once() {
 #[tokio::test]
 async fn a_paid_charge_that_no_order_holds_is_an_error_and_a_repetition_is_not() {
     own_process!();
-    let (service, log) = (Service::start().await, Log::listen(Level::ERROR));
+    let service = Service::start().await;
+    let log = Log::listen(Level::ERROR);
     assert_eq!(service.pay("alice", 7, 1, "good").await, 201);
     assert_eq!(service.pay("alice", 7, 2, "good").await, 200);
     assert_eq!(log.text(), "");
@@ -250,8 +253,10 @@ async fn the_service_of_the_readme_finishes_an_open_payment_at_its_start() {
     let service = Service::start().await;
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
 
-    let (redlock, records) = (Redlock::in_memory(), service.records.clone());
-    let (pool, provider) = (service.pool.clone(), service.bank.clone());
+    let redlock = Redlock::in_memory();
+    let records = service.records.clone();
+    let pool = service.pool.clone();
+    let provider = service.bank.clone();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let authenticate = |request: Request<Body>, next: Next| next.run(request);
     let serve = async {

@@ -87,7 +87,8 @@ impl Drop for Prometheus {
 #[test]
 fn a_number_on_the_dashboard_is_green_unless_it_shows_a_fault() {
     for panel in panels().iter().filter(|panel| panel["type"] == "stat") {
-        let (title, field) = (panel["title"].as_str().unwrap(), &panel["fieldConfig"]["defaults"]);
+        let title = panel["title"].as_str().unwrap();
+        let field = &panel["fieldConfig"]["defaults"];
         let steps = field["thresholds"]["steps"].as_array().expect(title);
         let is_green = |value: f64| {
             let step = steps.iter().rfind(|step| step["value"].as_f64().unwrap_or(0.0) <= value);
@@ -113,7 +114,9 @@ fn a_number_on_the_dashboard_is_the_present_value() {
 #[tokio::test]
 #[ignore = "needs Prometheus: run by .ci/full"]
 async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
-    let (fleet, database, provider) = (fleet().await, Database::sqlite(), Provider::start().await);
+    let fleet = fleet().await;
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let mut command = command(&database);
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_PROVIDER_TIMEOUT", "600s");

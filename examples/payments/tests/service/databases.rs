@@ -9,7 +9,8 @@ use crate::support::{Database, Service, command};
 /// A copy of the file alone lacks the changes that SQLite keeps beside it.
 #[tokio::test]
 async fn the_command_of_the_readme_copies_all_payments_of_a_running_service() {
-    let (database, copy) = (Database::sqlite(), Database::sqlite());
+    let database = Database::sqlite();
+    let copy = Database::sqlite();
     let service = Service::start(&mut command(&database));
     assert_eq!(service.pay("k", "alice", 1).await.status, 201);
     let (_, statement) =

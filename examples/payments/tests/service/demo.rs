@@ -59,7 +59,8 @@ async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_wi
 
 #[tokio::test]
 async fn twenty_copies_right_after_the_start_get_one_201_and_nineteen_423() {
-    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let service = Service::start(command(&database).env("PAYMENTS_PROVIDER", &provider.url));
     let mut copies: FuturesUnordered<_> = (0..20).map(|_| service.pay("k", "alice", 1)).collect();
     for _ in 0..19 {
@@ -128,7 +129,9 @@ async fn without_redis_a_loss_of_data_gives_a_second_holder_only_without_the_qua
 
 #[tokio::test]
 async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_twice() {
-    let (fleet, database, provider) = (fleet().await, Database::sqlite(), Provider::start().await);
+    let fleet = fleet().await;
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     provider.answer(201);
     for (variable, value) in [
         ("REDLOCK_SERVERS", &*fleet.urls().join(",")),
@@ -234,7 +237,9 @@ async fn a_server_without_its_data_names_the_server_that_it_waits_for() {
 
 #[tokio::test]
 async fn a_healthy_start_logs_no_warning_in_any_mode() {
-    let (fleet, sqlite, postgres) = (fleet().await, Database::sqlite(), Database::postgres().await);
+    let fleet = fleet().await;
+    let sqlite = Database::sqlite();
+    let postgres = Database::postgres().await;
     let start = |command: &mut Command| {
         let log = tempfile::NamedTempFile::new().unwrap();
         (Service::start(command.env_remove("RUST_LOG").stderr(log.reopen().unwrap())), log)

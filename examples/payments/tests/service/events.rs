@@ -41,10 +41,11 @@ impl Events {
 
 #[tokio::test]
 async fn a_tenant_sees_its_requests_and_locks_live_and_counts_those_of_others() {
-    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let service = Service::start(command(&database).env("PAYMENTS_PROVIDER", &provider.url));
-    let (mut own, mut other) =
-        (Events::of(&service, "public").await, Events::of(&service, "acme").await);
+    let mut own = Events::of(&service, "public").await;
+    let mut other = Events::of(&service, "acme").await;
     let first = own.find("locks", |_| true).await.unwrap();
     assert_eq!(first, json!({ "locks": [], "others": 0 }));
     let (paid, ()) = tokio::join!(service.pay("k", "alice", 5), async {

@@ -110,7 +110,8 @@ async fn a_retry_looks_its_charge_up_and_does_not_send_it_again() {
 
 #[tokio::test]
 async fn a_retry_that_is_rejected_before_the_handler_does_not_hide_the_charge() {
-    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let service = Service::start(&mut with_provider(&database, &provider));
     provider.answer(500);
     assert_eq!(service.pay("k", "alice", 10).await.status, 502);
@@ -126,7 +127,8 @@ async fn a_retry_that_is_rejected_before_the_handler_does_not_hide_the_charge() 
 #[tokio::test]
 async fn after_an_outage_of_the_provider_an_abandoned_payment_ends_as_charged_or_declined() {
     for (decision, available) in [(201, 99_990), (402, 100_000)] {
-        let (database, provider) = (Database::sqlite(), Provider::start().await);
+        let database = Database::sqlite();
+        let provider = Provider::start().await;
         let service =
             Service::start(with_provider(&database, &provider).env("PAYMENTS_RECOVERY", "100ms"));
         provider.answer(503);

@@ -19,7 +19,8 @@ use crate::support::{Database, Provider, Service, answer, command, fleet};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_killed() {
-    let (fleet, database) = (fleet().await, Database::postgres().await);
+    let fleet = fleet().await;
+    let database = Database::postgres().await;
     let mut provider = clean_command(env!("CARGO_BIN_EXE_payments"));
     provider.args(["provider", "--address", "127.0.0.1:0"]);
     let provider = Service::start(provider.args(["--fail-before", "0.1", "--fail-after", "0.1"]));
@@ -29,7 +30,8 @@ async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_k
     let services = [0, 1, 2].map(|_| RwLock::new(Arc::new(Service::start(&mut command))));
 
     let pay = async |number: usize| {
-        let (key, account) = (format!("key-{number}"), ["alice", "bob"][number % 2]);
+        let key = format!("key-{number}");
+        let account = ["alice", "bob"][number % 2];
         eventually(HANG, "the payment is charged", async || {
             let service = Arc::clone(&services[fastrand::usize(..3)].read().unwrap());
             let answer = service.pay(&key, account, 100).await;
@@ -66,7 +68,8 @@ async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_k
 
 #[tokio::test]
 async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
-    let (fleet, database) = (fleet().await, Database::sqlite());
+    let fleet = fleet().await;
+    let database = Database::sqlite();
     let mut command = command(&database);
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
     let service = Service::start(&mut command);
@@ -148,7 +151,9 @@ async fn lock_servers_of_the_service_can_be_stopped_and_end_with_it() {
 
 #[tokio::test]
 async fn a_stopped_service_finishes_a_charge_and_leaves_no_lock() {
-    let (fleet, database, provider) = (fleet().await, Database::sqlite(), Provider::start().await);
+    let fleet = fleet().await;
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let mut command = command(&database);
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_GRACE", "1h");
@@ -196,7 +201,8 @@ async fn a_request_whose_body_arrives_after_the_signal_is_charged() {
 
 #[tokio::test]
 async fn the_grace_period_ends_the_wait_for_a_charge() {
-    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let mut command = command(&database);
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_PROVIDER_TIMEOUT", "1h");
     let service = Service::start(command.env("PAYMENTS_GRACE", "200ms"));
@@ -273,7 +279,8 @@ async fn payments_are_charged_once_with_their_locks_on_a_cache_that_is_always_fu
     let operator = Redlock::new(Config::servers([server.url()]).build().unwrap());
     provision(&operator).await;
     keep_entries([&server], &operator).await;
-    let (database, provider) = (Database::sqlite(), Provider::start().await);
+    let database = Database::sqlite();
+    let provider = Provider::start().await;
     let mut command = command(&database);
     command.env("REDLOCK_SERVERS", server.url()).env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url);

@@ -23,7 +23,8 @@ fn check(answer: &Answer, status: u16) {
 async fn an_invalid_request_gets_a_problem_and_changes_nothing() {
     for database in Database::both().await {
         let service = Service::start(&mut command(&database));
-        let (long_key, long_name) = ("k".repeat(256), format!("/accounts/{}", "a".repeat(65)));
+        let long_key = "k".repeat(256);
+        let long_name = format!("/accounts/{}", "a".repeat(65));
         let huge = " ".repeat(65 * 1024);
         let long_value =
             format!(r#"{{"account":"alice","amount_cents":"{}"}}"#, "\\u0001".repeat(9000));

@@ -6,7 +6,8 @@ use crate::support::{Database, Service, command, fleet};
 
 #[tokio::test]
 async fn a_byte_order_mark_in_front_of_the_servers_does_not_keep_the_locks_in_memory() {
-    let (fleet, database) = (fleet().await, Database::sqlite());
+    let fleet = fleet().await;
+    let database = Database::sqlite();
     let mut command = command(&database);
     command
         .env("\u{feff}REDLOCK_SERVERS", fleet.urls().join(","))
@@ -17,7 +18,8 @@ async fn a_byte_order_mark_in_front_of_the_servers_does_not_keep_the_locks_in_me
 
 #[test]
 fn a_value_that_no_reader_can_mean_is_refused() {
-    let (database, directory) = (Database::sqlite(), tempfile::tempdir().unwrap());
+    let database = Database::sqlite();
+    let directory = tempfile::tempdir().unwrap();
     // A service that accepts the value ends as well, because its address is in use.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     for (variable, value, fix) in [

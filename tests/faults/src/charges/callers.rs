@@ -108,8 +108,10 @@ impl Callers {
         ledger.close().await;
         let requested = self.calling.requested.load(Ordering::Relaxed);
         let (tally, violations) = std::mem::take(&mut *self.calling.seen.lock());
-        let (made, made_twice) = (made as usize, made_twice as usize);
-        let (never_made, payments) = (requested - made, Tally::default());
+        let made = made as usize;
+        let made_twice = made_twice as usize;
+        let never_made = requested - made;
+        let payments = Tally::default();
         Charges { requested, made_twice, never_made, tally, payments, violations }
     }
 }

@@ -132,7 +132,8 @@ impl Cache {
 
     /// Writes until the server has evicted a key that is not of the cache, and then for `lasts`.
     async fn press(&mut self, lasts: Duration) -> RedisResult<()> {
-        let (before, deadline) = (self.other_evictions().await?, Instant::now() + BRIEF);
+        let before = self.other_evictions().await?;
+        let deadline = Instant::now() + BRIEF;
         while self.other_evictions().await? <= before {
             if Instant::now() >= deadline {
                 return Err((redis::ErrorKind::Io, "no lock was evicted").into());

@@ -63,7 +63,8 @@ impl Scene {
     /// was not complete in time.
     async fn promote(&self, server: usize) -> RedisResult<()> {
         let next = (server + 1) % self.fleet.len();
-        let (server, primary) = (&self.fleet[server], &self.fleet[next]);
+        let server = &self.fleet[server];
+        let primary = &self.fleet[next];
         let followed = self.attach(server, next, primary, BRIEF).await;
         become_independent(server).await?;
         self.delete_copied_cache(server).await?;
@@ -73,7 +74,8 @@ impl Scene {
     /// The replica of the server is promoted. Later the server copies its data and becomes the
     /// primary again.
     async fn fail_back(&self, fault: &Fault) -> RedisResult<()> {
-        let (server, spare) = (&self.fleet[fault.server], &self.spares[fault.server]);
+        let server = &self.fleet[fault.server];
+        let spare = &self.spares[fault.server];
         self.attach(spare, fault.server, server, SYNC).await?;
         // If the server does not notice its new replication id, the checks have to find that.
         let _too_late = self.wait_for_vote(fault.server).await;
@@ -115,7 +117,8 @@ impl Scene {
     /// A replica attaches for a moment, or a program copies the data, as backups do. Some servers
     /// then forget their backlog, which changes the replication id once more.
     pub(crate) async fn back_up(&self, fault: &Fault) -> RedisResult<()> {
-        let (server, spare) = (&self.fleet[fault.server], &self.spares[fault.server]);
+        let server = &self.fleet[fault.server];
+        let spare = &self.spares[fault.server];
         if fault.to_server {
             self.attach(spare, fault.server, server, SYNC).await?;
             become_independent(spare).await?;
@@ -157,7 +160,8 @@ impl Scene {
     }
 
     async fn move_away(&self, fault: &Fault) {
-        let (server, spare) = (&self.fleet[fault.server], &self.spares[fault.server]);
+        let server = &self.fleet[fault.server];
+        let spare = &self.spares[fault.server];
         server.kill();
         spare.restart().await;
         self.network.lead_all_to(fault, spare).await;
@@ -171,7 +175,8 @@ impl Scene {
     }
 
     async fn move_back(&self, fault: &Fault) {
-        let (server, spare) = (&self.fleet[fault.server], &self.spares[fault.server]);
+        let server = &self.fleet[fault.server];
+        let spare = &self.spares[fault.server];
         spare.kill();
         server.restart().await;
         self.network.lead_all_to(fault, server).await;

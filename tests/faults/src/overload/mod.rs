@@ -79,7 +79,8 @@ impl Overload {
         };
         let ((burst, _locks), (restart, locks), (lasting, _other_locks)) =
             Box::pin(join3(start(), start(), start())).await;
-        let (after_burst, until) = (EVENT + BURST.1, EVENT + WATCHED);
+        let after_burst = EVENT + BURST.1;
+        let until = EVENT + WATCHED;
         let with_burst =
             |second| if (EVENT..after_burst).contains(&second) { BURST.0 } else { USUAL };
         let restarted = async {

@@ -55,7 +55,8 @@ impl Services {
     pub(super) async fn start(locks: &RedisServer, records: Records, count: usize) -> Self {
         let redlock = || Redlock::new(Config::servers([locks.url()]).build().expect("a URL"));
         provision(&redlock()).await;
-        let (store, runs) = (SlowStore::start(records).await, Runs::default());
+        let store = SlowStore::start(records).await;
+        let runs = Runs::default();
         let mut instances = Vec::new();
         for _ in 0..count {
             instances.push(match store.connect().await {
@@ -84,8 +85,11 @@ impl Services {
         share: impl Fn(u64) -> f64,
         is_over: impl Fn(u64, u64) -> bool,
     ) -> Vec<Payment> {
-        let (began, mut due) = (Instant::now(), Duration::ZERO);
-        let (mut clients, mut open, mut ended) = (JoinSet::new(), HashMap::new(), Vec::new());
+        let began = Instant::now();
+        let mut due = Duration::ZERO;
+        let mut clients = JoinSet::new();
+        let mut open = HashMap::new();
+        let mut ended = Vec::new();
         for instance in self.instances.iter().cycle() {
             sleep_until(began + due).await;
             while let Some(client) = clients.try_join_next_with_id() {

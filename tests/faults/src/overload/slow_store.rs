@@ -55,11 +55,13 @@ impl SlowStore {
     pub(super) async fn start(records: Records) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let port = listener.local_addr().expect("an address").port();
-        let (worker, mut relay) = (Worker(Arc::new(Mutex::new(Instant::now()))), JoinSet::new());
+        let worker = Worker(Arc::new(Mutex::new(Instant::now())));
+        let mut relay = JoinSet::new();
         let database = match records {
             Records::Postgres => {
                 let server = spawn_blocking(Postgres::start).await.expect("PostgreSQL starts");
-                let (socket, url) = (server.socket(), server.url("postgres"));
+                let socket = server.socket();
+                let url = server.url("postgres");
                 let connect = async || SqlRecords::connect(&url).await;
                 let records = eventually(HANG, "PostgreSQL accepts connections", connect).await;
                 records.create_table().await.expect("the table can be created");

@@ -103,7 +103,8 @@ impl Recovery {
         throttle: Throttle,
         answers: &Mutex<Answers>,
     ) -> Self {
-        let (began, limit) = (Instant::now(), Duration::from_secs(options.seconds));
+        let began = Instant::now();
+        let limit = Duration::from_secs(options.seconds);
         let instances = answers.lock().serve.len() as f64;
         let took = || Some(answers.lock().all_served_at? - began).filter(|took| *took <= limit);
         let all_serve = || took().is_some() && !answers.lock().serve.contains(&false);
@@ -116,7 +117,8 @@ impl Recovery {
             let is_full = all_serve() && info(redis, "connected_clients").await > 2.0 * instances;
             full_counts = if is_full { full_counts + 1 } else { 0 };
         }
-        let (took, later_refusals) = (took(), answers.lock().later_refusals);
+        let took = took();
+        let later_refusals = answers.lock().later_refusals;
         drop(throttle);
         let connections = info(redis, "total_connections_received").await;
         let tenths = |value: f64| (10.0 * value).round() / 10.0;

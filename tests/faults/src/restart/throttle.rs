@@ -21,9 +21,11 @@ impl Throttle {
         let process = Pid::from_raw(pid.cast_signed()).unwrap();
         let thread = thread::spawn(move || {
             let share = |time: Duration| time * percent.into() / 100;
-            let (mut allowed, mut ticked_at) = (cpu_time(pid), Instant::now());
+            let mut allowed = cpu_time(pid);
+            let mut ticked_at = Instant::now();
             while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
-                let (used, now) = (cpu_time(pid), Instant::now());
+                let used = cpu_time(pid);
+                let now = Instant::now();
                 allowed = (allowed + share(now - ticked_at)).min(used + share(PERIOD));
                 ticked_at = now;
                 let signal = if used > allowed { Signal::STOP } else { Signal::CONT };

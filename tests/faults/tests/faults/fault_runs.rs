@@ -192,7 +192,8 @@ async fn plain_locks_overlap_when_a_server_loses_locks_that_are_held_or_its_name
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewed_leases_on_one_server_survive_losses_of_its_data() {
     // As below: an answer may take long on a busy machine, and a renewal needs several.
-    let (ttl, hold) = (Duration::from_secs(10), Duration::from_secs(24));
+    let ttl = Duration::from_secs(10);
+    let hold = Duration::from_secs(24);
     let only = vec![Kind::FlushUnderWork];
     let options = Options { servers: 1, only, ttl, hold: Some(hold), ..Options::new() };
     let options = Options { expect_kept_locks: true, seconds: 20, ..options };
@@ -207,7 +208,8 @@ async fn renewed_leases_on_one_server_survive_losses_of_its_data() {
 async fn renewed_leases_under_contention_survive_rolling_restarts() {
     // An answer may take up to a quarter of this time on a busy machine, and a renewal needs
     // several.
-    let (ttl, hold) = (Duration::from_secs(10), Duration::from_secs(24));
+    let ttl = Duration::from_secs(10);
+    let hold = Duration::from_secs(24);
     let options = Options { only: vec![Kind::Rolling], ttl, hold: Some(hold), ..Options::new() };
     let options = Options { seconds: 9, every: Duration::from_millis(250), ..options };
     let _running = RUNS.acquire().await.unwrap();
@@ -247,7 +249,8 @@ async fn a_cache_that_stays_full_grants_locks_that_exclude_each_other_unless_the
 /// The faults follow each other closely, so some of them hit a quarantine.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_on_a_cluster_exclude_each_other_while_the_owner_of_their_slot_changes() {
-    let (ttl, every) = (Duration::from_secs(2), Duration::from_secs(5));
+    let ttl = Duration::from_secs(2);
+    let every = Duration::from_secs(5);
     let options = Options { cluster: true, ttl, every, seconds: 40, ..Options::new() };
     let _running = RUNS.acquire().await.unwrap();
     let report = run(&options, Path::new(env!("CARGO_BIN_EXE_faults"))).await;
@@ -258,6 +261,7 @@ async fn locks_on_a_cluster_exclude_each_other_while_the_owner_of_their_slot_cha
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plain_locks_on_a_cluster_overlap_when_a_replica_takes_over() {
-    let (ttl, only) = (Duration::from_secs(2), vec![Kind::Takeover]);
+    let ttl = Duration::from_secs(2);
+    let only = vec![Kind::Takeover];
     plain_locks_overlap(Options { cluster: true, ttl, only, ..Options::new() }).await;
 }

@@ -49,7 +49,8 @@ impl RedisCluster {
     /// A node takes part in one election within four node timeouts, so a third failover in one
     /// shard needs a short node timeout.
     pub async fn fail_over(&self, replica: usize) {
-        let (deadline, mut next_attempt) = (Instant::now() + HANG, Instant::now());
+        let deadline = Instant::now() + HANG;
+        let mut next_attempt = Instant::now();
         let mut answer = Ok(());
         while !self.is_primary(replica).await {
             assert!(Instant::now() < deadline, "node {replica} was not promoted: {answer:?}");
@@ -81,7 +82,8 @@ impl RedisCluster {
 
     /// Marks the slot of a key as migrating to another primary, and moves no key yet.
     pub async fn begin_migration(&self, key: &str, target: usize) -> Migration<'_> {
-        let (slot, source) = (self.slot(key).await.to_string(), self.owner(key).await);
+        let slot = self.slot(key).await.to_string();
+        let source = self.owner(key).await;
         self.set_slot(target, &slot, "IMPORTING", source).await;
         self.set_slot(source, &slot, "MIGRATING", target).await;
         Migration { cluster: self, slot, source, target }

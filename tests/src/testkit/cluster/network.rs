@@ -165,7 +165,8 @@ async fn carry(
     far.set_nodelay(true)?;
     let caller = Caller::of(&near).await?;
     let is_open = |faults: &Faults| !faults.hold(caller, callee);
-    let ((from_near, to_near), (from_far, to_far)) = (near.split(), far.split());
+    let (from_near, to_near) = near.split();
+    let (from_far, to_far) = far.split();
     let requests = pump(from_near, to_far, faults.clone(), is_open);
     tokio::try_join!(requests, pump(from_far, to_near, faults, is_open)).map(|_| ())
 }

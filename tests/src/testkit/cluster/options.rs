@@ -207,7 +207,8 @@ impl RedisCluster {
             self.run(node, &["SET-CONFIG-EPOCH", &(node + 1).to_string()]).await;
         }
         for shard in 0..shards {
-            let (first, last) = (SLOTS * shard / shards, SLOTS * (shard + 1) / shards - 1);
+            let first = SLOTS * shard / shards;
+            let last = SLOTS * (shard + 1) / shards - 1;
             self.run(shard, &["ADDSLOTSRANGE", &first.to_string(), &last.to_string()]).await;
         }
         self.gossip().await;

@@ -128,7 +128,8 @@ impl RedisCluster {
     pub(super) async fn gossip(&self) {
         for node in self.running() {
             for other in self.running().filter(|other| *other < node) {
-                let (port, bus_port) = (self.nodes[other].port, self.nodes[other].bus_port);
+                let port = self.nodes[other].port;
+                let bus_port = self.nodes[other].bus_port;
                 let ip = self.ip(other).to_string();
                 self.run(node, &["MEET", &ip, &port.to_string(), &bus_port.to_string()]).await;
             }

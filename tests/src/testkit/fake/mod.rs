@@ -115,7 +115,8 @@ impl FakeServer {
     ) -> Self {
         let upstream = Some(server.port());
         let mut fake = Self::start(Behavior::Script { script: Box::new(script), upstream });
-        let (of_server, own) = (format!(":{}/", server.port()), format!(":{}/", fake.port));
+        let of_server = format!(":{}/", server.port());
+        let own = format!(":{}/", fake.port);
         fake.url = server.url().replace(&of_server, &own);
         fake
     }

@@ -82,7 +82,8 @@ impl Proxy {
     /// Starts a proxy for a server. The URL keeps the scheme and the password of the server.
     pub async fn in_front_of(server: &RedisServer) -> Self {
         let mut proxy = Self::start(server.port()).await;
-        let (of_server, own) = (format!(":{}/", server.port()), format!(":{}/", proxy.port()));
+        let of_server = format!(":{}/", server.port());
+        let own = format!(":{}/", proxy.port());
         proxy.url = server.url().replace(&of_server, &own);
         proxy
     }
@@ -147,8 +148,10 @@ impl Proxy {
 
     /// Drops everything in both directions. Connections stay open, and new ones are accepted.
     pub fn blackhole(&self) {
-        self.flow
-            .send_modify(|flow| (flow.requests, flow.replies) = (Treatment::Drop, Treatment::Drop));
+        self.flow.send_modify(|flow| {
+            flow.requests = Treatment::Drop;
+            flow.replies = Treatment::Drop;
+        });
     }
 
     /// Accepts new connections at once, but forwards nothing of them for this time.
@@ -233,14 +236,17 @@ impl Proxy {
     }
 
     fn spawn_acceptor(&self, listener: TcpListener) -> JoinHandle<()> {
-        let (counts, flow) = (Arc::clone(&self.counts), self.flow.subscribe());
-        let (connections, upstreams) = (Arc::clone(&self.connections), Arc::clone(&self.upstreams));
+        let counts = Arc::clone(&self.counts);
+        let flow = self.flow.subscribe();
+        let connections = Arc::clone(&self.connections);
+        let upstreams = Arc::clone(&self.upstreams);
         tokio::spawn(async move {
             loop {
                 // `accept` fails only for a client that has already closed its connection.
                 let Ok((client, _)) = listener.accept().await else { continue };
                 let number = counts.accepted.fetch_add(1, Ordering::SeqCst);
-                let (open, flow) = (Open::count(&counts), flow.clone());
+                let open = Open::count(&counts);
+                let flow = flow.clone();
                 let upstream = {
                     let upstreams = upstreams.lock();
                     upstreams[number as usize % upstreams.len()].clone()

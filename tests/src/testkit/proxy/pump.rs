@@ -211,7 +211,8 @@ impl Gate {
     /// Waits while the connection is held, and returns whether its bytes pass or are dropped. Bytes
     /// are dropped if the proxy itself is gone, because its connections are being closed.
     async fn opens(&mut self) -> Treatment {
-        let (number, treatment) = (self.number, self.treatment);
+        let number = self.number;
+        let treatment = self.treatment;
         let opened = self.flow.wait_for(|flow| match treatment(flow) {
             Treatment::Pass | Treatment::Drop => true,
             Treatment::HoldBelow(limit) => number >= limit,

@@ -182,7 +182,8 @@ impl ServerOptions {
                 Ok((process, admin)) => {
                     let state =
                         State { process: Some(process), paused: false, admin: Some(Admin(admin)) };
-                    let (state, dir) = (Mutex::new(state), Arc::new(dir));
+                    let state = Mutex::new(state);
+                    let dir = Arc::new(dir);
                     return Ok(RedisServer { options: self, address, state, dir });
                 }
                 // Another process took the port first.

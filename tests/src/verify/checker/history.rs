@@ -179,14 +179,18 @@ impl History {
     /// Records that `client` holds `key` until `until`. Call it immediately after the acquisition
     /// returns.
     pub fn acquired(&self, key: &str, client: &str, until: Stamp) {
-        let (at, key, client) = (Stamp::now(), key.to_owned(), client.to_owned());
+        let at = Stamp::now();
+        let key = key.to_owned();
+        let client = client.to_owned();
         self.record(Event::Acquired { key, client, at, until, fence: None });
     }
 
     /// Records that `client` no longer relies on `key`. Call it *before* the lock is released or
     /// dropped, because another client may acquire the lock immediately afterwards.
     pub fn released(&self, key: &str, client: &str) {
-        let (at, key, client) = (Stamp::now(), key.to_owned(), client.to_owned());
+        let at = Stamp::now();
+        let key = key.to_owned();
+        let client = client.to_owned();
         self.record(Event::Released { key, client, at });
     }
 
@@ -215,7 +219,8 @@ mod tests {
         let before = Stamp::now();
         let instant = Instant::now();
         let after = Stamp::now();
-        let (minute, slack) = (Duration::from_secs(60), Duration::from_secs(1));
+        let minute = Duration::from_secs(60);
+        let slack = Duration::from_secs(1);
         for (ahead, stamp) in
             [(Duration::ZERO, Stamp::of(instant)), (minute, Stamp::of(instant + minute))]
         {
@@ -228,7 +233,8 @@ mod tests {
     fn two_writers_of_one_file_produce_one_history() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
-        let (one, two) = (History::to_file(&path).unwrap(), History::to_file(&path).unwrap());
+        let one = History::to_file(&path).unwrap();
+        let two = History::to_file(&path).unwrap();
         one.acquired("k", "a", Stamp::now() + Duration::from_secs(1));
         two.acquired("k", "b", Stamp::now() + Duration::from_secs(1));
         one.released("k", "a");

@@ -47,7 +47,8 @@ impl Verdict {
     /// Panics if there was no hold, or if two holds overlapped.
     pub fn assert_exclusive(&self) {
         assert!(self.holds > 0, "the history contains no hold");
-        let (count, holds) = (self.overlaps.len(), self.holds);
+        let count = self.overlaps.len();
+        let holds = self.holds;
         let shown = &self.overlaps[..count.min(5)];
         assert!(count == 0, "{count} overlaps among {holds} holds, the first ones: {shown:#?}");
     }
@@ -71,7 +72,9 @@ pub fn check(history: &History) -> Verdict {
                 continue;
             };
             if hold.from < on.to {
-                let (key, first, second) = (key.clone(), on.clone(), hold.clone());
+                let key = key.clone();
+                let first = on.clone();
+                let second = hold.clone();
                 verdict.overlaps.push(Overlap { key, first, second });
             }
             if hold.to > on.to {
@@ -128,12 +131,14 @@ mod tests {
     }
 
     fn acquired(client: &str, from: u64, until: u64) -> Event {
-        let (key, client) = ("k".to_owned(), client.to_owned());
+        let key = "k".to_owned();
+        let client = client.to_owned();
         Event::Acquired { key, client, at: at(from), until: at(until), fence: None }
     }
 
     fn extended(client: &str, when: u64, until: u64) -> Event {
-        let (key, client) = ("k".to_owned(), client.to_owned());
+        let key = "k".to_owned();
+        let client = client.to_owned();
         Event::Extended { key, client, at: at(when), until: at(until) }
     }
 

@@ -55,7 +55,9 @@ impl Differential {
         };
         let clients: Vec<_> = clients().into_iter().map(with_real).collect();
         let plan = Plan::new(Rng::with_seed(seed), clients.len());
-        let (double, history, operations) = (Double::default(), Vec::new(), 0);
+        let double = Double::default();
+        let history = Vec::new();
+        let operations = 0;
         Self {
             server,
             connection,

@@ -37,7 +37,8 @@ pub(super) fn clients() -> Vec<Config> {
 /// Clients before, during and after a resharding from one group to two. None of them connects to
 /// its servers.
 fn reshardings() -> [Config; 3] {
-    let (old, new) = (|| [Group::from(["redis://a"])], || [["redis://a"], ["redis://b"]]);
+    let old = || [Group::from(["redis://a"])];
+    let new = || [["redis://a"], ["redis://b"]];
     [
         Config::cluster(old()).epoch(3),
         Config::cluster(new()).previous(old()).epoch(4),

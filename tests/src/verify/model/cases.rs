@@ -221,7 +221,8 @@ fn fences() -> Vec<Case> {
     let three = |effort, fence: Fence<3>| case(Subject::Fence, effort, fence.mutant, fence);
     let five = |effort, fence: Fence<5>| case(Subject::Fence, effort, fence.mutant, fence);
     let broken = |mutant, fence| three(Quick, Fence { mutant: Some(mutant), ..fence });
-    let (one, two) = (sound::<3>(&[1, 1]), sound::<3>(&[2, 1]));
+    let one = sound::<3>(&[1, 1]);
+    let two = sound::<3>(&[2, 1]);
     let brief = Fence { tries: 1, numbers: 2, ..sound::<5>(&[1, 1]) };
     let by_clock = Fence { losses: 2, floor: 1, numbers: 4, ..two.clone() };
     vec![
@@ -382,7 +383,8 @@ fn names() -> Vec<Case> {
     let names = |effort, names: Names| case(Subject::Quarantine, effort, names.mutant, names);
     let broken = |mutant, base| names(Effort::Quick, Names { mutant: Some(mutant), ..base });
     let restarts = |max_ttl, ttl| Names::with_longest_lag(max_ttl, ttl, Event::PreviousRestarts);
-    let (short, longest) = (restarts(6, 2), restarts(4, 4));
+    let short = restarts(6, 2);
+    let longest = restarts(4, 4);
     let demoted = Names::with_longest_lag(6, 2, Event::PreviousDemoted);
     let restarted = Names::with_longest_lag(8, 2, Event::NewRestarted);
     vec![
@@ -561,7 +563,8 @@ fn clusters() -> Vec<Case> {
     let of = |renews| {
         move |mutant| case(Subject::Cluster, Effort::Quick, mutant, Cluster { mutant, renews })
     };
-    let (cluster, renewing) = (of(false), of(true));
+    let cluster = of(false);
+    let renewing = of(true);
     vec![
         cluster(None),
         cluster(Some(Mutant::OwnerUnconfirmed)),

@@ -109,8 +109,14 @@ impl Protocol for Clocks {
                 state.counter = estimate + LEAD;
                 state.tokens = [state.tokens[1], Some(state.counter)];
             }
-            Step::Lose => (state.quarantine, state.has_lost) = (Some(state.now), true),
-            Step::Open => (state.quarantine, state.counter) = (None, estimate),
+            Step::Lose => {
+                state.quarantine = Some(state.now);
+                state.has_lost = true;
+            }
+            Step::Open => {
+                state.quarantine = None;
+                state.counter = estimate;
+            }
         }
         state
     }

@@ -150,7 +150,8 @@ impl Cluster {
 
     /// Whether the node of this connection renews the lease of [`RENEWER`].
     fn renews_lease(&self, state: &State, connection: Connection) -> bool {
-        let (node, lease) = (state.nodes[connection.node], state.processes[RENEWER].lease);
+        let node = state.nodes[connection.node];
+        let lease = state.processes[RENEWER].lease;
         let record = node.record.filter(|record| self.fits(*record, connection.epoch));
         let Some(record) = record.filter(|_| lease > 0) else { return false };
         if record.left == 0 {
@@ -230,7 +231,8 @@ impl Protocol for Cluster {
 
     fn take(&self, state: &State, step: &Step) -> State {
         let mut next = state.clone();
-        let (owner, other) = (state.owner, 1 - state.owner);
+        let owner = state.owner;
+        let other = 1 - state.owner;
         match *step {
             Step::Tick => {
                 for node in &mut next.nodes {
@@ -249,10 +251,15 @@ impl Protocol for Cluster {
             }
             Step::TakeOver | Step::TakeOverAfterReset => {
                 let epoch = if *step == Step::TakeOver { state.epoch + 1 } else { 0 };
-                (next.owner, next.epoch, next.changes) = (other, epoch, state.changes + 1);
+                next.owner = other;
+                next.epoch = epoch;
+                next.changes = state.changes + 1;
                 next.nodes[other].serves = true;
             }
-            Step::Import => (next.epoch, next.changes) = (state.epoch + 1, state.changes + 1),
+            Step::Import => {
+                next.epoch = state.epoch + 1;
+                next.changes = state.changes + 1;
+            }
             Step::StepDown => next.nodes[other].serves = false,
             Step::Copy => {
                 let Node { key, is_renewable, .. } = state.nodes[owner];
@@ -261,7 +268,9 @@ impl Protocol for Cluster {
             Step::BeginMigration => next.is_migrating = true,
             Step::GiveUpMigration => next.is_migrating = false,
             Step::EndMigration => {
-                (next.owner, next.epoch, next.is_migrating) = (other, state.epoch + 1, false);
+                next.owner = other;
+                next.epoch = state.epoch + 1;
+                next.is_migrating = false;
                 next.changes += 1;
                 let [source, target] = [owner, other].map(|node| state.nodes[node]);
                 let key = source.key.max(target.key);
@@ -271,7 +280,8 @@ impl Protocol for Cluster {
                 next.nodes[owner] = Node { is_marked: source.is_marked, ..Node::default() };
             }
             Step::Ask(process) => {
-                let (node, epoch) = (owner, state.epoch);
+                let node = owner;
+                let epoch = state.epoch;
                 let is_kept = |one: Connection| one.epoch == epoch && one.has_shaken_hands;
                 let has_shaken_hands = state.processes[process].connection.is_some_and(is_kept);
                 let connection = Connection { node, epoch, left: LEAVING, has_shaken_hands };
@@ -294,12 +304,14 @@ impl Protocol for Cluster {
             Step::Lock(process) => {
                 let node = self.granting_node(state, state.connection(process));
                 let node = &mut next.nodes[node.expect("the step is possible")];
-                (node.key, node.is_renewable) = (TTL, self.renews && process == RENEWER);
+                node.key = TTL;
+                node.is_renewable = self.renews && process == RENEWER;
                 next.processes[process].lease = TTL;
             }
             Step::Renew => {
                 let node = &mut next.nodes[state.connection(RENEWER).node];
-                (node.key, node.is_renewable) = (TTL, true);
+                node.key = TTL;
+                node.is_renewable = true;
                 next.processes[RENEWER].lease = TTL;
             }
         }
@@ -324,7 +336,8 @@ impl Protocol for Cluster {
     }
 
     fn describe(&self, before: &State, step: &Step) -> String {
-        let (owner, other) = (before.owner, 1 - before.owner);
+        let owner = before.owner;
+        let other = 1 - before.owner;
         let name = |process: usize| ["A", "B"][process];
         match *step {
             Step::Tick => "a tick passes".into(),

@@ -284,8 +284,10 @@ fn restart(state: &mut State, opener: usize) {
 fn lose(state: &mut State, server: usize, is_dated: bool) {
     state.has_lost = true;
     let here = &mut state.servers[server];
-    (here.number, here.is_dated) = (here.number + 1, is_dated);
-    (here.is_open, here.holder) = (false, None);
+    here.number += 1;
+    here.is_dated = is_dated;
+    here.is_open = false;
+    here.holder = None;
 }
 
 fn holds(state: &State, attempt: usize) -> bool {

@@ -234,7 +234,10 @@ impl Evictions {
         }
         let client = &mut state.clients[client];
         match client.has_compared {
-            true => (client.lease, client.has_compared) = (TTL, false),
+            true => {
+                client.lease = TTL;
+                client.has_compared = false;
+            }
             false => client.vote = Some(TTL),
         }
     }
@@ -270,13 +273,17 @@ impl Evictions {
         state.run = Run { restarts: restarts + 1, is_suspect, has_noeviction, ..Run::default() };
         state.recorded = state.evicted;
         for client in &mut state.clients {
-            (client.report, client.vote) = (None, None);
+            client.report = None;
+            client.vote = None;
         }
     }
 
     fn lose_record(&self, state: &mut State) {
-        (state.entry, state.notice, state.recorded) = (None, None, state.evicted);
-        (state.quarantine, state.incarnation) = (Some(self.length()), state.incarnation + 1);
+        state.entry = None;
+        state.notice = None;
+        state.recorded = state.evicted;
+        state.quarantine = Some(self.length());
+        state.incarnation += 1;
     }
 }
 
@@ -349,7 +356,10 @@ impl Protocol for Evictions {
                     client.has_reclaimed &= client.lease > 0;
                 }
             }
-            Step::EvictLock => (state.key, state.evicted) = (None, state.evicted + 1),
+            Step::EvictLock => {
+                state.key = None;
+                state.evicted += 1;
+            }
             Step::EvictOther => state.evicted += 1,
             Step::EvictRecord => {
                 state.evicted += 1;
@@ -362,12 +372,15 @@ impl Protocol for Evictions {
                     state.previous = (LEAVING, lives[0].max(lives[1]));
                 }
                 self.lose_record(&mut state);
-                (state.key, state.blocked, state.has_failed_over) = (None, LEAVING, true);
+                state.key = None;
+                state.blocked = LEAVING;
+                state.has_failed_over = true;
             }
             Step::Restart => self.restart(&mut state),
             Step::ChangePolicy => state.run.has_noeviction ^= true,
             Step::ResetStatistics => {
-                (state.run.shows_eviction, state.run.was_reset) = (false, true)
+                state.run.shows_eviction = false;
+                state.run.was_reset = true;
             }
             Step::Read(index) => self.read(&mut state, index),
             Step::Open(index) => self.open(&mut state, index),
@@ -422,7 +435,8 @@ impl Protocol for Evictions {
             }
             Step::Release(index) => {
                 let client = &mut state.clients[index];
-                (client.lease, client.has_reclaimed) = (0, false);
+                client.lease = 0;
+                client.has_reclaimed = false;
                 let has_key = is_of(state.key, index);
                 let has_entry =
                     is_of(state.entry, index) || has_key && self.has(Mutant::ReleaseTrustsKey);
@@ -430,7 +444,8 @@ impl Protocol for Evictions {
                 state.entry = state.entry.filter(|_| !(has_entry && client.keeps_entries()));
             }
             Step::LockPrevious(index) => {
-                (state.previous.1, state.clients[index].lease) = (TTL, TTL);
+                state.previous.1 = TTL;
+                state.clients[index].lease = TTL;
             }
         }
         state

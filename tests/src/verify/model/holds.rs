@@ -144,8 +144,8 @@ impl Protocol for Holds {
                         server.key.map(|(job, left)| (job, left - 1)).filter(|key| key.1 > 0);
                 }
                 for job in &mut state.jobs {
-                    (job.lease, job.hold) =
-                        (job.lease.saturating_sub(1), job.hold.saturating_sub(1));
+                    job.lease = job.lease.saturating_sub(1);
+                    job.hold = job.hold.saturating_sub(1);
                 }
             }
             Step::Lose(server) => {
@@ -177,7 +177,8 @@ impl Protocol for Holds {
             Step::End(job, to) => {
                 let rest = state.jobs[job].hold;
                 state.expire(job, to, |_| rest);
-                (state.jobs[job].phase, state.jobs[job].lease) = (Phase::Ended, 0);
+                state.jobs[job].phase = Phase::Ended;
+                state.jobs[job].lease = 0;
             }
         }
         state

@@ -87,12 +87,17 @@ impl Protocol for Lifetimes {
                 state.leases = state.leases.map(|lease| lease.saturating_sub(1));
             }
             Step::Lose => {
-                (state.age, state.is_open, state.key) = (None, false, 0);
+                state.age = None;
+                state.is_open = false;
+                state.key = 0;
                 state.losses += 1;
             }
             Step::Connect => state.age = Some(0),
             Step::Open => state.is_open = true,
-            Step::Lock { job } => (state.key, state.leases[job]) = (LONG, LONG),
+            Step::Lock { job } => {
+                state.key = LONG;
+                state.leases[job] = LONG;
+            }
         }
         state
     }

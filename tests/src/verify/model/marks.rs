@@ -134,10 +134,14 @@ impl Protocol for Marks {
         let mut state = state.clone();
         match *step {
             Step::Lose => {
-                (state.record, state.holder) = (None, None);
+                state.record = None;
+                state.holder = None;
                 state.losses += 1;
             }
-            Step::DeleteScripts => (state.is_marked, state.has_deleted_scripts) = (false, true),
+            Step::DeleteScripts => {
+                state.is_marked = false;
+                state.has_deleted_scripts = true;
+            }
             Step::Restart { process } => state.processes[process] = Process::default(),
             Step::Take { process, step } => {
                 self.shake_hands(&mut state, process, step);

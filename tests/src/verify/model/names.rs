@@ -233,17 +233,20 @@ impl Protocol for Names {
             }
             Step::DropReplica => state.has_dropped_replica = true,
             Step::Demote => {
-                (state.is_demoted, state.keys[Server::Previous as usize]) = (true, None)
+                state.is_demoted = true;
+                state.keys[Server::Previous as usize] = None;
             }
             Step::Restart { is_durable: true } => state.restarted = Some(0),
             Step::Restart { is_durable: false } => {
-                (state.restarted, state.is_demoted) = (Some(self.max_ttl), false);
+                state.restarted = Some(self.max_ttl);
+                state.is_demoted = false;
                 state.keys[Server::Previous as usize] = None;
             }
             Step::AskRole(number) => state.processes[number].has_no_rival = true,
             Step::LookUp(number, server) => {
                 let process = &mut state.processes[number];
-                (process.server, process.since_lookup) = (server, 0);
+                process.server = server;
+                process.since_lookup = 0;
                 process.has_no_rival &= server == Server::New;
                 if server == Server::New {
                     state.age.get_or_insert(0);

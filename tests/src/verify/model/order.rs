@@ -215,7 +215,8 @@ impl Protocol for Order {
             Step::Propose { attempt, number } => format!("{} proposes {number}", name(attempt)),
             Step::Arrive { attempt, server } => {
                 let after = self.take(before, step);
-                let (was, here) = (&before.servers[server], &after.servers[server]);
+                let was = &before.servers[server];
+                let here = &after.servers[server];
                 let key = match was.holder {
                     _ if was.links[attempt].arrived > 0 => String::new(),
                     None => " sets its key and".to_owned(),

@@ -195,23 +195,27 @@ impl Protocol for Reclaim {
         match *step {
             Step::Tick => self.tick(&mut state),
             Step::Lose => {
-                (state.holder, state.left) = (None, 0);
+                state.holder = None;
+                state.left = 0;
                 if state.quarantine == 0 || !self.is(Mutant::SameQuarantine) {
                     state.quarantine = self.ttl + self.leaving;
                 }
             }
             Step::FailOver => {
                 state.previous = state.holder.take().map(|holder| (holder, state.left));
-                (state.left, state.leaving) = (0, self.leaving);
+                state.left = 0;
+                state.leaving = self.leaving;
                 state.previous_quarantine = state.quarantine;
                 state.quarantine = self.ttl + self.leaving;
             }
             Step::Ask { attempt } => {
-                let (phase, left) = (Phase::Asking, self.ttl);
+                let phase = Phase::Asking;
+                let left = self.ttl;
                 state.attempts[attempt] = Attempt { phase, left, set: true, ..Attempt::default() };
             }
             Step::Acquire { attempt } => {
-                (state.holder, state.left) = (Some(attempt), self.ttl);
+                state.holder = Some(attempt);
+                state.left = self.ttl;
                 let mine = &mut state.attempts[attempt];
                 mine.set = false;
                 if mine.phase == Phase::Asking && state.quarantine == 0 {
@@ -238,7 +242,8 @@ impl Protocol for Reclaim {
                 mine.renewal = Some(Renewal { left: self.ttl, is_done: false });
             }
             Step::Extend { attempt, is_late } => {
-                (state.holder, state.left) = (Some(attempt), self.ttl);
+                state.holder = Some(attempt);
+                state.left = self.ttl;
                 if let Some(renewal) = &mut state.attempts[attempt].renewal {
                     renewal.is_done |= !is_late;
                 }
@@ -256,7 +261,8 @@ impl Protocol for Reclaim {
             }
             Step::End { attempt } => state.attempts[attempt].end(),
             Step::Release { attempt } => {
-                (state.holder, state.left) = (None, 0);
+                state.holder = None;
+                state.left = 0;
                 state.attempts[attempt].release = false;
             }
         }
@@ -353,7 +359,9 @@ impl Attempt {
     /// The client stops relying on the lock, and releases it.
     fn end(&mut self) {
         self.stop_waiting();
-        (self.phase, self.left, self.release) = (Phase::Ended, 0, true);
+        self.phase = Phase::Ended;
+        self.left = 0;
+        self.release = true;
     }
 }
 

@@ -191,7 +191,8 @@ impl Protocol for Resharding {
             }
             Step::Grant { attempt, group } => {
                 let here = &mut state.groups[group];
-                (here.holder, here.left) = (Some(attempt), TTL);
+                here.holder = Some(attempt);
+                here.left = TTL;
                 state.attempts[attempt].granted[group] = true;
                 self.count(&mut state, attempt);
             }
@@ -207,7 +208,8 @@ impl Protocol for Resharding {
                 state.attempts[attempt] = Attempt { phase: Phase::Ended, ..Attempt::default() };
                 for here in &mut state.groups {
                     if here.holder == Some(attempt) {
-                        (here.holder, here.left) = (None, 0);
+                        here.holder = None;
+                        here.left = 0;
                     }
                 }
             }
@@ -235,7 +237,8 @@ impl Protocol for Resharding {
     }
 
     fn is_witness(&self, state: &State) -> bool {
-        let (last, earlier) = (state.attempts.len() - 1, usize::from(state.last) - 1);
+        let last = state.attempts.len() - 1;
+        let earlier = usize::from(state.last) - 1;
         earlier == state.attempts.len() && state.attempts[last].phase == Phase::Holding
     }
 

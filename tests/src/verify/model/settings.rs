@@ -146,12 +146,14 @@ impl Protocol for Settings {
         match *step {
             Step::Lose { server } => {
                 let here = &mut state.servers[server];
-                (here.phase, here.holder) = (Phase::Empty, None);
+                here.phase = Phase::Empty;
+                here.holder = None;
                 state.losses += 1;
             }
             Step::Claim { service, server } => {
                 let here = &mut state.servers[server];
-                (here.phase, here.owner) = (Phase::Quarantine, Some(service));
+                here.phase = Phase::Quarantine;
+                here.owner = Some(service);
                 here.is_renewed = [false; SERVICES];
             }
             Step::End { server } => state.servers[server].phase = Phase::Due,

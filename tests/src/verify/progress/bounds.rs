@@ -85,7 +85,8 @@ impl Timeline {
     /// Panics if a key or slot has two holders.
     fn of(calls: &[Call]) -> Self {
         let end = calls.iter().map(|call| hold(call).end).max().unwrap_or(0);
-        let (mut held, mut collecting) = (vec![0; end], vec![0; end]);
+        let mut held = vec![0; end];
+        let mut collecting = vec![0; end];
         for call in calls {
             if let Answer::Granted(slots) = &call.answer {
                 for held in &mut held[hold(call)] {
@@ -110,7 +111,9 @@ impl Timeline {
             Kind::Lock(0) | Kind::Read if self.held[at] != 0 && self.collecting[at] > 0 => 0,
             _ => slots & !self.held[at],
         };
-        let (mut since, mut before, mut longest) = ([0; 128], 0, 0);
+        let mut since = [0; 128];
+        let mut before = 0;
+        let mut longest = 0;
         for at in wait(call).start..=wait(call).end {
             let now = if at < wait(call).end { usable(at) } else { 0 };
             while now != before {

@@ -16,7 +16,8 @@ impl Workload {
         let rng = &mut Rng::with_seed(seed);
         let servers = pick(rng, &[1, 1, 3, 3, 5]);
         let minority_dies_at = (servers > 1 && rng.bool()).then(|| rng.u64(..LENGTH / 2));
-        let (push, poll) = (WakeUp::Push, WakeUp::Poll);
+        let push = WakeUp::Push;
+        let poll = WakeUp::Poll;
         let wake_ups = pick(rng, &[[push, push], [push, push], [push, poll], [poll, poll]]);
         let processes: Vec<_> = (0..rng.usize(1..=4))
             .map(|_| Process {
@@ -44,7 +45,8 @@ fn traffic(rng: &mut Rng, process: usize, kind: Kind) -> Vec<Request> {
     let hold = pick(rng, &[2, 10, 50, 200, 600]);
     // A write takes 33 locks, so fewer of them keep a run short.
     let count = pick(rng, if kind == Kind::Write { &[1, 1, 3, 12] } else { &[3, 12, 60, 200] });
-    let (from, cancels) = (rng.u64(..LENGTH / 2), rng.u8(..4) == 0);
+    let from = rng.u64(..LENGTH / 2);
+    let cancels = rng.u8(..4) == 0;
     let (count, spread, loop_until) = match rng.u8(..4) {
         0 => (count, 0, 0),
         1 => (count.min(8), hold, LENGTH.min(from + count * hold)),

@@ -227,7 +227,8 @@ impl<'w> FaultInjector<'w> {
         most: u64,
         undo: impl FnOnce(&SimulatedServer) + Send + 'static,
     ) {
-        let (server, after) = (self.world.cluster.server(number), self.millis(1, most));
+        let server = self.world.cluster.server(number);
+        let after = self.millis(1, most);
         tokio::spawn(async move {
             sleep(after).await;
             undo(&server);

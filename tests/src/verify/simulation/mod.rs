@@ -177,7 +177,8 @@ impl Simulation {
                 server.forbid_kill();
             }
         }
-        let (checker, trace) = (Checker::new(), Arc::new(Trace::default()));
+        let checker = Checker::new();
+        let trace = Arc::new(Trace::default());
         let world = World {
             cluster,
             checker,

@@ -21,7 +21,9 @@ impl Tokens {
     /// Records the token of a new lock.
     pub(super) fn note(&self, key: &str, requested: Instant, guard: &Guard) {
         let Some((token, basis)) = guard.fencing_token().zip(guard.fence_basis()) else { return };
-        let (key, token, returned) = (key.to_owned(), token.get(), Instant::now());
+        let key = key.to_owned();
+        let token = token.get();
+        let returned = Instant::now();
         self.0.lock().push(Taken { key, requested, returned, token, basis });
     }
 

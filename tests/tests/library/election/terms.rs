@@ -74,7 +74,8 @@ async fn a_late_renewal_keeps_the_term_and_a_missed_one_ends_it_in_time() {
         assert_eq!(term.state(), LeaseState::Held);
 
         cluster.servers().for_each(|server| server.pause());
-        let (token, validity) = (term.fencing_token(), term.remaining());
+        let token = term.fencing_token();
+        let validity = term.remaining();
         assert!(term.dropped().await <= validity + SECOND / 100);
         cluster.heal();
         term = candidate.next_term().await;
@@ -112,8 +113,8 @@ async fn the_election_goes_on_after_all_servers_lost_their_data() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_resigns_is_replaced_by_the_other_candidate() {
     let cluster = Cluster::new(3);
-    let (mut first, mut second) =
-        (candidate(&cluster.redlock(), "first"), candidate(&cluster.redlock(), "second"));
+    let mut first = candidate(&cluster.redlock(), "first");
+    let mut second = candidate(&cluster.redlock(), "second");
     let mut term = tokio::select! {
         term = first.next_term() => term,
         term = second.next_term() => {
@@ -154,7 +155,8 @@ async fn an_error_of_ensure_ends_the_term_and_not_the_election() {
     let mut terms = 0;
     let work = |term: Term| {
         terms += 1;
-        let (is_first, cluster) = (terms == 1, cluster.clone());
+        let is_first = terms == 1;
+        let cluster = cluster.clone();
         async move {
             if is_first {
                 cluster.servers().for_each(|server| server.pause());

@@ -48,7 +48,8 @@ async fn a_name_is_looked_up_once_a_second_while_its_server_is_down() {
     pair.primary.kill();
     let port = pair.port;
     let is_quiet = async |host: &str, url: String, reply| {
-        let (resolver, began) = (Resolver::of(host), Instant::now());
+        let resolver = Resolver::of(host);
+        let began = Instant::now();
         resolver.answer(reply);
         let processes = [restless(&url), restless(&url)];
         eventually(HANG, host, async || {
@@ -73,20 +74,23 @@ async fn a_name_is_looked_up_once_a_second_while_its_server_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_connections_share_their_lookups_while_the_resolver_fails() {
-    let (pair, resolver) = (Pair::without_replication().await, Resolver::of("shared.test"));
+    let pair = Pair::without_replication().await;
+    let resolver = Resolver::of("shared.test");
     let mut processes = Vec::new();
     for _ in 0..4 {
         processes.push(connected(plain_config(pair.url("shared.test"))).await);
     }
     resolver.answer(Reply::Error("Try again"));
-    let (began, before) = (Instant::now(), resolver.lookups());
+    let began = Instant::now();
+    let before = resolver.lookups();
     eventually(HANG, "lookups", async || resolver.lookups() >= before + 4).await;
     assert!(began.elapsed() >= Duration::from_secs(2), "{:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_whose_server_is_down_follows_the_next_answer_of_the_resolver() {
-    let (pair, resolver) = (Pair::without_replication().await, Resolver::of("next.test"));
+    let pair = Pair::without_replication().await;
+    let resolver = Resolver::of("next.test");
     pair.primary.kill();
     let redlock = restless(&pair.url("next.test")[0]);
     redlock.try_lock("seat").await.unwrap_err();
@@ -110,7 +114,8 @@ async fn a_name_that_leads_to_two_servers_in_turn_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_that_leads_to_two_distant_servers_in_turn_is_refused() {
-    let (pair, port) = (Pair::without_replication().await, free_port().unwrap());
+    let pair = Pair::without_replication().await;
+    let port = free_port().unwrap();
     let mut proxies = Vec::new();
     for (address, server) in [(PRIMARY, &pair.primary), (REPLICA, &pair.replica)] {
         let proxy = Proxy::start_at((address, port), server.port()).await;
@@ -138,7 +143,8 @@ async fn a_name_that_leads_to_two_distant_servers_in_turn_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_survey_of_the_doctor_finds_servers_that_a_name_leads_to_in_turn() {
-    let (pair, resolver) = (Pair::without_replication().await, Resolver::of("survey.test"));
+    let pair = Pair::without_replication().await;
+    let resolver = Resolver::of("survey.test");
     let config = plain_config(pair.url("survey.test")).build().unwrap();
     let reader = KeyReader::connect(&config).await.remove(0).remove(0).unwrap();
     assert!(!reader.has_several_servers().await);
@@ -155,7 +161,8 @@ async fn an_address_that_hangs_neither_hides_a_second_server_nor_stops_a_single_
         resolve_by(host, move || Ok([PRIMARY, second, HANGING].map(Into::into).into()));
         plain_config(pair.url(host)).build().unwrap()
     };
-    let (one, two) = (config("one-server.test", ALIAS), config("two-servers.test", REPLICA));
+    let one = config("one-server.test", ALIAS);
+    let two = config("two-servers.test", REPLICA);
     let redlock = Redlock::new(one.clone());
     eventually(HANG, "a lock", async || redlock.try_lock("seat").await).await.release().await;
     // A connection is not refused if the other server takes too long to answer.

@@ -153,8 +153,10 @@ async fn a_primary_that_is_cut_off_allows_no_second_lock_after_its_name_has_move
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_that_follows_the_name_loses_its_lock_before_the_previous_primary_grants_it() {
     let pair = Pair::start().await;
-    let (timely, _late) = (Resolver::of("timely.test"), Resolver::of("late.test"));
-    let (holder, rival) = (pair.process("timely.test").await, pair.process("late.test").await);
+    let timely = Resolver::of("timely.test");
+    let _late = Resolver::of("late.test");
+    let holder = pair.process("timely.test").await;
+    let rival = pair.process("late.test").await;
     pair.replica.promote().await;
     let first = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
 
@@ -167,7 +169,8 @@ async fn a_holder_that_follows_the_name_loses_its_lock_before_the_previous_prima
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name() {
     let follows = async |host: &str, config: fn([String; 1]) -> ConfigBuilder| {
-        let (pair, resolver) = (Pair::start().await, Resolver::of(host));
+        let pair = Pair::start().await;
+        let resolver = Resolver::of(host);
         pair.primary.kill();
         pair.replica.promote().await;
         pair.primary.restart().await;
@@ -190,7 +193,8 @@ async fn a_process_that_starts_on_a_restarted_previous_primary_follows_the_name(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_loses_its_lock_on_a_new_primary_that_has_forgotten_its_promotion() {
     let pair = Pair::start().await;
-    let (timely, _late) = (Resolver::of("forgot-timely.test"), Resolver::of("forgot-late.test"));
+    let timely = Resolver::of("forgot-timely.test");
+    let _late = Resolver::of("forgot-late.test");
     let holder = pair.process("forgot-timely.test").await;
     let rival = pair.process("forgot-late.test").await;
     pair.replica.promote().await;
@@ -204,7 +208,8 @@ async fn a_holder_loses_its_lock_on_a_new_primary_that_has_forgotten_its_promoti
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_quiet_holder_keeps_its_lock_through_a_planned_failover() {
-    let (pair, resolver) = (Pair::start().await, Resolver::of("planned.test"));
+    let pair = Pair::start().await;
+    let resolver = Resolver::of("planned.test");
     let ttl = Duration::from_secs(9);
     let config = guarded_config(pair.url("planned.test")).ttl(ttl).max_ttl(6 * ttl);
     let holder = connected(config.server_deadline(ttl / 5)).await;
@@ -267,7 +272,8 @@ async fn a_max_ttl_that_leaves_dns_less_than_ten_seconds_is_warned_of_behind_a_n
 {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let (pair, _resolver) = (Pair::without_replication().await, Resolver::of("short.test"));
+    let pair = Pair::without_replication().await;
+    let _resolver = Resolver::of("short.test");
     let config = |host: &str, max_ttl| {
         let config = redlock_core::Config::servers(pair.url(host));
         config.max_ttl(Duration::from_secs(max_ttl)).server_deadline(Duration::from_secs(4))
@@ -306,7 +312,8 @@ async fn localhost_is_warned_of_unless_the_primary_has_no_replica_or_needs_one_t
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_connections_follow_the_name_of_a_server_that_gets_its_replica_later() {
     let follows = async |host: &str, config: fn([String; 1]) -> ConfigBuilder| {
-        let (pair, resolver) = (Pair::without_replication().await, Resolver::of(host));
+        let pair = Pair::without_replication().await;
+        let resolver = Resolver::of(host);
         let redlock = connected(config(pair.url(host))).await;
         // A renewed lock opens the standby, and a request that waits for another process opens the
         // watcher.
@@ -335,7 +342,8 @@ async fn all_connections_follow_the_name_of_a_server_that_gets_its_replica_later
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_was_replaced() {
     let refuses = async |host: &str, safety, extends: bool, forgets_replica: bool| {
-        let (pair, resolver) = (Pair::without_replication().await, Resolver::of(host));
+        let pair = Pair::without_replication().await;
+        let resolver = Resolver::of(host);
         let idle = connected(guarded_config(pair.url(host)).safety(safety)).await;
         let held = idle.lock("held").renew(false).wait(HANG).await.unwrap();
         let idle_since = Instant::now();
@@ -376,11 +384,13 @@ async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_wa
 async fn a_dead_replica_a_resolver_that_is_down_and_rotating_addresses_interrupt_no_lock() {
     needs(Optional::Redis7); // Redis 6.2 names no subcommands
     let goes_on = async |host: &str, reply| {
-        let (pair, resolver) = (Pair::start().await, Resolver::of(host));
+        let pair = Pair::start().await;
+        let resolver = Resolver::of(host);
         let redlock = connected(guarded_config(pair.url(host))).await;
         all_vote(&redlock).await;
         let handshakes = async || pair.primary.command_stats().await["client|id"];
-        let (before, lookups) = (handshakes().await, resolver.lookups());
+        let before = handshakes().await;
+        let lookups = resolver.lookups();
         pair.replica.kill();
         resolver.answer(reply);
         // Longer than one lookup is trusted.
@@ -404,7 +414,8 @@ async fn a_dead_replica_a_resolver_that_is_down_and_rotating_addresses_interrupt
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_to_the_last_known_address_ends_when_the_resolver_names_another_server() {
-    let (pair, resolver) = (Pair::without_replication().await, Resolver::of("returns.test"));
+    let pair = Pair::without_replication().await;
+    let resolver = Resolver::of("returns.test");
     let _first = connected(plain_config(pair.url("returns.test"))).await;
     resolver.answer(Reply::Error("Temporary failure in name resolution"));
     let before = resolver.lookups();

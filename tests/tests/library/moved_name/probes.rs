@@ -13,7 +13,8 @@ async fn move_name(resolver: &Resolver, pair: &Pair) {
 async fn a_process_leaves_the_previous_primary_even_if_one_of_the_servers_does_not_identify_itself()
 {
     let leaves = async |host: &str, is_previous: bool| {
-        let (pair, resolver) = (Pair::without_replication().await, Resolver::of(host));
+        let pair = Pair::without_replication().await;
+        let resolver = Resolver::of(host);
         let redlock = connected(plain_config(pair.url(host))).await;
         pair.replica.set_foreign("seat", "another process", LONG_TTL).await;
         let silent = if is_previous { &pair.primary } else { &pair.replica };
@@ -26,7 +27,8 @@ async fn a_process_leaves_the_previous_primary_even_if_one_of_the_servers_does_n
 
 #[tokio::test]
 async fn a_lock_is_set_again_on_the_new_primary_once_the_previous_one_answers_as_a_replica() {
-    let (pair, resolver) = (Pair::start().await, Resolver::of("demoted.test"));
+    let pair = Pair::start().await;
+    let resolver = Resolver::of("demoted.test");
     let ttl = LONG_TTL;
     let holder = connected(guarded_config(pair.url("demoted.test")).max_ttl(2 * ttl)).await;
     pair.replica.promote().await;

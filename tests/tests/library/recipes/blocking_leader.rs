@@ -43,7 +43,8 @@ fn send_batch(guard: &Guard) -> Result<(), BoxError> {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_batch_that_fails_panics_or_hangs_gives_an_error_and_frees_its_key() {
-    let (redlock, _closed) = (Redlock::in_memory(), GATE.lock().await);
+    let redlock = Redlock::in_memory();
+    let _closed = GATE.lock().await;
     for cause in ["the database is down", "panicked"] {
         let error = lead_blocking(&redlock).await.unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");

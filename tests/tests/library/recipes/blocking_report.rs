@@ -26,7 +26,8 @@ fn print_report(_guard: &Guard) {
 
 #[tokio::test(start_paused = true)]
 async fn a_blocking_report_that_hangs_keeps_its_key_for_an_hour_and_no_longer() {
-    let (redlock, _closed) = (Redlock::in_memory(), GATE.lock().await);
+    let redlock = Redlock::in_memory();
+    let _closed = GATE.lock().await;
     start_report(&redlock).await.unwrap();
     pass_seconds(3590).await;
     assert!(redlock.inspect("report").await.unwrap().held);

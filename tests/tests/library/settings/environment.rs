@@ -36,7 +36,9 @@ async fn the_environment_variable_can_name_files_with_passwords_and_certificates
     std::fs::write(&password, "s3cret\n").unwrap();
     let urls = fleet.iter().map(|server| {
         let files = server.certificates();
-        let (ca, cert, key) = (files.ca_path(), files.cert_path(), files.key_path());
+        let ca = files.ca_path();
+        let cert = files.cert_path();
+        let key = files.key_path();
         let address = server.tls_url().replace(":s3cret@", "");
         format!(
             "{address}?ca={}&cert={}&key={}&password_file={}",
@@ -52,7 +54,8 @@ async fn the_environment_variable_can_name_files_with_passwords_and_certificates
 
 #[tokio::test]
 async fn the_environment_variable_separates_groups_with_semicolons() {
-    let (eu, us) = (Fleet::start(3).await, Fleet::start(1).await);
+    let eu = Fleet::start(3).await;
+    let us = Fleet::start(1).await;
     let output =
         with_servers(Some(format!("{};{}", eu.urls().join(","), us.urls().join(",")))).await;
     assert!(output.contains("locked"), "{output}");

@@ -37,7 +37,8 @@ async fn drift_factor_shortens_the_validity_but_not_the_ttl_on_the_servers() {
         let redlock = build(settings(&fleet).ttl(Duration::from_secs(60)).drift_factor(factor));
         let began = Instant::now();
         let guard = redlock.lock("order").await.unwrap();
-        let (remaining, elapsed) = (guard.remaining(), began.elapsed());
+        let remaining = guard.remaining();
+        let elapsed = began.elapsed();
         let most = Duration::from_secs(60) - drift;
         assert!(remaining < most, "{remaining:?} of at most {most:?}");
         // If the system clocks are set, the lease is shortened a little.

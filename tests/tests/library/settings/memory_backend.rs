@@ -130,7 +130,8 @@ fn build(settings: ConfigBuilder) -> Redlock {
 #[tokio::test]
 async fn the_memory_backend_behaves_like_redis() {
     let fleet = Fleet::start(3).await;
-    let (memory, redis) = (build(Config::memory()), build(Config::servers(fleet.urls())));
+    let memory = build(Config::memory());
+    let redis = build(Config::servers(fleet.urls()));
     assert_eq!(provision(&redis).await, Provisioned::New);
     assert_eq!(locks(&memory).await, locks(&redis).await);
     assert_eq!(tokens(&memory).await, tokens(&redis).await);

@@ -71,7 +71,8 @@ async fn simulated_rounds(base: Duration, wait: Option<Duration>) -> u32 {
         let plain = |config: ConfigBuilder| config.safety(Safety::Plain).max_retry(100);
         cluster.redlock_with(|config| plain(config).retry_interval(base, millis(60_000))).unwrap()
     };
-    let (holder, redlock) = (process(), process());
+    let holder = process();
+    let redlock = process();
     let _held = holder.lock("order").await.unwrap();
     all_answer(&redlock).await;
     // Each command and each reply is on its way for longer than the pause between two looks.
@@ -82,7 +83,8 @@ async fn simulated_rounds(base: Duration, wait: Option<Duration>) -> u32 {
         None => request,
     };
     let request = tokio::spawn(request.into_future());
-    let (mut rounds, mut before) = (0, 0);
+    let mut rounds = 0;
+    let mut before = 0;
     for _ in 0..3_000 {
         sleep(millis(1)).await;
         let on_the_way = cluster.server(0).on_the_way();

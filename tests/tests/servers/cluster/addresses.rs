@@ -184,8 +184,8 @@ async fn a_seed_that_leads_to_a_node_outside_of_the_cluster_is_asked_anew_with_p
     let resolved = Arc::clone(&addresses);
     resolve_by("empty.cluster.test", move || Ok(resolved.lock().clone()));
 
-    let (began, redlock) =
-        (Instant::now(), process(&format!("redis+cluster://empty.cluster.test:{port}")));
+    let began = Instant::now();
+    let redlock = process(&format!("redis+cluster://empty.cluster.test:{port}"));
     for _ in 0..20 {
         refused_with(&redlock, "knows no owner").await;
     }

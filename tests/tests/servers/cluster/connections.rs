@@ -82,8 +82,10 @@ async fn a_seed_may_be_down_or_a_replica_and_the_primaries_may_change() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).start().await;
     let owner = cluster.owner(DEFAULT).await;
-    let (other, third) = ((owner + 1) % 3, (owner + 2) % 3);
-    let (down, seed) = (cluster.replica_of(owner).await, cluster.replica_of(other).await);
+    let other = (owner + 1) % 3;
+    let third = (owner + 2) % 3;
+    let down = cluster.replica_of(owner).await;
+    let seed = cluster.replica_of(other).await;
     cluster.kill(down);
     let redlock = redlock(plain_config([cluster.url_with_seeds([down, seed])]));
     locks_and_releases(&redlock).await;
@@ -118,7 +120,8 @@ async fn the_documented_user_locks_over_tls_on_the_announced_host_names() {
     let cluster = named.start().await;
     let password = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&password, "s3cret\n").unwrap();
-    let (seed, ca) = (cluster.address(0), cluster.ca_path().display());
+    let seed = cluster.address(0);
+    let ca = cluster.ca_path().display();
     let url = format!("rediss+cluster://locker@{seed}?ca={ca}");
     let from_file = Server::from(format!("{url}&password_file={}", password.path().display()));
     let provided = Server::from(&url).credentials(async || {
@@ -150,7 +153,8 @@ async fn a_node_that_announces_only_an_ip_address_may_have_the_certificate_of_a_
     let cluster = options.server(|node| node.config("bind", "127.0.0.1 127.0.0.2")).start().await;
     // The certificate has `localhost` and 127.0.0.1.
     cluster[0].config_set("cluster-announce-ip", "127.0.0.2").await;
-    let (port, ca) = (cluster[0].port(), cluster.ca_path().display());
+    let port = cluster[0].port();
+    let ca = cluster.ca_path().display();
     let url = format!("rediss+cluster://localhost:{port}?ca={ca}");
     let redlock = redlock(plain_config([url]));
     locks_and_releases(&redlock).await;
@@ -232,7 +236,8 @@ async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
         checks
     };
     let counting = eventually(HANG, "a watcher, and one check on each primary", async || {
-        let (watchers, checks) = (connections_after(owner, "pttl").await, checks().await);
+        let watchers = connections_after(owner, "pttl").await;
+        let checks = checks().await;
         if watchers == 1 && checks == [1; 3] {
             Ok(())
         } else {

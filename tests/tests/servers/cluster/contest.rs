@@ -54,7 +54,8 @@ impl Contest {
             let config = plain_config([cluster.url()]).key_prefix(format!("{PREFIX}plain:"));
             Redlock::new(config.build().unwrap())
         };
-        let (holder, rival) = (guarded(url), guarded(&cluster.url()));
+        let holder = guarded(url);
+        let rival = guarded(&cluster.url());
         provision(&holder).await;
         Self { holder, rival, plain_holder: plain(), plain_rival: plain() }
     }

@@ -198,7 +198,8 @@ async fn background_releases_and_cancelled_acquisitions_use_the_native_command()
         let count = |name: &str| commands.iter().filter(|command| *command == name).count();
         // A release that is sent with the next acquisition is a single call.
         let together = count("EVAL");
-        let (alone, released) = (count("SET"), count("DELIFEQ"));
+        let alone = count("SET");
+        let released = count("DELIFEQ");
         assert_eq!((alone + together, released + together, count("EVALSHA")), (40, 40, 0));
     }
 }

@@ -48,7 +48,8 @@ impl Load {
         let ends = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for task in 0..8 {
-            let (redlock, ends) = (both[task % 2].clone(), Arc::clone(&ends));
+            let redlock = both[task % 2].clone();
+            let ends = Arc::clone(&ends);
             tasks.spawn(async move {
                 let mut locks = 0;
                 while !ends.load(Ordering::Relaxed) {
@@ -169,7 +170,8 @@ async fn open_connections_log_in_again_before_the_server_closes_them() {
         Arc::new(Fleet::start_with(3, RedisServer::options().acl("user default off")).await);
     let tokens = Tokens::default();
     let servers = (0..3).map(|i| {
-        let (tokens, issuing) = (tokens.clone(), Arc::clone(&fleet));
+        let tokens = tokens.clone();
+        let issuing = Arc::clone(&fleet);
         at(&fleet[i]).credentials(move || tokens.clone().issue(Arc::clone(&issuing), i))
     });
     let both = connected(servers.collect()).await;

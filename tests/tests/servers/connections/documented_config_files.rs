@@ -50,7 +50,7 @@ fn the_user_in_the_acl_file_has_the_documented_rights() {
         let (_password, rights) = user.unwrap().split_once(' ').unwrap();
         rights.to_owned()
     };
-    let (records, tool) =
-        (" +hget +hgetall +zrange +zrangebyscore +zrem", " +scan +getrange +zcard");
+    let records = " +hget +hgetall +zrange +zrangebyscore +zrem";
+    let tool = " +scan +getrange +zcard";
     assert_eq!(rights(USERS), rights(GUIDE) + records + tool);
 }

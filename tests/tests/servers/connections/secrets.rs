@@ -65,7 +65,8 @@ fn settings(servers: Vec<Server>) -> ConfigBuilder {
 #[tokio::test]
 async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
     own_process!();
-    let (mut output, log) = (Output::default(), Log::listen(Level::TRACE));
+    let mut output = Output::default();
+    let log = Log::listen(Level::TRACE);
     let with_password = || RedisServer::options().password(PASSWORD);
     let servers = [
         with_password().start().await,
@@ -144,7 +145,8 @@ async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
 #[test]
 fn errors_of_invalid_configurations_contain_no_secret() {
     let mut output = Output::default();
-    let (raw, encoded) = (PASSWORD, ENCODED);
+    let raw = PASSWORD;
+    let encoded = ENCODED;
     let urls = [
         format!("redis://:{raw}@h:port"),
         format!("redis://:{encoded}@"),

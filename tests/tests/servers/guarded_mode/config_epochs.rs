@@ -42,7 +42,8 @@ async fn raise_epoch(cluster: &RedisCluster, owner: usize) {
 async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epoch() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
-    let (owner, holder) = (cluster.owner(PREFIX).await, Redlock::new(config(&cluster)));
+    let owner = cluster.owner(PREFIX).await;
+    let holder = Redlock::new(config(&cluster));
     provision(&holder).await;
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     eventually(HANG, "an extension at the start of a quarantine", async || {
@@ -57,7 +58,8 @@ async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epo
 async fn a_process_that_continues_with_an_old_config_epoch_begins_no_quarantine() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
-    let (owner, healthy) = (cluster.owner(PREFIX).await, Redlock::new(config(&cluster)));
+    let owner = cluster.owner(PREFIX).await;
+    let healthy = Redlock::new(config(&cluster));
     provision(&healthy).await;
     // Its connection stands still while no thread drives its runtime.
     let config = config(&cluster);

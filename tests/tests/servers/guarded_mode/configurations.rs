@@ -28,7 +28,8 @@ async fn refusal(redlock: &Redlock) -> String {
 #[tokio::test]
 async fn a_different_list_of_servers_under_the_same_epoch_is_refused() {
     let fleet = Fleet::start(5).await;
-    let (three, five) = (fleet.urls()[..3].to_vec(), fleet.urls());
+    let three = fleet.urls()[..3].to_vec();
+    let five = fleet.urls();
     let first = Redlock::new(settings(&three, LONG_TTL).build().unwrap());
     assert_eq!(provision(&first).await, Provisioned::New);
     let _held = first.lock("order").await.unwrap();

@@ -139,7 +139,8 @@ async fn the_standby_renews_an_evicted_lock() {
     let cache = Cache::on(&fleet, SHORT).await;
     let guard = cache.holder.lock("order").renew(true).wait(HANG).await.unwrap();
     cache.evict().await;
-    let (valid_until, deadline) = (guard.valid_until(), std::time::Instant::now() + HANG);
+    let valid_until = guard.valid_until();
+    let deadline = std::time::Instant::now() + HANG;
     // This blocks the runtime of the lock.
     while guard.valid_until() == valid_until {
         assert!(std::time::Instant::now() < deadline, "{:?}", guard.state());
@@ -153,7 +154,8 @@ async fn the_standby_renews_an_evicted_lock() {
 async fn an_idle_connection_releases_an_evicted_lock() {
     let fleet = Fleet::start(1).await;
     let process = || Redlock::new(settings(&fleet.urls(), LONG_TTL).pool_size(4).build().unwrap());
-    let (holder, idle) = (process(), process());
+    let holder = process();
+    let idle = process();
     let keys = (0..16).map(|key| format!("order:{key}"));
     provision(&holder).await;
     for key in keys.clone() {

@@ -68,8 +68,8 @@ fn names_eviction(error: &LockError) -> bool {
 async fn a_server_with_an_eviction_policy_grants_locks_by_default_while_it_is_not_full() {
     for policy in ["volatile-lru", "allkeys-lru"] {
         let server = evicting(policy).await;
-        let (holder, rival) =
-            (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
+        let holder = process(&server.url(), LONG_TTL).await;
+        let rival = process(&server.url(), LONG_TTL).await;
         let guard = lock(&holder, false).await;
         assert!(guard.fencing_token().is_some());
         denied(&rival, "order", LockError::is_contended).await;
@@ -80,8 +80,8 @@ async fn a_server_with_an_eviction_policy_grants_locks_by_default_while_it_is_no
 /// Evicts a renewed lock, and follows it through the quarantine to its next holder.
 async fn outlasts_its_eviction(policy: &str) {
     let server = evicting(policy).await;
-    let (holder, rival) =
-        (process(&server.url(), SHORT).await, process(&server.url(), SHORT).await);
+    let holder = process(&server.url(), SHORT).await;
+    let rival = process(&server.url(), SHORT).await;
     let guard = lock(&holder, true).await;
     evict_all(&server).await;
     denied(&rival, "order", LockError::is_quarantined).await;
@@ -107,8 +107,8 @@ async fn tokens_grow_although_the_counters_were_evicted_with_the_lock() {
 async fn eviction_that_is_turned_on_while_processes_are_connected_gives_no_second_holder() {
     for limit in [LIMIT, 0] {
         let server = RedisServer::options().maxmemory(limit, "noeviction").start().await;
-        let (holder, rival) =
-            (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
+        let holder = process(&server.url(), LONG_TTL).await;
+        let rival = process(&server.url(), LONG_TTL).await;
         let _guard = lock(&holder, false).await;
         // The rival's connection now relies on the answer that the server has no limit, if it has
         // none.
@@ -202,8 +202,8 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
 #[tokio::test]
 async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction() {
     let server = evicting("volatile-lru").await;
-    let (holder, rival) =
-        (process(&server.url(), LONG_TTL).await, process(&server.url(), LONG_TTL).await);
+    let holder = process(&server.url(), LONG_TTL).await;
+    let rival = process(&server.url(), LONG_TTL).await;
     let guard = lock(&holder, false).await;
     // As if keys without a time to live had filled the server.
     server.config_set("maxmemory", "1").await;
@@ -247,7 +247,8 @@ async fn a_server_whose_evictions_would_go_unnoticed_is_refused_with_the_setting
 #[tokio::test]
 async fn only_a_server_with_a_memory_limit_is_asked_for_its_evictions_with_each_lock() {
     const LOCKS: u64 = 100;
-    let (server, reads) = (RedisServer::start().await, Arc::new(AtomicU64::new(0)));
+    let server = RedisServer::start().await;
+    let reads = Arc::new(AtomicU64::new(0));
     let counting = FakeServer::in_front_of(&server, {
         let reads = Arc::clone(&reads);
         move |command| {
@@ -264,7 +265,8 @@ async fn only_a_server_with_a_memory_limit_is_asked_for_its_evictions_with_each_
         }
         reads.load(Ordering::Relaxed) - before
     };
-    let (began, connections) = (Instant::now(), counting.connections());
+    let began = Instant::now();
+    let connections = counting.connections();
     let without_limit = reads_of_locks().await;
     // One read in 50 ms, and two for each connection: in its handshake, and with its first vote.
     let new_connections = (counting.connections() - connections) as u128;

@@ -94,7 +94,8 @@ impl Clock for HourBehind {
 async fn while_in_use<T>(redlock: &Redlock, busy: bool, use_it: impl Future<Output = T>) -> T {
     let over = Arc::new(AtomicBool::new(!busy));
     let tasks = (0..8).map(|task| {
-        let (redlock, over) = (redlock.clone(), Arc::clone(&over));
+        let redlock = redlock.clone();
+        let over = Arc::clone(&over);
         tokio::spawn(async move {
             while !over.load(Ordering::Relaxed) {
                 if let Ok(guard) = redlock.try_lock(format!("other:{task}")).await {
@@ -222,7 +223,8 @@ async fn a_renewed_lease_survives_consecutive_failbacks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failback_without_a_full_synchronization_allows_no_second_lock() {
     let server = RedisServer::options();
-    let (primary, replica) = (server.clone().start().await, server.start().await);
+    let primary = server.clone().start().await;
+    let replica = server.start().await;
     let redlock = |server: &RedisServer| {
         let config = settings(&[server.url()], LEASE).fleet("one");
         Redlock::new(config.build().unwrap())
@@ -266,12 +268,14 @@ struct Splitter {
 impl Splitter {
     async fn in_front_of(server: &RedisServer) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, upstream) = (listener.local_addr().unwrap().port(), server.port());
+        let port = listener.local_addr().unwrap().port();
+        let upstream = server.port();
         let (armed, is_armed) = watch::channel(false);
         let (keep, keeps) = watch::channel(false);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (is_armed, keep) = (is_armed.clone(), keep.clone());
+                let is_armed = is_armed.clone();
+                let keep = keep.clone();
                 tokio::spawn(split(client, upstream, is_armed, keep));
             }
         });

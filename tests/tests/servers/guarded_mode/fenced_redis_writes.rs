@@ -28,7 +28,8 @@ async fn read(store: &mut MultiplexedConnection, field: &str) -> Option<String> 
 
 #[tokio::test]
 async fn a_fenced_write_to_redis_is_refused_after_the_lock_was_lost() {
-    let (fleet, server) = (Fleet::start(3).await, RedisServer::start().await);
+    let fleet = Fleet::start(3).await;
+    let server = RedisServer::start().await;
     let redlock = provisioned(&fleet, LONG_TTL).await;
     let mut store = server.connection().await;
 

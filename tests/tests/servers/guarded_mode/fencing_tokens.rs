@@ -114,7 +114,8 @@ async fn after_a_loss_of_counters_only_the_first_lock_is_ordered_by_clocks() {
     let redlock = Redlock::connect(settings(&fleet.urls(), SHORT).build().unwrap()).await.unwrap();
     let basis = async || {
         let guard = redlock.lock("order").wait(HANG).await.unwrap();
-        let (token, basis) = (guard.fencing_token().unwrap(), guard.fence_basis().unwrap());
+        let token = guard.fencing_token().unwrap();
+        let basis = guard.fence_basis().unwrap();
         guard.release().await;
         (token, basis)
     };

@@ -344,7 +344,8 @@ async fn a_server_like_dragonfly_that_does_not_name_its_run_is_quarantined_after
 async fn a_replica_that_a_managed_service_promotes_without_a_command_is_not_taken_for_an_unused_server()
  {
     let uncounted = ("calls('replicaof') + calls('slaveof')", "0");
-    let (primary, replica) = (RedisServer::start().await, RedisServer::start().await);
+    let primary = RedisServer::start().await;
+    let replica = RedisServer::start().await;
     open(&primary, uncounted).await;
     replica.follow(primary.port()).await;
     eventually(HANG, "a copy", async || replica.keys().await.len() == 2).await;

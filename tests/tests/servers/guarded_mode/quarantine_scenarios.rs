@@ -273,7 +273,8 @@ impl World {
         let mut caller = self.callers[name].clone();
         caller.micros = self.now * 1_000;
         caller.failover = caller.failover.map(|behind| self.failover - behind);
-        let (request, clock) = (request(command), self.clock());
+        let request = request(command);
+        let clock = self.clock();
         self.set_info(
             "uptime_in_seconds",
             &(clock.saturating_sub(self.started) / 1_000).to_string(),
@@ -326,7 +327,8 @@ impl World {
         self.set_info("maxmemory", "0");
         self.new_id("run_id");
         self.new_id("master_replid");
-        (self.started, self.role_changes) = (self.clock(), 0);
+        self.started = self.clock();
+        self.role_changes = 0;
         self.double.restart(self.started * 1_000);
     }
 

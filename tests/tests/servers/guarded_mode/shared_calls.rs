@@ -26,7 +26,8 @@ async fn with_entries(server: &RedisServer, url: &str) -> Redlock {
 #[tokio::test]
 async fn locks_that_are_taken_together_share_a_script_and_outlast_their_eviction() {
     let server = RedisServer::start().await;
-    let (holder, keys) = (with_entries(&server, &server.url()).await, keys());
+    let holder = with_entries(&server, &server.url()).await;
+    let keys = keys();
     let rival = Redlock::new(settings(&[server.url()], LONG_TTL).build().unwrap());
     all_vote(&rival).await;
     for evicts in [false, true] {
@@ -77,7 +78,8 @@ async fn a_key_that_is_forbidden_or_taken_denies_no_other_lock_of_its_batch() {
 #[tokio::test]
 async fn a_full_server_grants_no_lock_of_a_batch() {
     let server = RedisServer::start().await;
-    let (redlock, keys) = (with_entries(&server, &server.url()).await, keys());
+    let redlock = with_entries(&server, &server.url()).await;
+    let keys = keys();
     server.config_set("maxmemory", "1").await;
     server.run(&["CONFIG", "RESETSTAT"]).await;
     let locks = join_all(keys.iter().map(async |key| redlock.try_lock(key).await)).await;

@@ -302,7 +302,8 @@ async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later(
     set_ahead(&replica, 1);
     replica.follow(fleet[0].port()).await;
     let name = Proxy::in_front_of(&fleet[0]).await;
-    let (busy, idle) = (redlock(&[name.url()]), redlock(&[name.url()]));
+    let busy = redlock(&[name.url()]);
+    let idle = redlock(&[name.url()]);
     gets_a_lock("before a failover", &busy).await;
     gets_a_lock("another process", &idle).await;
     replica.promote().await;
@@ -471,7 +472,8 @@ async fn goes_on(event: &str, loss: impl AsyncFn(&RedisServer)) {
     let [holder, rival] = [(); 2].map(|()| Redlock::new(short(&fleet.urls()).build().unwrap()));
     gets_a_lock(event, &rival).await;
     let lock = |key: &str| -> LockRequest { holder.lock(key.to_owned()).renew(true).wait(HANG) };
-    let (order, permit) = (lock("order").await.unwrap(), lock("api").permits(2).await.unwrap());
+    let order = lock("order").await.unwrap();
+    let permit = lock("api").permits(2).await.unwrap();
     let reader = lock("catalog").read().await.unwrap();
     let guards: [&Guard; 3] = [&order, &permit, &reader];
     let (terms, mut began) = mpsc::unbounded_channel();

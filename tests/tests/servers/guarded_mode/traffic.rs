@@ -32,7 +32,8 @@ async fn bytes_per_call(server: &RedisServer, calls: u64, work: impl AsyncFn()) 
         (number("total_net_input_bytes"), calls("hmget"), handshakes)
     };
     eventually(HANG, "a measurement without a new connection", async || {
-        let (before, mut own_bytes) = (read().await, 0);
+        let before = read().await;
+        let mut own_bytes = 0;
         work().await;
         let after = eventually(HANG, "calls of the script", async || {
             own_bytes += OWN_REQUEST;
@@ -48,7 +49,8 @@ async fn bytes_per_call(server: &RedisServer, calls: u64, work: impl AsyncFn()) 
 async fn reads_of_the_state_extensions_and_reclaims_do_not_send_the_script() {
     let fleet = Fleet::start(1).await;
     // With this `max_ttl`, the state is read once a second.
-    let (ttl, max_ttl) = (Duration::from_secs(12), Duration::from_secs(18));
+    let ttl = Duration::from_secs(12);
+    let max_ttl = Duration::from_secs(18);
     let redlock = Redlock::new(settings(&fleet.urls(), max_ttl).ttl(ttl).build().unwrap());
     provision(&redlock).await;
     let guard = redlock.lock("order").renew(false).wait(HANG).await.unwrap();

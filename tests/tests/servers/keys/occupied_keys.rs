@@ -92,7 +92,8 @@ async fn a_foreign_value_on_one_of_three_servers_costs_one_vote_and_hides_no_ret
     for safety in MODES {
         for foreign in 0..3 {
             let fleet = Fleet::start(3).await;
-            let (redlock, rival) = (redlock(&fleet, safety).await, redlock(&fleet, safety).await);
+            let rival = redlock(&fleet, safety).await;
+            let redlock = redlock(&fleet, safety).await;
             set_without_expiry(&fleet[foreign]).await;
             let guard = redlock.lock(KEY).label("holder").await.unwrap();
             let left = guard.remaining();

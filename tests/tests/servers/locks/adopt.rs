@@ -15,7 +15,8 @@ async fn two_processes(safety: Safety) -> (Fleet, Redlock, Redlock) {
         let config = Config::servers(fleet.urls()).safety(safety).ttl(TTL).max_ttl(TTL);
         Redlock::new(config.server_deadline(TTL / 3).build().unwrap())
     };
-    let (sender, receiver) = (process(), process());
+    let sender = process();
+    let receiver = process();
     provision(&sender).await;
     // It may have connected before, and then sees the quarantine of new servers for a moment
     // longer.

@@ -159,7 +159,8 @@ async fn a_full_wait_queue_reports_the_quarantine_and_not_a_holder() {
 async fn queued_requests_report_the_holder_in_another_process_and_its_remaining_time() {
     for safety in MODES {
         let fleet = Fleet::start(3).await;
-        let (here, there) = (redlock(&fleet, safety).await, redlock(&fleet, safety).await);
+        let here = redlock(&fleet, safety).await;
+        let there = redlock(&fleet, safety).await;
         let held = there.lock("order").label("there").await.unwrap();
         let patient = tokio::spawn(here.lock("order").wait(HANG).into_future());
         eventually(HANG, "the first waiter to know the holder", async || {

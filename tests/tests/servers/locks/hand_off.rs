@@ -108,7 +108,8 @@ async fn each_hand_off_creates_a_new_token_and_a_larger_fencing_token() {
     let mut guard = lock_everywhere(&redlock, &fleet).await;
     for _ in 0..20 {
         let next = waiter(&redlock);
-        let (token, fence) = (guard.token().clone(), guard.fencing_token().unwrap());
+        let token = guard.token().clone();
+        let fence = guard.fencing_token().unwrap();
         drop(guard);
         guard = timeout(HANG, next).await.unwrap().unwrap();
         assert_ne!(*guard.token(), token);
@@ -168,15 +169,19 @@ async fn another_process_gets_a_key_that_this_one_holds_for_a_second_at_a_time()
 async fn another_process_cannot_acquire_the_key_during_a_hand_off() {
     let fleet = Fleet::start(3).await;
     for safety in [Safety::Plain, Safety::Guarded] {
-        let (ours, theirs) = (redlock(&fleet, safety).await, redlock(&fleet, safety).await);
+        let ours = redlock(&fleet, safety).await;
+        let theirs = redlock(&fleet, safety).await;
         // A single hand-off of each key, because this process yields after a streak.
         for number in 0..15 {
             let key = format!("order:{number}");
             let guard = ours.lock(&key).await.unwrap();
-            let (over, tried) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+            let over = Arc::new(AtomicBool::new(false));
+            let tried = Arc::new(AtomicUsize::new(0));
             let rival = tokio::spawn({
-                let (key, theirs) = (key.clone(), theirs.clone());
-                let (over, tried) = (Arc::clone(&over), Arc::clone(&tried));
+                let key = key.clone();
+                let theirs = theirs.clone();
+                let over = Arc::clone(&over);
+                let tried = Arc::clone(&tried);
                 async move {
                     while !over.load(Ordering::Relaxed) {
                         let error = theirs.try_lock(&key).await.expect_err("the key is held");
@@ -212,7 +217,8 @@ async fn a_waiter_that_is_dropped_during_a_hand_off_leaves_no_key() {
         let redlock = redlock(&fleet, safety).await;
         for _ in 0..20 {
             let first = lock_everywhere(&redlock, &fleet).await;
-            let (leaves, stays) = (waiter(&redlock), waiter(&redlock));
+            let leaves = waiter(&redlock);
+            let stays = waiter(&redlock);
             // Posts commands for both waiters, because neither has been polled since.
             drop(first);
             drop(leaves);
@@ -286,10 +292,13 @@ async fn a_process_that_hands_off_a_key_yields_to_another_process() {
     let other = Redlock::new(impatient.build().unwrap());
     let busy = redlock(&fleet, Safety::Plain).await;
     all_vote(&other).await;
-    let (over, locked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let over = Arc::new(AtomicBool::new(false));
+    let locked = Arc::new(AtomicUsize::new(0));
     let tasks: Vec<_> = (0..8)
         .map(|_| {
-            let (busy, over, locked) = (busy.clone(), Arc::clone(&over), Arc::clone(&locked));
+            let busy = busy.clone();
+            let over = Arc::clone(&over);
+            let locked = Arc::clone(&locked);
             tokio::spawn(async move {
                 while !over.load(Ordering::Relaxed) {
                     let guard = busy.lock("order").wait(HANG).await.unwrap();

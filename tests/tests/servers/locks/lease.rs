@@ -220,7 +220,8 @@ async fn a_lease_expires_on_time_even_if_no_server_answers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_guard_does_not_release_the_next_lock() {
     let fleet = Fleet::start(3).await;
-    let (redlock, other) = (on(&fleet).await, redlock(&fleet.urls(), "other"));
+    let other = redlock(&fleet.urls(), "other");
+    let redlock = on(&fleet).await;
     let stale = redlock.lock("k").ttl(SHORT).await.unwrap();
     let successor = other.lock("k").wait(HANG).await.unwrap();
     // On one server the old key may have expired later. Two of three servers are enough.
@@ -237,7 +238,8 @@ async fn an_expired_guard_does_not_release_the_next_lock() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_process_can_extend_and_release_a_lock_with_its_token() {
     let fleet = Fleet::start(3).await;
-    let (redlock, other) = (on(&fleet).await, redlock(&fleet.urls(), "other"));
+    let other = redlock(&fleet.urls(), "other");
+    let redlock = on(&fleet).await;
     let token = redlock.lock("k").renew(true).await.unwrap().into_token();
     everywhere(&fleet).await;
     let token = token.as_str().parse().expect("a token can be sent as text");
@@ -287,7 +289,8 @@ async fn with_lock_drops_the_work_when_the_lock_is_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_all_avoids_deadlocks_and_locks_all_keys_or_none() {
     let fleet = Fleet::start(3).await;
-    let (one, two) = (on(&fleet).await, redlock(&fleet.urls(), "two"));
+    let one = on(&fleet).await;
+    let two = redlock(&fleet.urls(), "two");
     let keys = ["a", "b", "c"];
     let mut backwards = keys;
     backwards.reverse();
@@ -370,7 +373,8 @@ async fn a_loss_that_this_process_caused_is_reported_with_its_cure() {
     assert!(logged("the clock of this machine was set forward"));
 
     // No thread renews locks in memory while their runtime is blocked.
-    let (redlock, ttl) = (Redlock::in_memory(), Duration::from_millis(200));
+    let redlock = Redlock::in_memory();
+    let ttl = Duration::from_millis(200);
     let guard = redlock.lock("k").ttl(ttl).renew(true).await.unwrap();
     thread::sleep(2 * ttl);
     let error = guard.ensure(Duration::ZERO).unwrap_err().to_string();

@@ -83,7 +83,8 @@ async fn polled<F: IntoFuture>(times: usize, future: F) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acquisition_dropped_at_any_await_point_leaves_no_key() {
     let fleet = Fleet::start(3).await;
-    let (redlock, other) = (connected(&fleet.urls()).await, connected(&fleet.urls()).await);
+    let redlock = connected(&fleet.urls()).await;
+    let other = connected(&fleet.urls()).await;
     let taken = other.lock("taken").await.unwrap();
     let ended = join_all((0..1_000).map(async |number| {
         // The key is free, held by another process, or held in this process.
@@ -135,7 +136,8 @@ async fn drop_at_random_times(redlock: Redlock, other: Redlock) -> u32 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_contended_acquisition_dropped_at_any_time_leaves_no_key() {
     let fleet = Fleet::start(3).await;
-    let (redlock, other) = (connected(&fleet.urls()).await, connected(&fleet.urls()).await);
+    let redlock = connected(&fleet.urls()).await;
+    let other = connected(&fleet.urls()).await;
     assert!(drop_at_random_times(redlock, other).await > 0, "no acquisition was dropped");
     assert_eq!(fleet.total_keys().await, 0);
 }
@@ -200,7 +202,8 @@ async fn close_releases_held_dropped_and_requested_locks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn close_releases_a_lock_after_its_holder_has_stopped() {
     let fleet = Fleet::start(3).await;
-    let (closed, rival) = (connected(&fleet.urls()).await, connected(&fleet.urls()).await);
+    let closed = connected(&fleet.urls()).await;
+    let rival = connected(&fleet.urls()).await;
     let guard = closed.lock("order").await.unwrap();
     let works = Arc::new(AtomicBool::new(true));
     let holder = tokio::task::spawn_blocking({
@@ -231,7 +234,8 @@ async fn close_releases_locks_that_are_being_acquired() {
         let (begun, mut beginnings) = tokio::sync::mpsc::channel(1);
         let tasks: Vec<_> = (0..32)
             .map(|task| {
-                let (redlock, begun) = (redlock.clone(), begun.clone());
+                let redlock = redlock.clone();
+                let begun = begun.clone();
                 tokio::spawn(async move {
                     // Only `close` releases them.
                     let mut guards = Vec::new();

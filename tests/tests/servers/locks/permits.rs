@@ -42,7 +42,9 @@ async fn three_processes_never_have_more_holders_than_permits() {
     for _ in 0..3 {
         let redlock = process(&fleet).await;
         for _ in 0..6 {
-            let (redlock, holders, most) = (redlock.clone(), holders.clone(), most.clone());
+            let redlock = redlock.clone();
+            let holders = holders.clone();
+            let most = most.clone();
             tasks.spawn(async move {
                 for _ in 0..10 {
                     let permit = redlock.lock("provider").permits(PERMITS).wait(HANG);
@@ -65,7 +67,8 @@ async fn three_processes_never_have_more_holders_than_permits() {
 #[tokio::test]
 async fn the_last_free_permit_is_found_by_one_look_at_all_of_them() {
     let fleet = Fleet::start(3).await;
-    let (redlock, other) = (process(&fleet).await, process(&fleet).await);
+    let redlock = process(&fleet).await;
+    let other = process(&fleet).await;
     let mut held = all_permits(&other, 8).await;
     held.pop().unwrap().release().await;
     eventually(HANG, "every answer", async || fleet.total_keys().await == 7 * 3).await;
@@ -119,11 +122,15 @@ impl Holders {
 async fn the_largest_number_of_permits_applies_while_processes_change_it_one_after_the_other() {
     let fleet = Fleet::start(3).await;
     let holders = Arc::new(parking_lot::Mutex::new(Holders::default()));
-    let (mut processes, mut tasks) = (Vec::new(), JoinSet::new());
+    let mut processes = Vec::new();
+    let mut tasks = JoinSet::new();
     for _ in 0..3 {
-        let (redlock, number) = (process(&fleet).await, Arc::new(RwLock::new(2)));
+        let redlock = process(&fleet).await;
+        let number = Arc::new(RwLock::new(2));
         for _ in 0..4 {
-            let (redlock, number, holders) = (redlock.clone(), number.clone(), holders.clone());
+            let redlock = redlock.clone();
+            let number = number.clone();
+            let holders = holders.clone();
             tasks.spawn(async move {
                 loop {
                     let number = number.read().await;
@@ -157,7 +164,8 @@ async fn the_largest_number_of_permits_applies_while_processes_change_it_one_aft
 #[tokio::test]
 async fn each_permit_is_a_lock_with_a_key_of_its_own() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     let mut guards = all_permits(&ours, 2).await;
     guards.push(theirs.try_lock("provider").permits(4).await.unwrap());
     guards.push(ours.try_lock("provider").permits(4).await.unwrap());
@@ -190,7 +198,8 @@ async fn no_request_waits_longer_than_it_may() {
 #[tokio::test]
 async fn a_request_without_a_wait_fails_while_all_permits_are_held() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     let _held = all_permits(&ours, 3).await;
     for redlock in [&ours, &theirs] {
         let error = redlock.try_lock("provider").permits(3).await.unwrap_err();
@@ -203,14 +212,16 @@ async fn a_request_without_a_wait_fails_while_all_permits_are_held() {
 #[tokio::test]
 async fn a_waiting_request_gets_the_first_permit_that_is_released() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     for waits in [&ours, &theirs] {
         let mut held = all_permits(&ours, 3).await;
         let request = waits.lock("provider").permits(3).wait(HANG);
         let waiting = tokio::spawn(request.into_future());
         eventually(HANG, "a request that waits", async || !waits.waiting().is_empty()).await;
         let first = held.remove(1);
-        let (slot, released) = (first.slot(), tokio::time::Instant::now());
+        let slot = first.slot();
+        let released = tokio::time::Instant::now();
         let passes_on = async {
             first.release().await;
             (waiting.await.unwrap().unwrap(), released.elapsed())
@@ -263,7 +274,8 @@ async fn an_outage_is_not_reported_as_held_permits() {
 #[tokio::test]
 async fn a_permit_can_be_adopted_by_its_key() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     let permit = ours.lock("provider").permits(3).await.unwrap();
     let key = format!("provider#{}", permit.slot().unwrap());
     let token = permit.into_token();
@@ -275,7 +287,8 @@ async fn a_permit_can_be_adopted_by_its_key() {
 async fn a_waiting_request_gets_each_of_many_permits() {
     const PERMITS: u32 = 80;
     let fleet = Fleet::start(1).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     let mut held: VecDeque<Guard> = all_permits(&theirs, PERMITS).await.into();
     for _ in 0..12 {
         let next = ours.lock("provider").permits(PERMITS).wait(HANG);
@@ -293,7 +306,8 @@ async fn a_request_that_waits_for_a_permit_does_not_report_an_outage_that_is_ove
     let fleet = Fleet::start(3).await;
     let config = plain_config(fleet.urls());
     let config = config.server_deadline(Duration::from_millis(500)).build().unwrap();
-    let (ours, theirs) = (Redlock::new(config.clone()), Redlock::new(config));
+    let ours = Redlock::new(config.clone());
+    let theirs = Redlock::new(config);
     all_answer(&ours).await;
     let _held = theirs.lock("provider").permits(1).wait(HANG).await.unwrap();
     let _written = theirs.lock("catalog").write().wait(HANG).await.unwrap();
@@ -317,11 +331,13 @@ async fn a_request_that_waits_for_a_permit_does_not_report_an_outage_that_is_ove
 async fn a_process_that_uses_all_permits_without_a_pause_yields_to_another_process() {
     const PERMITS: u32 = 3;
     let fleet = Fleet::start(3).await;
-    let (busy, other) = (process(&fleet).await, process(&fleet).await);
+    let busy = process(&fleet).await;
+    let other = process(&fleet).await;
     let locked = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..PERMITS {
-        let (busy, locked) = (busy.clone(), Arc::clone(&locked));
+        let busy = busy.clone();
+        let locked = Arc::clone(&locked);
         tasks.spawn(async move {
             loop {
                 let permit = busy.lock("provider").permits(PERMITS).wait(LONG_TTL).await.unwrap();
@@ -339,7 +355,8 @@ async fn a_process_that_uses_all_permits_without_a_pause_yields_to_another_proce
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_processes_share_a_single_permit() {
     let fleet = Fleet::start(1).await;
-    let (busy, other) = (process(&fleet).await, process(&fleet).await);
+    let busy = process(&fleet).await;
+    let other = process(&fleet).await;
     let work = async |redlock: Redlock, locks: usize| {
         for _ in 0..locks {
             let permit = redlock.lock("provider").permits(1).wait(HANG).await.unwrap();
@@ -360,7 +377,8 @@ async fn the_time_to_a_free_permit_is_current_while_another_request_waits() {
     let ttl = Duration::from_secs(8);
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
     let config = config.server_deadline(ttl / 4).build().unwrap();
-    let (ours, theirs) = (Redlock::new(config.clone()), Redlock::new(config));
+    let ours = Redlock::new(config.clone());
+    let theirs = Redlock::new(config);
     let _held = theirs.lock("provider").permits(1).renew(true).wait(HANG).await.unwrap();
     let waiting = tokio::spawn(ours.lock("provider").permits(1).wait(LONG_TTL).into_future());
     tokio::time::sleep(ttl + ttl / 8).await;
@@ -375,7 +393,8 @@ async fn the_time_to_a_free_permit_is_current_while_another_request_waits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_waits_for_one_of_100_permits_sends_few_commands() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     let _held = all_permits(&theirs, 100).await;
     let waiting = tokio::spawn(ours.lock("provider").permits(100).wait(HANG).into_future());
     // The pauses between attempts grow at first.

@@ -34,7 +34,9 @@ async fn a_writer_is_alone_among_three_processes() {
     for _ in 0..3 {
         let redlock = process(&fleet).await;
         for task in 0..5 {
-            let (redlock, inside, most) = (redlock.clone(), inside.clone(), most.clone());
+            let redlock = redlock.clone();
+            let inside = inside.clone();
+            let most = most.clone();
             tasks.spawn(async move {
                 for _ in 0..8 {
                     let request = redlock.lock("catalog").wait(HANG);
@@ -68,12 +70,15 @@ async fn a_writer_is_alone_among_three_processes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_that_never_pause_do_not_starve_a_writer() {
     let fleet = Fleet::start(3).await;
-    let (stop, reads) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let reads = Arc::new(AtomicUsize::new(0));
     let mut readers = JoinSet::new();
     for _ in 0..2 {
         let redlock = process(&fleet).await;
         for _ in 0..4 {
-            let (redlock, stop, reads) = (redlock.clone(), stop.clone(), reads.clone());
+            let redlock = redlock.clone();
+            let stop = stop.clone();
+            let reads = reads.clone();
             readers.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let reader = redlock.lock("catalog").read().wait(HANG).await.unwrap();
@@ -107,7 +112,8 @@ async fn readers_that_never_pause_do_not_starve_a_writer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_writer_that_does_not_wait_takes_nothing_from_readers() {
     let fleet = Fleet::start(3).await;
-    let (readers, writer) = (process(&fleet).await, process(&fleet).await);
+    let readers = process(&fleet).await;
+    let writer = process(&fleet).await;
     let held = readers.try_lock("catalog").read().await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let writes = {
@@ -133,7 +139,8 @@ async fn a_writer_that_does_not_wait_takes_nothing_from_readers() {
 #[tokio::test]
 async fn readers_leave_free_slots_to_the_writer_that_has_the_writer_key() {
     let fleet = Fleet::start(1).await;
-    let (readers, writer) = (process(&fleet).await, process(&fleet).await);
+    let readers = process(&fleet).await;
+    let writer = process(&fleet).await;
     let mut guards = writer.lock("catalog").label("import").write().await.unwrap().into_iter();
     let writer_key = guards.next().unwrap();
     assert_eq!(readers.inspect("catalog#w").await.unwrap().holder.as_deref(), Some("import"));
@@ -150,7 +157,8 @@ async fn readers_leave_free_slots_to_the_writer_that_has_the_writer_key() {
 #[tokio::test]
 async fn no_writer_gets_the_key_while_another_becomes_a_reader() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (process(&fleet).await, process(&fleet).await);
+    let ours = process(&fleet).await;
+    let theirs = process(&fleet).await;
     let first = ours.lock("catalog").write().await.unwrap();
     let fence = first.fencing_token("catalog");
     let next = tokio::spawn(theirs.lock("catalog").write().wait(HANG).into_future());
@@ -184,12 +192,15 @@ async fn servers_refuse_a_process_with_another_number_of_readers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writers_that_never_pause_do_not_starve_a_reader() {
     let fleet = Fleet::start(3).await;
-    let (stop, writes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let writes = Arc::new(AtomicUsize::new(0));
     let mut writers = JoinSet::new();
     for _ in 0..2 {
         let redlock = process(&fleet).await;
         for _ in 0..2 {
-            let (redlock, stop, writes) = (redlock.clone(), stop.clone(), writes.clone());
+            let redlock = redlock.clone();
+            let stop = stop.clone();
+            let writes = writes.clone();
             writers.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let writer = redlock.lock("catalog").write().wait(HANG).await.unwrap();

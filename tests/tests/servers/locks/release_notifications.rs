@@ -91,7 +91,8 @@ async fn a_waiter_is_notified_of_a_release_by_another_process() {
     let fleet = Fleet::start(3).await;
     for safety in [Safety::Plain, Safety::Guarded] {
         let make = || Redlock::new(settings(fleet.urls()).safety(safety).build().unwrap());
-        let (first, second) = (make(), make());
+        let first = make();
+        let second = make();
         provision(&first).await;
         all_vote(&second).await;
         let guard = first.lock("order").await.unwrap();
@@ -258,7 +259,8 @@ async fn a_waiter_polls_servers_without_key_notifications() {
         foreign_lock(&fleet).await;
         let asked = Arc::new(AtomicUsize::new(0));
         let deaf = |server| {
-            let (asked, reply) = (Arc::clone(&asked), reply.clone());
+            let asked = Arc::clone(&asked);
+            let reply = reply.clone();
             FakeServer::in_front_of(server, move |command: &Command| {
                 let is_tracking = command.args().first().is_some_and(|arg| arg == "TRACKING");
                 is_tracking.then(|| {
@@ -337,7 +339,8 @@ async fn a_process_that_polls_gets_a_key_that_another_one_locks_again_and_again(
     let fleet = Fleet::start(1).await;
     let process =
         || Redlock::new(plain_config(fleet.urls()).wake_up(WakeUp::Poll).build().unwrap());
-    let (busy, other) = (process(), process());
+    let busy = process();
+    let other = process();
     all_answer(&busy).await;
     all_answer(&other).await;
     let work = async |redlock: &Redlock, locks: usize| {
@@ -405,8 +408,10 @@ async fn one_waiter_per_process_sends_attempts() {
 async fn close_and_drop_end_all_key_notifications() {
     let fleet = Fleet::start(3).await;
     foreign_lock(&fleet).await;
-    let (closed, dropped) = (redlock(&fleet).await, redlock(&fleet).await);
-    let (one, other) = (wait(&closed), wait(&dropped));
+    let closed = redlock(&fleet).await;
+    let dropped = redlock(&fleet).await;
+    let one = wait(&closed);
+    let other = wait(&dropped);
     watched(&fleet).await;
     eventually(HANG, "both to watch", async || watching(&fleet).await == 2).await;
     closed.close(HANG).await;

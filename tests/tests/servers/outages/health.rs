@@ -51,7 +51,8 @@ async fn health_reports_a_majority_with_one_of_three_servers_down_but_not_with_t
 
 #[tokio::test]
 async fn health_reports_each_group_separately() {
-    let (here, there) = (Fleet::start(1).await, Fleet::start(1).await);
+    let here = Fleet::start(1).await;
+    let there = Fleet::start(1).await;
     let config = Config::cluster([here.urls(), there.urls()]).safety(Safety::Plain);
     let redlock = Redlock::new(config.build().unwrap());
     eventually(HANG, "both groups to vote", async || {

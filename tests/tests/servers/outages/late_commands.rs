@@ -224,7 +224,8 @@ async fn a_naive_client_leaves_every_key_of_a_late_acquisition() {
 /// The number of locks that the release of an earlier lock deleted.
 async fn deleted_locks(scene: &Scene) -> usize {
     let redlock = scene.redlock().await;
-    let (mut deleted, mut held) = (0, 0);
+    let mut deleted = 0;
+    let mut held = 0;
     for key in names() {
         let first = redlock.lock(&key).wait(HANG).await.unwrap();
         scene.proxy.hold_open_connections();
@@ -273,7 +274,8 @@ async fn a_naive_client_that_reuses_its_token_deletes_every_next_lock() {
 /// The number of keys that exist again after their release.
 async fn restored_keys(scene: &Scene) -> usize {
     let redlock = scene.redlock().await;
-    let (mut restored, mut held) = (0, 0);
+    let mut restored = 0;
+    let mut held = 0;
     for key in names() {
         let guard = redlock.lock(&key).wait(HANG).await.unwrap();
         scene.proxy.hold_open_connections();

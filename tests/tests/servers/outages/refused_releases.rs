@@ -57,7 +57,8 @@ async fn released_while(refusing: &[&str], healing: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_is_sent_again_after_a_server_forbade_its_command() {
     let release = RedisServer::start().await.release_command().await;
-    let (forbid, allow) = (format!("-{release}"), format!("+{release}"));
+    let forbid = format!("-{release}");
+    let allow = format!("+{release}");
     let user = |scripts, release| ["ACL", "SETUSER", "default", scripts, release];
     released_while(&user("-@scripting", &forbid), &user("+@scripting", &allow)).await;
 }

@@ -152,7 +152,8 @@ async fn locks_recover_after_an_outage(failure: Failure) {
         }
         // The decision does not wait for the healthy server.
         let healthy = &error.servers()[1].answer;
-        let (granted, not_yet) = (&ServerAnswer::Granted, &ServerAnswer::NoAnswer);
+        let granted = &ServerAnswer::Granted;
+        let not_yet = &ServerAnswer::NoAnswer;
         assert!(healthy == granted || healthy == not_yet, "{failure:?}: {error}");
     }
     // A server that is known to be down does not delay a retry.

@@ -65,7 +65,8 @@ async fn handshakes_get_rarer_and_an_idle_standby_adds_none() {
     eventually(HANG, "the standby", has_standby).await;
 
     proxy.blackhole();
-    let (before, began) = (proxy.accepted(), Instant::now());
+    let before = proxy.accepted();
+    let began = Instant::now();
     proxy.cut().await;
     eventually(HANG, "five attempts", async || proxy.accepted() >= before + 5).await;
     // The first may be the standby's. Three others have ended, after 1 s, 1.25 s and 1.56 s.

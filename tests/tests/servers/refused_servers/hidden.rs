@@ -59,9 +59,11 @@ async fn follow_advice(variables: &mut Variables) -> String {
 }
 
 async fn locks_work(variables: &Variables) {
-    let (holder, rival) = (process(variables), process(variables));
+    let holder = process(variables);
+    let rival = process(variables);
     let (first, second) = tokio::join!(holder.lock("a").wait(HANG), holder.lock("b").wait(HANG));
-    let (first, second) = (first.unwrap(), second.unwrap());
+    let first = first.unwrap();
+    let second = second.unwrap();
     all_answer(&rival).await;
     assert!(rival.try_lock("a").await.unwrap_err().is_contended());
     first.extend(LONG_TTL).await.unwrap();

@@ -13,7 +13,8 @@ async fn out_of_memory() -> RedisServer {
 
 #[tokio::test]
 async fn a_server_out_of_memory_costs_one_vote() {
-    let (full, good) = (out_of_memory().await, Fleet::start(2).await);
+    let full = out_of_memory().await;
+    let good = Fleet::start(2).await;
     let redlock = redlock(&[full.url(), good[0].url(), good[1].url()]);
     let guard = redlock.lock("order").await.unwrap();
     assert_eq!(good.total_keys().await, 2);
@@ -69,7 +70,8 @@ async fn the_error_contains_the_message_of_the_server() {
                 sets_a_key(command).then(|| Reply::Error(refusal.into()))
             })
         };
-        let (first, second) = (refuses(0), refuses(1));
+        let first = refuses(0);
+        let second = refuses(1);
         let redlock = redlock(&[first.url(), second.url(), servers[2].url()]);
         let error = no_lock(&redlock).await;
         check_reason(&error.servers()[0], refusal).unwrap();
@@ -151,7 +153,8 @@ async fn an_answer_that_violates_the_protocol_is_no_vote_and_closes_the_connecti
             sets_a_key(command).then(|| Reply::Raw(b"HTTP/1.1 200 OK\r\n\r\n".into()))
         })
     };
-    let (first, second) = (breaks(0), breaks(1));
+    let first = breaks(0);
+    let second = breaks(1);
     let redlock = redlock(&[first.url(), second.url(), servers[2].url()]);
     let error = no_lock(&redlock).await;
     check_reason(&error.servers()[0], "failed: ").unwrap();

@@ -133,7 +133,8 @@ async fn a_server_that_is_busy_with_a_script_is_not_reported_as_lacking_rights()
 
 #[tokio::test]
 async fn one_server_under_two_addresses_has_one_vote_in_the_plain_mode() {
-    let (duplicate, other) = (RedisServer::start().await, RedisServer::start().await);
+    let duplicate = RedisServer::start().await;
+    let other = RedisServer::start().await;
     let by_name = format!("redis://localhost:{}/", duplicate.port());
     let redlock = redlock(&[duplicate.url(), by_name, other.url()]);
     let refused = eventually(HANG, "the second address to be refused", async || {

@@ -22,7 +22,8 @@ async fn a_refused_server_gets_one_small_connection_per_attempt_and_votes_when_i
         (&["REPLICAOF", "127.0.0.1", &port][..], &["REPLICAOF", "NO", "ONE"][..]),
         (&["ACL", "SETUSER", "default", "-pexpire"], &["ACL", "SETUSER", "default", "+pexpire"]),
     ] {
-        let (server, soon) = (RedisServer::start().await, Duration::from_millis(10));
+        let server = RedisServer::start().await;
+        let soon = Duration::from_millis(10);
         let config = guarded_config([server.url()]).reconnection_interval(soon, soon);
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;

@@ -101,10 +101,12 @@ struct Service {
 
 impl Service {
     fn start(redlock: Redlock, record: &Arc<Record>) -> Self {
-        let (stops, mut tasks) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        let stops = Arc::new(AtomicBool::new(false));
+        let mut tasks = JoinSet::new();
         for first in 0..2 {
-            let (redlock, record, stops) =
-                (redlock.clone(), Arc::clone(record), Arc::clone(&stops));
+            let redlock = redlock.clone();
+            let record = Arc::clone(record);
+            let stops = Arc::clone(&stops);
             tasks.spawn(async move {
                 for number in first.. {
                     if stops.load(Ordering::Relaxed) {
@@ -187,7 +189,9 @@ async fn reshard(old_groups: impl Fn() -> Vec<Group>, new_groups: impl Fn() -> V
 
 /// The longest time without a lock until `work` is done.
 async fn longest_pause(record: &Record, work: impl Future<Output = ()>) -> Duration {
-    let (mut longest, mut last, mut locks) = (Duration::ZERO, Instant::now(), 0);
+    let mut longest = Duration::ZERO;
+    let mut last = Instant::now();
+    let mut locks = 0;
     let mut work = std::pin::pin!(work);
     loop {
         tokio::select! {
@@ -197,7 +201,8 @@ async fn longest_pause(record: &Record, work: impl Future<Output = ()>) -> Durat
         let now = record.locks.load(Ordering::SeqCst);
         if now != locks {
             longest = longest.max(last.elapsed());
-            (last, locks) = (Instant::now(), now);
+            last = Instant::now();
+            locks = now;
         }
     }
 }
@@ -209,7 +214,8 @@ async fn the_test_detects_services_that_do_not_know_of_the_resharding() {
     let fleet = Fleet::start(6).await;
     let record = Arc::new(Record::default());
     let plain = |count| settings(groups(&fleet, count), 0).safety(Safety::Plain);
-    let [old, new] = [connected(plain(1)).await, connected(plain(2)).await];
+    let old = connected(plain(1)).await;
+    let new = connected(plain(2)).await;
     let services = [Service::start(old, &record), Service::start(new, &record)];
     eventually(HANG, "an overlap", async || {
         if record.overlaps.load(Ordering::SeqCst) > 0 { Ok(()) } else { Err("none") }

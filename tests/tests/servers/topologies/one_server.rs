@@ -51,7 +51,8 @@ impl Deployment {
         let with = settings
             .iter()
             .fold(options.clone(), |options, (name, value)| options.config(name, value));
-        let (primary, replica) = (with.start().await, options.start().await);
+        let primary = with.start().await;
+        let replica = options.start().await;
         let link = Proxy::in_front_of(&primary).await;
         replica.follow(link.port()).await;
         let address = Proxy::in_front_of(&primary).await;

@@ -84,7 +84,8 @@ async fn locks_need_a_majority_of_the_sentinels() {
 #[tokio::test]
 async fn a_killed_primary_allows_no_second_lock_and_its_replica_grants_the_next_one() {
     let sentinels = Sentinels::start().await;
-    let (holder, rival) = (provisioned(&sentinels).await, redlock(sentinels.url()));
+    let holder = provisioned(&sentinels).await;
+    let rival = redlock(sentinels.url());
     all_answer(&rival).await;
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     let primary = sentinels.primary().await;
@@ -232,7 +233,8 @@ async fn no_two_processes_hold_a_lock_during_a_manual_failover_and_back() {
         }
     });
     let connects = tokio::spawn({
-        let (locks, url) = (Arc::clone(&locks), sentinels.url());
+        let locks = Arc::clone(&locks);
+        let url = sentinels.url();
         async move {
             loop {
                 if let Ok(guard) = redlock(&url).lock("order").await {

@@ -54,7 +54,8 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
 
 #[tokio::test]
 async fn columns_that_do_not_plainly_contradict_the_flag_are_ignored() {
-    let (shop, mut number) = (Shop::start(Safety::Guarded).await, 0);
+    let shop = Shop::start(Safety::Guarded).await;
+    let mut number = 0;
     for (command, rests) in [
         (NOT_DONE, &["\t1200", " not paid", "  NOT  PAID", "\t\"never paid\"", " unpaid"][..]),
         (NOT_DONE, &["\tdeclined", " paid=false", " paid: no", " | paid plan", "\t0 paid"]),
@@ -79,7 +80,8 @@ async fn columns_that_do_not_plainly_contradict_the_flag_are_ignored() {
 
 #[tokio::test]
 async fn done_settles_lines_with_the_status_pending_and_warns_once() {
-    let (shop, mut number) = (Shop::start(Safety::Guarded).await, 0);
+    let shop = Shop::start(Safety::Guarded).await;
+    let mut number = 0;
     for command in [DONE, DECLINED] {
         let mut file = String::new();
         for rest in ["", "\tPending", " 1200 pending"] {

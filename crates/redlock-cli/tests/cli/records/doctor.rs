@@ -25,7 +25,8 @@ async fn doctor(shop: &Shop, store: &str, options: &[&str], text: &str) -> Ended
 
 #[tokio::test]
 async fn doctor_warns_of_overdue_requests_in_the_named_store_and_of_no_running_one() {
-    let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
+    let shop = Shop::start(Safety::Guarded).await;
+    let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/records.db", folder.path().display());
     let store = table(&url).await;
     plant(&store, 1, attempt(0)).await;
@@ -43,7 +44,8 @@ async fn doctor_warns_of_overdue_requests_in_the_named_store_and_of_no_running_o
 
 #[tokio::test]
 async fn doctor_warns_of_damaged_records_and_of_the_settings_of_a_named_redis() {
-    let (shop, server) = (Shop::start(Safety::Guarded).await, RedisServer::start().await);
+    let shop = Shop::start(Safety::Guarded).await;
+    let server = RedisServer::start().await;
     let store = RedisRecords::connect(&server.url()).await.unwrap().key_prefix(PREFIX);
     let id = plant(&store, 1, attempt(0)).await;
     server.run(&["HDEL", &format!("shop:{{redlock}}:records:{id}"), "fingerprint"]).await;
@@ -53,7 +55,8 @@ async fn doctor_warns_of_damaged_records_and_of_the_settings_of_a_named_redis() 
 
 #[tokio::test]
 async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
-    let (shop, server) = (Shop::start(Safety::Guarded).await, Postgres::start());
+    let shop = Shop::start(Safety::Guarded).await;
+    let server = Postgres::start();
     let url = server.url("postgres");
     table(&url).await;
     let (_, socket) = url.split_once('?').unwrap();
@@ -72,7 +75,8 @@ async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
 
 #[tokio::test]
 async fn a_store_that_doctor_cannot_read_is_a_warning_and_changes_no_exit_code() {
-    let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
+    let shop = Shop::start(Safety::Guarded).await;
+    let folder = tempfile::tempdir().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("app:{SECRET}@{}", silent.local_addr().unwrap());
     for (store, cause) in [

@@ -43,7 +43,8 @@ async fn signalled(
     signal: Signal,
     options: &[&str],
 ) -> Signalled {
-    let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
+    let shop = Shop::start(Safety::Guarded).await;
+    let folder = tempfile::tempdir().unwrap();
     let mut ids = Vec::new();
     for first in (0..requests).step_by(100) {
         let page = (first..first + 100).map(|number| plant(&shop.store, number, attempt(HOUR)));

@@ -55,7 +55,8 @@ async fn an_empty_answer_names_the_prefixes_of_records_on_a_server_without_locks
 
 #[tokio::test]
 async fn an_empty_answer_names_its_database_except_to_a_script() {
-    let (fleet, folder) = (Fleet::start(1).await, tempfile::tempdir().unwrap());
+    let fleet = Fleet::start(1).await;
+    let folder = tempfile::tempdir().unwrap();
     let file = format!("{}/records.db", folder.path().display());
     table(&format!("sqlite://{file}")).await;
     let told = records(&fleet, &format!("sqlite://{file}"), &["list"], "").await;
@@ -111,7 +112,8 @@ async fn lists_all_but(shop: &Shop, store: &str, sound: &[String], damaged: &[St
     assert_eq!((told.code, &*listed), (Some(69), sound), "{told:?}");
     assert!(damaged.iter().all(|id| told.stderr.contains(id)), "{told:?}");
     let told = records(&shop.fleet, store, &["list", "--json"], "").await;
-    let (json, counts) = (told.json(), [sound.len(), damaged.len()]);
+    let json = told.json();
+    let counts = [sound.len(), damaged.len()];
     assert!(told.code == Some(69) && json["complete"] == false, "{told:?}");
     assert_eq!(["requests", "damaged"].map(|name| json[name].as_array().unwrap().len()), counts);
     // A damaged record is never taken for a missing or a finished one.
@@ -126,11 +128,13 @@ async fn lists_all_but(shop: &Shop, store: &str, sound: &[String], damaged: &[St
 
 #[tokio::test]
 async fn list_names_damaged_records_in_redis_and_prints_the_others() {
-    let (shop, mut ids) = (Shop::start(Safety::Guarded).await, Vec::new());
+    let shop = Shop::start(Safety::Guarded).await;
+    let mut ids = Vec::new();
     for number in 0..6 {
         ids.push(plant(&shop.store, number, attempt(HOUR)).await);
     }
-    let (server, key) = (&shop.fleet[0], |name: &str| format!("shop:{{redlock}}:records:{name}"));
+    let server = &shop.fleet[0];
+    let key = |name: &str| format!("shop:{{redlock}}:records:{name}");
     server.run(&["HSET", &key(&ids[0]), "fingerprint", "short"]).await;
     server.run(&["HDEL", &key(&ids[1]), "started_at"]).await;
     server.run(&["HSET", &key(&ids[2]), "version", "2"]).await;
@@ -142,8 +146,10 @@ async fn list_names_damaged_records_in_redis_and_prints_the_others() {
 
 #[tokio::test]
 async fn list_names_damaged_records_in_postgresql_and_prints_the_others() {
-    let (shop, database) = (Shop::start(Safety::Guarded).await, Postgres::start());
-    let (url, mut ids) = (database.url("postgres"), Vec::new());
+    let shop = Shop::start(Safety::Guarded).await;
+    let database = Postgres::start();
+    let url = database.url("postgres");
+    let mut ids = Vec::new();
     let store = table(&url).await;
     for number in 0..5 {
         ids.push(plant(&store, number, attempt(HOUR)).await);

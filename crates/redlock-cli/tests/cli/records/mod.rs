@@ -141,7 +141,8 @@ async fn settles_a_crash(store: &str) {
     ]);
     service.env("CRASH_LOCKS", fleet[0].url()).env("CRASH_STORE", store);
     let mut service = service.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let (mut lines, mut ids) = (BufReader::new(service.stdout.take().unwrap()).lines(), Vec::new());
+    let mut lines = BufReader::new(service.stdout.take().unwrap()).lines();
+    let mut ids = Vec::new();
     while ids.len() < IN_FLIGHT {
         let line = timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap();
         ids.extend(line.strip_prefix("in flight: ").map(str::to_owned));
@@ -232,7 +233,8 @@ impl Shop {
     }
 
     fn app(&self, layer: IdempotencyLayer<RedisRecords>) -> Router {
-        let (gate, handled) = (Arc::clone(&self.gate), Arc::clone(&self.handled));
+        let gate = Arc::clone(&self.gate);
+        let handled = Arc::clone(&self.handled);
         let handler = async move |record: PendingRecord, headers: HeaderMap| {
             handled.lock().unwrap().push(record.id().to_string());
             match headers["idempotency-key"].as_bytes() {
@@ -278,7 +280,8 @@ async fn a_running_request_is_settled_neither_under_its_prefix_nor_under_an_unkn
     let app = shop.app(shop.layer());
     let running = tokio::spawn(async move { pay(&app, "running").await });
     let began = async || shop.handled.lock().unwrap().first().cloned();
-    let (id, before) = (eventually(HANG, "the handler", began).await, shop.stored().await);
+    let id = eventually(HANG, "the handler", began).await;
+    let before = shop.stored().await;
     for outcome in ["--done", "--not-done"] {
         let settle = ["settle", outcome, "--yes", "--store-prefix", PREFIX, &id];
         let locked = shop.run(&settle).await;
@@ -365,11 +368,12 @@ async fn done_gives_retries_a_410_that_names_the_status() {
 async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
     let shop = Shop::start(Safety::Guarded).await;
     let named = shop.layer().caller(|_: &Parts| Some("ann")).previously_without_caller();
-    let (guessing, named) = (shop.app(shop.layer()), shop.app(named));
+    let guessing = shop.app(shop.layer());
+    let named = shop.app(named);
     let paid = shop.handle(&guessing, "paid", 201).await;
     let lost = [shop.handle(&guessing, "a", 504).await, shop.handle(&named, "b", 504).await];
-    let (expired, fingerprint) =
-        ("e".repeat(64).parse().unwrap(), Fingerprint::from_bytes([0; 32]));
+    let expired = "e".repeat(64).parse().unwrap();
+    let fingerprint = Fingerprint::from_bytes([0; 32]);
     shop.store
         .begin(&expired, Attempt::new(fingerprint, 1, 2), Existing::Keep, None)
         .await
@@ -411,7 +415,8 @@ async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
 
 #[tokio::test]
 async fn a_wrong_store_is_an_error_and_is_not_created() {
-    let (fleet, directory) = (Fleet::start(3).await, tempfile::tempdir().unwrap());
+    let fleet = Fleet::start(3).await;
+    let directory = tempfile::tempdir().unwrap();
     let missing = format!("sqlite://{}/missing.db", directory.path().display());
     for (store, code, text) in [
         (&*missing, 69, "can't read the records in SQLite"),

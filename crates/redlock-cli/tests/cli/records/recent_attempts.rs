@@ -24,8 +24,8 @@ async fn list_and_show_give_the_time_of_the_latest_attempt_or_say_that_it_is_unk
     let retried = attempt(48 * HOUR).with_latest_at(Some(now() - HOUR));
     let known = plant(&shop.store, 1, retried).await;
     let unknown = plant(&shop.store, 2, without_time(u64::MAX)).await;
-    let (lines, json) =
-        (shop.run(&["list"]).await.stdout, shop.run(&["list", "--json"]).await.json());
+    let lines = shop.run(&["list"]).await.stdout;
+    let json = shop.run(&["list", "--json"]).await.json();
     let cases = [(known, ", 1h ", retried.latest_at.into()), (unknown, "unknown", Value::Null)];
     for (at, (id, text, latest_at)) in cases.into_iter().enumerate() {
         assert_eq!(json["requests"][at].get("latest_at"), Some(&latest_at), "{json}");
@@ -47,7 +47,8 @@ async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone()
     // one.
     for is_removed_first in [true, false] {
         let (parsed, mut old) = shop.store.unfinished(1).await.unwrap()[0];
-        (old.started_at, old.latest_at) = (now() - HOUR, Some(now() - HOUR));
+        old.started_at = now() - HOUR;
+        old.latest_at = Some(now() - HOUR);
         shop.fleet[0].delete(&format!("shop:{{redlock}}:records:{parsed}")).await;
         shop.store.begin(&parsed, old, Existing::Replace, None).await.unwrap();
         let list = shop.run(&["list", "--older-than", "30m"]).await.stdout;

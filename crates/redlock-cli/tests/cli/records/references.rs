@@ -8,7 +8,8 @@ use crate::SECRET;
 
 #[tokio::test]
 async fn a_reference_names_the_only_unfinished_request_that_begins_with_it() {
-    let (shop, folder) = (Shop::start(Safety::Guarded).await, tempfile::tempdir().unwrap());
+    let shop = Shop::start(Safety::Guarded).await;
+    let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/records.db", folder.path().display());
     let id = plant(&shop.store, 1, attempt(HOUR)).await;
     plant(&table(&url).await, 1, attempt(HOUR)).await;
@@ -41,8 +42,8 @@ async fn a_reference_is_found_behind_more_requests_than_list_prints() {
 async fn a_reference_without_exactly_one_match_gives_65_and_stops_no_other_id() {
     let shop = Shop::start(Safety::Guarded).await;
     let paid = shop.handle(&shop.app(shop.layer()), "paid", 201).await;
-    let (twin, other) =
-        (plant(&shop.store, 1, attempt(HOUR)).await, plant(&shop.store, 2, attempt(HOUR)).await);
+    let twin = plant(&shop.store, 1, attempt(HOUR)).await;
+    let other = plant(&shop.store, 2, attempt(HOUR)).await;
     let second_twin = format!("{}{}", &twin[..32], "0".repeat(32)).parse().unwrap();
     shop.store.begin(&second_twin, attempt(HOUR), Existing::Keep, None).await.unwrap();
     for command in [&["show"][..], &["settle", "--done"]] {
@@ -60,7 +61,8 @@ async fn a_reference_without_exactly_one_match_gives_65_and_stops_no_other_id() 
 async fn a_refused_file_gets_its_cause_and_settles_nothing() {
     let shop = Shop::start(Safety::Guarded).await;
     let id = plant(&shop.store, 1, attempt(HOUR)).await;
-    let (before, reference) = (shop.stored().await, &id[..32]);
+    let before = shop.stored().await;
+    let reference = &id[..32];
     let utf_16 = |text: String| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let files: [(Vec<u8>, &str); 13] = [
         (utf_16(format!("\u{feff}{id}\r\n")), "UTF-16"),

@@ -111,7 +111,8 @@ mod tests {
             ("my $app:", "{myapp}:"),
             ("redlock:", "{locks}:"),
         ] {
-            let (value, write) = (format!("{prefix:?}"), format!("write {fix:?}"));
+            let value = format!("{prefix:?}");
+            let write = format!("write {fix:?}");
             assert_refused(one().key_prefix(prefix), "key_prefix", &value, &write);
             assert!(one().key_prefix(fix).build().is_ok(), "{fix}");
         }
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn a_cluster_is_alone_in_its_group_and_not_durable() {
-        let (address, fix) = ("cluster:a:6379/0", "all seeds in one URL");
+        let address = "cluster:a:6379/0";
+        let fix = "all seeds in one URL";
         let three = Config::servers([CLUSTER, "redis://c", "redis://d"]).key_prefix("{app}:");
         assert_refused(three, "servers", address, fix);
         assert_refused(Config::servers([CLUSTER, "redis+cluster://c"]), "servers", address, fix);

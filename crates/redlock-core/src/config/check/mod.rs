@@ -368,7 +368,8 @@ pub(super) mod tests {
 
     #[test]
     fn an_interval_has_a_base_from_1_ms_up_to_its_cap() {
-        let (base, cap) = (millis(2), millis(1));
+        let base = millis(2);
+        let cap = millis(1);
         let zero = Duration::ZERO;
         let value = "0ns to 1ms";
         assert_refused(one().retry_interval(zero, cap), "retry_interval", value, "at least 1ms");
@@ -460,7 +461,8 @@ pub(super) mod tests {
             factor in -0.5..1.5,
             deadline in 0_u64..100_000,
         ) {
-            let (ttl, deadline) = (Duration::from_micros(ttl), millis(deadline));
+            let ttl = Duration::from_micros(ttl);
+            let deadline = millis(deadline);
             if let Ok(config) = one().ttl(ttl).drift_factor(factor).server_deadline(deadline).build() {
                 prop_assert!(config.ttl() <= ttl);
                 prop_assert!(config.ttl() > config.drift().of(config.ttl()) + 2 * deadline);

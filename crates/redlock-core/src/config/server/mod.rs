@@ -527,7 +527,8 @@ pub(in crate::config) mod tests {
     }
 
     fn assert_same(server: impl Into<Server>, other: impl Into<Server>) {
-        let (server, other) = (server.into(), other.into());
+        let server = server.into();
+        let other = other.into();
         assert_eq!(server.address(), other.address());
         let fields = |server| {
             let server = checked(server);

@@ -195,7 +195,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_server_without_a_limit_is_asked_at_intervals_until_it_gets_one() {
-        let (mut watch, unlimited) = (EvictionWatch::default(), incarnation(0));
+        let mut watch = EvictionWatch::default();
+        let unlimited = incarnation(0);
         let reads = |limit, count| EvictionReads { limit, count, notice: false };
         assert_eq!(watch.next_reads(&unlimited), reads(true, true));
         watch.read_limit(Frame::Bulk(b"# Memory\r\nmaxmemory:0\r\n"));

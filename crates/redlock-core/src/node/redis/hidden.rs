@@ -108,7 +108,8 @@ mod tests {
         let mut info = ServerInfo::default();
         info.add(&Frame::Bulk(b"redis_mode:cluster"));
         for (url, is_named) in [("redis://a", true), ("redis+cluster://a", false)] {
-            let (server, checks) = (&Server::from(url).check().unwrap(), Checks::default());
+            let server = &Server::from(url).check().unwrap();
+            let checks = Checks::default();
             let diagnosis = Diagnosis { server, checks, key_prefix: b"", lacks_database: false };
             let advice = diagnosis.advice("hidden", &info, false);
             assert_eq!(advice.contains("REDLOCK_CHECKS_MODE=warn"), is_named, "{advice}");

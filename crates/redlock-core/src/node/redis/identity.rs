@@ -36,7 +36,8 @@ mod tests {
     #[test]
     fn a_server_with_two_addresses_is_refused_and_a_restarted_server_is_not() {
         let identities = Identities::default();
-        let (a, b): (Arc<str>, Arc<str>) = ("a:1".into(), "b:1".into());
+        let a: Arc<str> = "a:1".into();
+        let b: Arc<str> = "b:1".into();
         identities.register(&a, &"run-1".into()).unwrap();
         let refused = identities.register(&b, &"run-1".into()).unwrap_err();
         assert!(refused.contains("same server as a:1"), "{refused}");

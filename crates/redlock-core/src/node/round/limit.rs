@@ -110,7 +110,8 @@ mod tests {
             Request { op: Op::Inspect, key: Key::new("a").unwrap(), token: Token::none() };
         let round = || Arc::new(Round::limited(request.clone(), 3, &limit));
         let enforce = limit.enforce();
-        let (first, second) = (round(), round());
+        let first = round();
+        let second = round();
         let wait = async {
             for round in [&first, &second] {
                 let began = Instant::now();

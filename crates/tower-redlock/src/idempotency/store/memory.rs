@@ -477,7 +477,8 @@ mod tests {
         for _ in 0..2_000 {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let pick = |below: u64, shift: u32| (random >> shift) % below;
-            let (caller, key) = (format!("c{}", pick(5, 33)), pick(20, 37).to_string());
+            let caller = format!("c{}", pick(5, 33));
+            let key = pick(20, 37).to_string();
             let expires_at = if pick(10, 41) == 0 { 0 } else { later() };
             let body = vec![0; usize::try_from(pick(3_000, 45)).unwrap()];
             let token = Some(FencingToken::new(pick(100, 49)));

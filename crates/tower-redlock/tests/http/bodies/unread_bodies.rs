@@ -133,7 +133,8 @@ fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
 
 #[tokio::test(start_paused = true)]
 async fn each_refusal_is_immediate_and_leaves_the_connection_usable() {
-    let (redlock, closed) = (Redlock::in_memory(), Redlock::in_memory());
+    let redlock = Redlock::in_memory();
+    let closed = Redlock::in_memory();
     let _busy = redlock.lock("busy").await.unwrap();
     closed.shutdown(HANG).await;
     let permits = lock(&redlock, "permits").permits(2).unwrap();
@@ -162,7 +163,8 @@ async fn each_refusal_is_immediate_and_leaves_the_connection_usable() {
         ("too large to record", upload().layer(once(&redlock).max_request_body(9)), 413),
         ("too large to read", upload().layer(ReadBodyLayer::new(9, HANG)), 413),
     ] {
-        let (mut client, start) = (Connection::to(route), Instant::now());
+        let mut client = Connection::to(route);
+        let start = Instant::now();
         client.begin(&[SIZED, "idempotency-key: order-1"]).await;
         assert_eq!(client.status().await, status, "{case}");
         assert!(start.elapsed() < PAUSE, "{case}");
@@ -176,7 +178,8 @@ async fn each_refusal_is_immediate_and_leaves_the_connection_usable() {
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_in_the_middle_of_a_body_leaves_the_connection_usable() {
-    let (redlock, limit) = (Redlock::in_memory(), 2 * DISCARD_WAIT);
+    let redlock = Redlock::in_memory();
+    let limit = 2 * DISCARD_WAIT;
     for (route, status) in [
         (upload().layer(ReadBodyLayer::new(2, HANG)), 413),
         (upload().layer(ReadBodyLayer::new(9, limit)), 408),

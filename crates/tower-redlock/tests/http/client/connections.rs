@@ -46,7 +46,8 @@ async fn serve_with_losses(app: Router, loss: Loss) -> String {
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let handled = Arc::new(AtomicUsize::new(0));
     let service = service_fn(move |request: Request<Incoming>| {
-        let (app, handled) = (app.clone(), Arc::clone(&handled));
+        let app = app.clone();
+        let handled = Arc::clone(&handled);
         async move {
             let response = app.oneshot(request).await.unwrap();
             match (handled.fetch_add(1, Ordering::SeqCst), loss) {

@@ -55,7 +55,8 @@ async fn all_tries_of_a_request_have_one_key() {
     let keys: Vec<_> = keys.lock().drain(..).map(Option::unwrap).collect();
     assert!(keys[0].is_sensitive(), "`Debug` hides a new key");
     let keys: Vec<_> = keys.iter().map(|key| key.to_str().unwrap()).collect();
-    let (one, two) = (keys[0], keys[3]);
+    let one = keys[0];
+    let two = keys[3];
     assert_eq!(keys, [one, one, one, two, two, two, "k", "k", "k"]);
     assert_ne!(one, two);
     for key in [one, two] {

@@ -78,7 +78,8 @@ async fn detached_below(outer: RedlockLayer, redlock: &Redlock, gate: &Gate) {
 
 #[tokio::test(start_paused = true)]
 async fn the_locks_around_a_detached_handler_are_released_after_it_has_ended() {
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     detached_below(locking(&redlock), &redlock, &gate).await;
     tokio::time::sleep(2 * redlock.config().ttl()).await;
     assert!(!is_free(&redlock).await, "the handler still runs");
@@ -89,7 +90,8 @@ async fn the_locks_around_a_detached_handler_are_released_after_it_has_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn a_detached_handler_is_dropped_when_a_lock_around_it_is_lost() {
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let outer = locking(&redlock).max_hold(Duration::from_secs(5)).unwrap();
     detached_below(outer, &redlock, &gate).await;
     tokio::time::timeout(Duration::from_secs(6), gate.dropped()).await.expect("a drop at max_hold");
@@ -280,7 +282,8 @@ async fn commit(
 
 #[tokio::test]
 async fn a_middleware_that_commits_inside_of_the_layers_loses_no_update_and_no_failure() {
-    let (database, redlock) = (Database::default(), Redlock::in_memory());
+    let database = Database::default();
+    let redlock = Redlock::in_memory();
     let committing = from_fn_with_state(database.clone(), commit);
     let app =
         Router::new().route("/", post(deposit)).with_state(database.clone()).layer(committing);

@@ -35,7 +35,8 @@ fn runtime() -> Runtime {
 
 #[tokio::test(start_paused = true)]
 async fn layers_from_clones_of_a_configuration_exclude_each_other() {
-    let (config, gate) = (memory(), Gate::default());
+    let config = memory();
+    let gate = Gate::default();
     let layer = RedlockLayer::new(config.clone(), key::path());
     let first = Router::new().route("/", post(gate.handler())).layer(layer);
     let running = tokio::spawn(send(first, Request::post("/")));
@@ -82,7 +83,8 @@ fn a_layer_does_not_depend_on_the_connections_of_another_runtime() {
         assert_eq!(status(&app).await, StatusCode::OK);
         app
     };
-    let (idle, ended) = (runtime(), runtime());
+    let idle = runtime();
+    let ended = runtime();
     let _apps = [idle.block_on(serve()), ended.block_on(serve())];
     drop(ended);
     let _app = runtime().block_on(serve());

@@ -83,7 +83,8 @@ fn warnings(log: &Log) -> [usize; 3] {
 
 /// Locks an account in these ways, one after the other, on a new handle.
 async fn warnings_of(ways: &[&str], id: &str) -> [usize; 3] {
-    let (log, app) = (Log::listen(Level::WARN), service(&Redlock::in_memory()));
+    let log = Log::listen(Level::WARN);
+    let app = service(&Redlock::in_memory());
     for way in ways {
         assert_eq!(status(&app, way, id).await, 200, "{way}");
     }
@@ -152,7 +153,8 @@ async fn each_name_that_hashing_changes_is_logged_for_each_kind_of_lock() {
 async fn different_names_and_different_handles_may_lock_in_different_ways() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let (redlock, other) = (Redlock::in_memory(), Redlock::in_memory());
+    let redlock = Redlock::in_memory();
+    let other = Redlock::in_memory();
     // More names than a handle remembers.
     for id in 0..2_000 {
         for request in [
@@ -173,7 +175,8 @@ async fn a_handler_that_locks_both_keys_excludes_the_code_before_and_after_it() 
     let fleet = Fleet::start(1).await;
     let other = redlock_on(&fleet);
     for (id, expected) in [("Atrium", 0), ("Blue Room", 1), ("Zürich", 1)] {
-        let (log, gate) = (Log::listen(Level::WARN), Gate::default());
+        let log = Log::listen(Level::WARN);
+        let gate = Gate::default();
         let pass = gate.handler();
         let both = async move |scope: LockScope| {
             lock_both(&scope, &format!("account:{id}")).await.map_err(|_| StatusCode::LOCKED)?;
@@ -241,7 +244,8 @@ async fn an_ignored_tenant_of_an_idempotency_layer_is_logged_once_if_it_would_ch
         (&[Lock(None), Idempotency(acme), Lock(acme)], "tenant:4:acme:account:7", 0),
     ] {
         for path in ["/locked/7", "/scope/7"] {
-            let (log, redlock) = (Log::listen(Level::WARN), Redlock::in_memory());
+            let log = Log::listen(Level::WARN);
+            let redlock = Redlock::in_memory();
             let routes = Router::new()
                 .route("/locked/{id}", post(async |_: Locked<Path<AccountId>>| ()))
                 .route("/scope/{id}", post(unhashed))
@@ -262,7 +266,8 @@ async fn an_ignored_tenant_of_an_idempotency_layer_is_logged_once_if_it_would_ch
 
 #[tokio::test(start_paused = true)]
 async fn a_request_without_an_idempotency_key_gets_its_tenant_only_from_a_lock_layer() {
-    let (redlock, acme) = (Redlock::in_memory(), Some("acme"));
+    let redlock = Redlock::in_memory();
+    let acme = Some("acme");
     let _held = redlock.lock("tenant:4:acme:account:7").await.unwrap();
     for (tenant, expected) in [(None, 200), (acme, 423)] {
         let routes = Router::new().route("/scope/{id}", post(unhashed));

@@ -42,7 +42,8 @@ fn app(redlock: &Redlock, gate: &Gate, wait: Duration) -> Router {
     let records = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
     let records = records.lock(|lock| Ok(lock.wait(wait))).unwrap();
     let scopes = RedlockLayer::scope_only(redlock.clone()).wait(wait);
-    let (in_locked, in_scope) = (pass.clone(), pass.clone());
+    let in_locked = pass.clone();
+    let in_scope = pass.clone();
     let locked = async move |_: Locked<Path<AccountId>>| in_locked().await;
     let scope = async move |scope: LockScope| {
         scope.lock("scope").await?;

@@ -92,11 +92,14 @@ async fn a_request_without_a_permit_gets_a_429() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_instances_never_run_more_handlers_than_permits() {
     let fleet = Fleet::start(3).await;
-    let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let running = Arc::new(AtomicUsize::new(0));
+    let most = Arc::new(AtomicUsize::new(0));
     let handler = {
-        let (running, most) = (running.clone(), most.clone());
+        let running = running.clone();
+        let most = most.clone();
         move || {
-            let (running, most) = (running.clone(), most.clone());
+            let running = running.clone();
+            let most = most.clone();
             async move {
                 most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -123,7 +126,8 @@ async fn two_instances_never_run_more_handlers_than_permits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_request_gets_the_first_free_permit() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (redlock_on(&fleet), redlock_on(&fleet));
+    let ours = redlock_on(&fleet);
+    let theirs = redlock_on(&fleet);
     let handler = async |permit: Locked<Path<Provider>, Permits<2>>| {
         assert_eq!(permit.fencing_token(), None, "the tokens of two permits have no order");
         permit.lease().unwrap().slot().unwrap().to_string()
@@ -185,7 +189,8 @@ async fn tenants_share_permits_only_if_the_permit_layer_has_no_tenant() {
         (true, true, StatusCode::TOO_MANY_REQUESTS),
         (false, false, StatusCode::TOO_MANY_REQUESTS),
     ] {
-        let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+        let redlock = Redlock::in_memory();
+        let gate = Gate::default();
         let mut once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).caller(tenant);
         if is_outside {
             once = once.lock(|lock| Ok::<_, LockError>(lock.tenant(tenant))).unwrap();

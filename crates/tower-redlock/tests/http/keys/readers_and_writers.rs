@@ -50,7 +50,8 @@ async fn a_writer_in_one_instance_excludes_the_requests_of_the_other() {
     let mut instances = Vec::new();
     for _ in 0..2 {
         let redlock = redlock_on(&fleet);
-        let (read, write) = (gate.handler(), gate.handler());
+        let read = gate.handler();
+        let write = gate.handler();
         let arguments = get(move |_: Locked<Path<CatalogId>, Read>| read())
             .put(move |_: Locked<Path<CatalogId>, Write>| write())
             .layer(RedlockLayer::scope_only(redlock.clone()).retry_after(second));
@@ -104,7 +105,8 @@ async fn a_writer_is_alone_and_all_requests_succeed_within_their_wait() {
     let inside = Arc::new(AtomicUsize::new(0));
     let mut instances = Vec::new();
     for _ in 0..2 {
-        let (reads, writes) = (inside.clone(), inside.clone());
+        let reads = inside.clone();
+        let writes = inside.clone();
         let read = async move |_: Locked<Path<CatalogId>, Read>| {
             assert!(reads.fetch_add(1, Ordering::SeqCst) < WRITER, "a reader beside a writer");
             tokio::time::sleep(Duration::from_millis(5)).await;

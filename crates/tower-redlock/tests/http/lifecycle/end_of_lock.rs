@@ -166,7 +166,8 @@ fn handler_with_shared_scope(
     let (scopes, kept) = mpsc::channel(1);
     let gate = gate.clone();
     let handler = move |scope: LockScope| {
-        let (gate, scopes) = (gate.clone(), scopes.clone());
+        let gate = gate.clone();
+        let scopes = scopes.clone();
         async move {
             scope.lock("other").await.unwrap();
             scopes.send(scope).await.unwrap();

@@ -52,7 +52,8 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
         ("/hangs", Hold::Response, 8 * SECOND, 30 * SECOND, 50 * SECOND),
         ("/streams", Hold::Body, SECOND / 50, 9 * SECOND, 11 * SECOND),
     ] {
-        let (redlock, before) = (Redlock::in_memory(), warnings().len());
+        let redlock = Redlock::in_memory();
+        let before = warnings().len();
         let app = app(lock(&redlock).hold(hold), &Gate::default(), usual).await;
         let request = tokio::spawn(async move { text(send(app, Request::post(path)).await).await });
         sleep(quiet).await;
@@ -85,7 +86,8 @@ async fn a_request_that_meets_an_unusually_long_hold_of_its_process_is_a_warning
 
 #[tokio::test(start_paused = true)]
 async fn retry_after_grows_with_a_hold_of_this_process() {
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let app = app(lock(&redlock), &gate, SECOND / 50).await;
     let _hangs = tokio::spawn(send(app.clone(), Request::post("/hangs")));
     gate.entered().await;
@@ -99,14 +101,16 @@ async fn retry_after_grows_with_a_hold_of_this_process() {
 #[tokio::test(start_paused = true)]
 async fn retry_after_grows_while_another_instance_keeps_the_key_or_the_permit() {
     for permits in [None, Some(1)] {
-        let (cluster, gate) = (Cluster::new(3), Gate::default());
+        let cluster = Cluster::new(3);
+        let gate = Gate::default();
         let instance = async || {
             let layer = lock(&cluster.redlock());
             let layer =
                 permits.map_or_else(|| layer.clone(), |n| layer.clone().permits(n).unwrap());
             app(layer, &gate, SECOND / 50).await
         };
-        let (ours, theirs) = (instance().await, instance().await);
+        let ours = instance().await;
+        let theirs = instance().await;
         let hangs = || tokio::spawn(send(theirs.clone(), Request::post("/hangs")));
         let first = hangs();
         gate.entered().await;

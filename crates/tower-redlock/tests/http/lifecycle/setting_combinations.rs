@@ -47,7 +47,8 @@ async fn is_free_after(hold: Hold, disconnect: Disconnect, lost: Lost, end: End)
     let config = Config::memory().ttl(Duration::from_millis(400));
     let redlock = Redlock::new(config.build().unwrap());
     let gate = Gate::default();
-    let (inside, locks) = (gate.clone(), redlock.clone());
+    let inside = gate.clone();
+    let locks = redlock.clone();
     let handler = service_fn(move |request: Request<Body>| {
         let scope = request.extensions().get::<LockScope>().unwrap().clone();
         let handling = handle(end, scope, inside.clone(), locks.clone());

@@ -71,7 +71,8 @@ fn a_detached_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
     for finishes in [true, false] {
         let runtime = Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.unwrap().block_on(async {
-            let (gate, layer) = (Gate::default(), lock().on_disconnect(Disconnect::Detach));
+            let gate = Gate::default();
+            let layer = lock().on_disconnect(Disconnect::Detach);
             disconnect(any(gate.handler()).layer(layer.clone()), Method::POST, &gate).await;
             if finishes {
                 gate.open();
@@ -86,7 +87,8 @@ fn a_detached_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
 
 #[tokio::test(start_paused = true)]
 async fn with_finish_within_a_handler_finishes_under_its_lock_after_a_disconnect() {
-    let (gate, layer) = (Gate::default(), lock().finish_within(MINUTE).unwrap());
+    let gate = Gate::default();
+    let layer = lock().finish_within(MINUTE).unwrap();
     let route = any(gate.handler()).layer(layer.clone());
     disconnect(route.clone(), Method::POST, &gate).await;
     tokio::time::sleep(MINUTE / 2).await;
@@ -106,7 +108,8 @@ async fn with_finish_within_a_handler_that_hangs_is_stopped_also_while_the_serve
     for layer in [lock(), away(OnUnavailable::ThisProcessOnly), away(OnUnavailable::RunUnlocked)] {
         let gate = Gate::default();
         let route = any(gate.handler()).layer(layer.finish_within(MINUTE).unwrap());
-        let (app, began) = (Router::new().route("/", route), Instant::now());
+        let app = Router::new().route("/", route);
+        let began = Instant::now();
         let stopped = send(app.clone(), Request::post("/")).await;
         assert_eq!(stopped.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert!((60..65).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());

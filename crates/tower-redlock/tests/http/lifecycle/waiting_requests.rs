@@ -39,7 +39,8 @@ async fn the_first_request_after_an_outage_waits_for_a_locked_key() {
         sleep(60 * SECOND).await;
 
         let other = cluster.redlock();
-        let (guard, began) = (other.lock("k").await.unwrap(), Instant::now());
+        let guard = other.lock("k").await.unwrap();
+        let began = Instant::now();
         let releases = async {
             sleep(SECOND).await;
             guard.release().await;
@@ -73,7 +74,8 @@ async fn a_request_that_reaches_its_lock_during_a_shutdown_gets_it_at_once_or_a_
     for (permits, holders, status) in
         [(None, 0, 200), (None, 1, 503), (Some(2), 1, 200), (Some(2), 2, 503)]
     {
-        let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+        let redlock = Redlock::in_memory();
+        let gate = Gate::default();
         let mut layer = RedlockLayer::new(redlock.clone(), |_: &Parts| "k").wait(WAIT);
         if let Some(permits) = permits {
             layer = layer.permits(permits).unwrap();
@@ -92,7 +94,8 @@ async fn a_request_that_reaches_its_lock_during_a_shutdown_gets_it_at_once_or_a_
         let server = tower_redlock::serve(OneConnection(Some(connection)), app, redlock);
         let server = tokio::spawn(server.with_graceful_shutdown(sleep(SECOND)).into_future());
 
-        let (began, mut response) = (Instant::now(), String::new());
+        let began = Instant::now();
+        let mut response = String::new();
         client.write_all(b"POST / HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{permits:?}: {response}");

@@ -80,7 +80,8 @@ async fn sequential_requests_of_a_client_never_meet_their_own_lock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handler_finishes_although_the_only_server_loses_all_keys() {
-    let (fleet, ttl) = (Fleet::start(1).await, Duration::from_secs(8));
+    let fleet = Fleet::start(1).await;
+    let ttl = Duration::from_secs(8);
     let config = Config::servers(fleet.urls()).ttl(ttl).max_ttl(ttl).server_deadline(ttl * 9 / 20);
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
@@ -102,7 +103,8 @@ async fn rides_out(url: String, event: impl Future<Output = ()>) {
     let config = Config::servers([url]).max_ttl(Duration::from_secs(10));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
-    let (gate, hasty) = (Gate::default(), locking(redlock));
+    let gate = Gate::default();
+    let hasty = locking(redlock);
     let patient = hasty.clone().wait(Duration::from_secs(20));
     let app = Router::new()
         .route("/running", post(gate.handler()).layer(patient.clone()))
@@ -259,7 +261,8 @@ async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
 
     let began = Instant::now();
     let (told, after) = eventually(HANG, "all servers are connected", async || {
-        let (sent, refused) = (Instant::now(), pay().await);
+        let sent = Instant::now();
+        let refused = pay().await;
         let told = sent..Instant::now();
         assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
         let after: u64 = refused.headers()["retry-after"].to_str().unwrap().parse().unwrap();
@@ -270,7 +273,8 @@ async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     .await;
     eventually(HANG, "the servers vote", async || finish(pay().await).await == StatusCode::OK)
         .await;
-    let (waited, second) = (told.start.elapsed(), Duration::from_secs(1));
+    let waited = told.start.elapsed();
+    let second = Duration::from_secs(1);
     assert!(after <= waited + second, "{after:?}, not {waited:?}");
     // The quarantine began after the first request.
     let until = told.end + after - began;

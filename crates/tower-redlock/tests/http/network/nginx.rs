@@ -52,7 +52,8 @@ async fn instances(fleet: &Fleet) -> [SocketAddr; 2] {
     let config = || plain_config(fleet.urls()).server_deadline(SERVER_DEADLINE).build().unwrap();
     let service = |config| app(config).unwrap().route("/unlocked", get(async || ()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, first) = (listener.local_addr().unwrap(), config());
+    let address = listener.local_addr().unwrap();
+    let first = config();
     let server = tower_redlock::serve(listener, service(first.clone()), first);
     tokio::spawn(server.with_graceful_shutdown(pending()).into_future());
     [address, serve(service(config())).await]
@@ -84,7 +85,8 @@ fn the_readme_has_the_service_that_runs_behind_nginx() {
 #[ignore = "needs nginx: run by .ci/full"]
 async fn each_refusal_passes_through_nginx_and_other_routes_stay_available() {
     let fleet = Fleet::start(1).await;
-    let (instances, holder) = (instances(&fleet).await, redlock_on(&fleet));
+    let instances = instances(&fleet).await;
+    let holder = redlock_on(&fleet);
     let _account = holder.lock("account:7").await.unwrap();
     let _voucher = holder.lock("voucher:1").await.unwrap();
     let mut failures = Vec::new();

@@ -47,7 +47,8 @@ async fn refused(client: &mut Client) -> (u64, u64, u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_estimates_how_long_the_work_takes() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (redlock(&fleet), redlock(&fleet));
+    let ours = redlock(&fleet);
+    let theirs = redlock(&fleet);
     let _held = theirs.lock("path:/locked").await.unwrap();
     let mut unused = client(RedlockLayer::new(ours.clone(), key::path())).await;
     let mut client = client(RedlockLayer::new(ours, key::path())).await;
@@ -75,7 +76,8 @@ async fn retry_after_estimates_how_long_the_work_takes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_can_be_the_lease_or_a_fixed_time() {
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (redlock(&fleet), redlock(&fleet));
+    let ours = redlock(&fleet);
+    let theirs = redlock(&fleet);
     let _held = theirs.lock("path:/locked").await.unwrap();
     let layer = |retry_after| RedlockLayer::new(ours.clone(), key::path()).retry_after(retry_after);
 

@@ -47,7 +47,8 @@ impl Server {
     /// Serves `/work`, which waits at the gate, `/upload`, which reads its body, and responses that
     /// are streamed. All of them do so under a lock.
     async fn start(on_disconnect: Disconnect) -> Self {
-        let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+        let redlock = Redlock::in_memory();
+        let gate = Gate::default();
         let gate_of_late = gate.clone();
         let reads_late = async move |body: Body| {
             gate_of_late.pass().await;
@@ -115,7 +116,8 @@ async fn a_stopped_server_finishes_running_requests_and_gives_up_those_that_are_
             eventually(HANG, "the upload is locked", async || server.is_held(&key).await).await;
             client
         };
-        let (half_body, half_read) = (upload("/upload").await, upload("/read").await);
+        let half_body = upload("/upload").await;
+        let half_read = upload("/read").await;
 
         signal(stop);
         let refused = answer(half_body).await;
@@ -164,7 +166,8 @@ async fn a_stopped_server_waits_for_a_handler_whose_client_has_left() {
         TcpStream::connect(server.address).await.is_err()
     })
     .await;
-    let (gate, redlock) = (server.gate.clone(), server.redlock.clone());
+    let gate = server.gate.clone();
+    let redlock = server.redlock.clone();
     assert!(redlock.inspect("path:/work").await.unwrap().held);
     gate.open();
     server.ended().await;
@@ -217,7 +220,8 @@ async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configura
     own_process!();
     let guide = include_str!("../../../../redlock-core/src/guide/scheduled_jobs.md");
     assert_printed(guide, include_str!("serve.rs"));
-    let (config, gate) = (Config::memory().build().unwrap(), Gate::default());
+    let config = Config::memory().build().unwrap();
+    let gate = Gate::default();
     // The recipe begins.
     let redlock = Redlock::from(config.clone()); // the same handle as `serve(…, config)` has
     // The recipe ends.

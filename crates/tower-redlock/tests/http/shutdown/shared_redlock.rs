@@ -90,7 +90,8 @@ fn transfers(redlock: &Redlock, gate: &Gate) -> Router {
 #[tokio::test]
 async fn an_idle_server_waits_for_the_handler_of_another_server() {
     own_process!();
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let api = Server::start(transfers(&redlock, &gate), &redlock).await;
     let metrics = Server::start(Router::new(), &redlock).await;
     let transfer = api.post("/7");
@@ -109,7 +110,8 @@ async fn an_idle_server_waits_for_the_handler_of_another_server() {
 #[tokio::test]
 async fn a_server_waits_for_locked_handlers_that_it_does_not_serve_and_lets_no_new_one_begin() {
     own_process!();
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let lock = RedlockLayer::new(redlock.clone(), key::path());
     let other = transfers(&redlock, &gate).route("/quick", post(async || ()).layer(lock));
     let metrics = Server::start(Router::new(), &redlock).await;
@@ -129,7 +131,8 @@ async fn a_server_waits_for_locked_handlers_that_it_does_not_serve_and_lets_no_n
 #[tokio::test]
 async fn a_request_that_only_waits_for_a_lock_gets_a_503_when_the_server_stops() {
     own_process!();
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let locks_itself =
         async |scope: LockScope| -> Result<(), Rejection> { scope.lock("credit").await.map(drop) };
     let scope = RedlockLayer::scope_only(redlock.clone()).wait(FOREVER);
@@ -193,7 +196,8 @@ async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_
  {
     let redis = RedisServer::start().await;
     let connect = || Redlock::new(plain_config([redis.url()]).build().unwrap());
-    let (redlock, gate) = (connect(), Gate::default());
+    let redlock = connect();
+    let gate = Gate::default();
     let _handler = tokio::spawn(send(transfers(&redlock, &gate), Request::post("/7")));
     let _job = tokio::spawn(redlock.lock("job").run(|_| pending::<()>()));
     let _leader = tokio::spawn(redlock.election("leader").run(|_| pending::<()>()));
@@ -218,7 +222,8 @@ async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_
 #[tokio::test]
 async fn a_server_with_its_own_signal_stops_alone_and_the_last_one_closes_the_locks() {
     own_process!();
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     gate.open();
     let (api, stop) = Server::with_own_signal(transfers(&redlock, &gate), &redlock, FOREVER).await;
     let metrics = Server::start(Router::new(), &redlock).await;
@@ -233,7 +238,8 @@ async fn a_server_with_its_own_signal_stops_alone_and_the_last_one_closes_the_lo
 #[tokio::test]
 async fn the_grace_of_the_last_server_stops_a_handler_that_hangs() {
     own_process!();
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let short = Duration::from_millis(10);
     let (api, stop_api) =
         Server::with_own_signal(transfers(&redlock, &gate), &redlock, short).await;
@@ -250,7 +256,8 @@ async fn the_grace_of_the_last_server_stops_a_handler_that_hangs() {
 
 #[tokio::test]
 async fn a_server_that_stops_alone_ends_while_another_one_has_a_locked_handler() {
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let (api, stop_api) =
         Server::with_own_signal(transfers(&redlock, &gate), &redlock, FOREVER).await;
     let (metrics, stop_metrics) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
@@ -268,9 +275,11 @@ const MIN_HOLD: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn a_server_that_stops_ends_leaders_at_once_and_lets_a_scheduled_job_finish() {
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let (server, stop) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
-    let (in_job, gate_of_job) = (redlock.clone(), gate.clone());
+    let in_job = redlock.clone();
+    let gate_of_job = gate.clone();
     let job = tokio::spawn(redlock.lock("job").min_hold(MIN_HOLD).run(async move |_| {
         gate_of_job.pass().await;
         in_job.with_lock("step", async |_| "done").await
@@ -305,7 +314,8 @@ async fn the_grace_of_a_server_stops_a_scheduled_job_that_hangs() {
 /// A job that is due on a stopping instance is left to the other instances.
 #[tokio::test]
 async fn scheduled_jobs_are_refused_only_while_all_servers_are_stopping() {
-    let (redlock, gate) = (Redlock::in_memory(), Gate::default());
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
     let job = |key| redlock.lock(key).min_hold(MIN_HOLD).server_wait(FOREVER);
     let (api, stop_api) =
         Server::with_own_signal(transfers(&redlock, &gate), &redlock, FOREVER).await;

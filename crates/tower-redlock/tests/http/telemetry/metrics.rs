@@ -73,7 +73,8 @@ async fn cause_all_events() -> (Metrics, Vec<String>) {
     let mut metrics = Metrics::default();
 
     let fleet = Fleet::start(3).await;
-    let (ours, theirs) = (redlock_on(&fleet), redlock_on(&fleet));
+    let ours = redlock_on(&fleet);
+    let theirs = redlock_on(&fleet);
     let guard = ours.lock("very-secret-key").await.unwrap();
     metrics.add(&snapshotter);
     assert_eq!(metrics.of("redlock_held lock=unnamed"), 1.0);
@@ -296,7 +297,8 @@ impl Recorder for Stalled {
 async fn a_recorder_that_blocks_stops_no_renewal() {
     own_process!();
     metrics::set_global_recorder(Stalled).ok().unwrap();
-    let (fleet, ttl) = (Fleet::start(1).await, Duration::from_secs(9));
+    let fleet = Fleet::start(1).await;
+    let ttl = Duration::from_secs(9);
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).own_thread(true);
     let redlock = Redlock::new(config.ttl(ttl).server_deadline(ttl / 3).build().unwrap());
     let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();

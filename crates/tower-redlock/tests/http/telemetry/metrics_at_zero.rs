@@ -118,7 +118,8 @@ async fn a_recorder_that_is_installed_after_the_layers_gets_the_zeros_with_a_req
 #[tokio::test]
 async fn the_zeros_of_servers_are_published_before_any_lock() {
     own_process!();
-    let (fleet, snapshotter) = (Fleet::start(3).await, install_recorder());
+    let fleet = Fleet::start(3).await;
+    let snapshotter = install_recorder();
     let redlock = redlock_on(&fleet);
     assert_eq!(zeros(&snapshotter), of_servers(&redlock).await);
 }
@@ -155,7 +156,8 @@ async fn each_kind_of_lock_publishes_zeros_for_its_name_and_not_for_its_keys() {
 #[test]
 fn zeros_are_published_once_for_each_recorder_of_either_version() {
     own_process!();
-    let (once, mut published) = (OncePerRecorder::default(), 0);
+    let once = OncePerRecorder::default();
+    let mut published = 0;
     let mut call_twice = || {
         once.call(|| published += 1);
         once.call(|| published += 1);

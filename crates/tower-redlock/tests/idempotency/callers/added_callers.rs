@@ -71,9 +71,11 @@ async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
     {
         for (first, second) in NEIGHBORS {
             let case = format!("{credentials:?}, {policy:?}, from {first} to {second}");
-            let (work, store) = (Work::default(), Store::default());
+            let work = Work::default();
+            let store = Store::default();
             let apps = stages(once(&store).on_unfinished(policy)).map(|layer| work.app(layer));
-            let (app, request) = (apps[first].clone(), ann(credentials));
+            let app = apps[first].clone();
+            let request = ann(credentials);
             let running = tokio::spawn(async move { send(&app, request, "").await });
             work.gate.entered().await;
             tokio::select! {
@@ -144,7 +146,8 @@ async fn an_interrupted_request_keeps_its_id_while_a_caller_is_added() {
 #[tokio::test]
 async fn a_recovered_request_is_handled_once_while_a_caller_is_added() {
     for (first, was_done) in [(0, false), (0, true), (1, false), (1, true)] {
-        let (work, layers) = (Work::ungated(), stages(waiting(Unfinished::Refuse)));
+        let work = Work::ungated();
+        let layers = stages(waiting(Unfinished::Refuse));
         let recovery = layers[1].recovery();
         let apps = layers.map(|layer| work.app(layer));
         interrupt(&apps[first], of("ann")).await;
@@ -207,7 +210,8 @@ async fn a_request_that_did_no_work_is_handled_by_an_instance_without_a_caller()
 
 #[tokio::test(start_paused = true)]
 async fn a_request_is_not_handled_unless_an_instance_without_a_caller_can_find_it() {
-    let (work, store) = (Work::ungated(), Arc::new(TestStore::default()));
+    let work = Work::ungated();
+    let store = Arc::new(TestStore::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
     let [before, during, _] =
         stages(layer.on_unfinished(Unfinished::Rerun)).map(|layer| work.app(layer));
@@ -230,7 +234,8 @@ async fn the_other_ways_to_name_a_caller_can_be_added_too() {
         (webhooks, |layer| layer.caller(user)),
     ];
     for (before, change) in changes {
-        let (work, before) = (Work::ungated(), before(once(&Store::default())));
+        let work = Work::ungated();
+        let before = before(once(&Store::default()));
         let apps = [before.clone(), change(before).previously_without_caller()]
             .map(|layer| work.app(layer));
         for first in [0, 1] {

@@ -167,7 +167,8 @@ async fn a_random_key_that_0_2_2_has_bound_to_cookies_is_replayed() {
 
 #[tokio::test]
 async fn a_token_that_0_2_3_has_stored_without_its_cookies_is_replayed() {
-    let (work, store) = (Work::ungated(), Store::default());
+    let work = Work::ungated();
+    let store = Store::default();
     let app = work.app(once(&store));
     send(&app, keyed(UUID).header("cookie", "s=ann"), "").await;
     let Some(Entry::Finished(unbound)) = store.find(&released_id_of(UUID, &[])).await.unwrap()
@@ -182,7 +183,8 @@ async fn a_token_that_0_2_3_has_stored_without_its_cookies_is_replayed() {
 
 #[tokio::test]
 async fn the_response_of_a_guest_is_not_replayed_to_a_user() {
-    let (work, store) = (Work::ungated(), Store::default());
+    let work = Work::ungated();
+    let store = Store::default();
     let app = work.app(once(&store));
     let bob = |key| keyed(key).header("cookie", "s=bob");
     send(&app, keyed("order-1"), "").await;
@@ -224,7 +226,8 @@ async fn the_order_of_cookies_and_the_headers_of_one_try_are_not_credentials() {
     let mut first = keyed("order-1").header("cookie", "a=1; s=ann");
     let mut again = keyed("order-1").header("cookie", "s=ann").header("cookie", "a=1");
     for name in ["user-agent", "x-csrf-token", "fencing-token", "x-request-id", "sec-fetch-user"] {
-        (first, again) = (first.header(name, "1"), again.header(name, "2"));
+        first = first.header(name, "1");
+        again = again.header(name, "2");
     }
     send(&app, first, "").await;
     assert!(is_replayed(&send(&app, again, "").await));
@@ -232,9 +235,11 @@ async fn the_order_of_cookies_and_the_headers_of_one_try_are_not_credentials() {
 
 #[tokio::test]
 async fn an_interrupted_request_is_continued_and_recovered_only_for_its_cookies() {
-    let (work, store) = (Work::ungated(), Store::default());
+    let work = Work::ungated();
+    let store = Store::default();
     let layer = once(&store).on_unfinished(Unfinished::PassToHandler);
-    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
     let of = |session: &str| keyed("order-1").header("cookie", session);
     interrupt(&app, of("s=ann")).await;
     assert_refused(send(&app, of("s=bob"), "").await, "interrupted").await;
@@ -278,7 +283,8 @@ async fn a_retry_with_a_refreshed_token_is_not_handled_and_another_user_is() {
     ];
     for (name, token) in tokens {
         for key in ["order-1", UUID] {
-            let (work, store) = (Work::ungated(), Store::default());
+            let work = Work::ungated();
+            let store = Store::default();
             let app = work.app(once(&store));
             let of = |user: &str, number: u32| keyed(key).header(name, token(user, number));
             let case = token("ann", 1);
@@ -325,7 +331,8 @@ async fn a_refreshed_token_does_not_repeat_an_interrupted_request_until_it_is_ab
     for was_done in [false, true] {
         let work = Work::ungated();
         let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap();
-        let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+        let app = work.app(layer.clone());
+        let recovery = layer.recovery();
         interrupt(&app, signed_in("ann", 1)).await;
         assert_eq!(send(&app, signed_in("ann", 2), "").await.status(), StatusCode::CONFLICT);
         let unfinished = recovery.unfinished(9).await.unwrap();
@@ -351,7 +358,8 @@ async fn a_refreshed_token_is_handled_after_the_record_has_expired() {
 
 #[tokio::test]
 async fn a_request_with_a_jwt_is_not_handled_unless_a_refreshed_token_can_find_it() {
-    let (work, store) = (Work::ungated(), Arc::new(TestStore::default()));
+    let work = Work::ungated();
+    let store = Arc::new(TestStore::default());
     // With this policy, the entry for refreshed tokens is the only one before the handler.
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
     let app = work.app(layer.on_unfinished(Unfinished::Rerun));
@@ -377,7 +385,8 @@ async fn instances_with_one_database_refuse_other_credentials_and_store_none() {
     let url = format!("sqlite://{}", folder.path().join("records.db").display());
     let records = tower_redlock::idempotency::SqlRecords::connect(&url).await.unwrap();
     records.create_table().await.unwrap();
-    let (work, redlock) = (Work::ungated(), Redlock::in_memory());
+    let work = Work::ungated();
+    let redlock = Redlock::in_memory();
     let instance = || work.app(IdempotencyLayer::new(redlock.clone(), records.clone()));
     let of = |expires, session: &str| signed_in("very-secret", expires).header("cookie", session);
     send(&instance(), of(1, "very-secret"), "").await;
@@ -421,7 +430,9 @@ async fn a_released_instance_finds_the_lock_and_the_record_of_a_request_with_a_j
         (("authorization", &*token), released_id(&[&token]), true),
         (("cookie", "s=ann"), released_id(&[]), false),
     ] {
-        let (work, store, redlock) = (Work::default(), Store::default(), Redlock::in_memory());
+        let work = Work::default();
+        let store = Store::default();
+        let redlock = Redlock::in_memory();
         let app = work.app(IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)));
         let request = keyed("order-1").header(header.0, header.1);
         let first = tokio::spawn(async move { send(&app, request, "").await });

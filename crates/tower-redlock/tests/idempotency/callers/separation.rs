@@ -144,7 +144,8 @@ async fn credentials_are_removed_when_a_record_is_stored_and_when_it_is_replayed
 
 #[tokio::test]
 async fn the_spelling_of_credentials_does_not_change_the_caller() {
-    let (latin_1, utf_8) = (b"gr\xfcn".to_vec(), "grün".as_bytes().to_vec());
+    let latin_1 = b"gr\xfcn".to_vec();
+    let utf_8 = "grün".as_bytes().to_vec();
     for (name, spellings) in [
         (
             "authorization",
@@ -193,7 +194,8 @@ fn lower_case() -> http::request::Builder {
 #[tokio::test]
 async fn a_record_of_release_0_2_is_found_by_a_client_with_an_unusual_spelling() {
     let (id, fingerprint) = released();
-    let (work, store) = (Work::ungated(), Store::default());
+    let work = Work::ungated();
+    let store = Store::default();
     let body = Some("paid".into());
     let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
     store.save(&id, record, None).await.unwrap();
@@ -205,7 +207,8 @@ async fn a_record_of_release_0_2_is_found_by_a_client_with_an_unusual_spelling()
 #[tokio::test]
 async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_its_id() {
     let (id, fingerprint) = released();
-    let (work, store) = (Work::ungated(), Store::default());
+    let work = Work::ungated();
+    let store = Store::default();
     let attempt = Attempt::new(fingerprint, 1, u64::MAX);
     store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
     let refused = send(&work.app(once(&store)), lower_case(), "").await;
@@ -225,7 +228,9 @@ async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_it
 #[tokio::test]
 async fn an_instance_of_release_0_2_finds_the_lock_and_the_record_of_an_unusual_spelling() {
     let (id, fingerprint) = released();
-    let (work, store, redlock) = (Work::default(), Store::default(), Redlock::in_memory());
+    let work = Work::default();
+    let store = Store::default();
+    let redlock = Redlock::in_memory();
     let app = work.app(IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)));
     let held = redlock.lock(format!("idempotency:{id}")).await.unwrap();
     let locked = send(&app, lower_case(), "").await;

@@ -117,7 +117,8 @@ impl<T: Records> Service<T> {
         let config = Config::servers([locks])
             .ttl(Duration::from_secs(3))
             .server_deadline(Duration::from_millis(400));
-        let (database, redlock) = (database.unwrap(), Redlock::new(config.build().unwrap()));
+        let database = database.unwrap();
+        let redlock = Redlock::new(config.build().unwrap());
         let records = T::open(locks, &database).await;
         Self { database, records, redlock, stop: Stop::default() }
     }
@@ -265,7 +266,8 @@ async fn handle_until_killed<T: Records>() {
         for key in keys {
             let stop = Stop { at: Some(path_and_step(key).1), ..Stop::default() };
             stops.push(stop.reached.subscribe());
-            let (app, key) = (Service { stop, ..service.clone() }.app(), key.clone());
+            let app = Service { stop, ..service.clone() }.app();
+            let key = key.clone();
             tokio::spawn(async move {
                 pay(&app, &key).await;
                 // A response does not wait for a store that hangs.

@@ -46,7 +46,8 @@ async fn damaged_redis(fleet: &Fleet) -> RedisRecords {
     for number in [1, 2, 3, SOUND] {
         begin(&store, number).await;
     }
-    let (server, key) = (&fleet[0], |number| format!("{{redlock}}:records:{}", id(number)));
+    let server = &fleet[0];
+    let key = |number| format!("{{redlock}}:records:{}", id(number));
     server.run(&["HDEL", &key(1), "fingerprint"]).await;
     server.run(&["HSET", &key(2), "version", "99"]).await;
     server.run(&["SET", &key(3), "text"]).await;

@@ -60,7 +60,8 @@ fn with_jwt(expires: u32) -> Builder {
 async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_first_charge() {
     for safety in [Guarded, Plain] {
         for (is_late, fails) in [(false, true), (true, false), (true, true)] {
-            let ((store, gate), work) = (slow_store(), Work::ungated());
+            let (store, gate) = slow_store();
+            let work = Work::ungated();
             let redlock = locks(safety);
             let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
             interrupt(&work.app(first), keyed("k")).await;
@@ -87,7 +88,8 @@ async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocke
         [|| keyed("k"), || with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
     for request in requests {
         for patience in [SECOND, 10 * SECOND] {
-            let (store, work) = (Arc::new(silent_store()), Work::ungated());
+            let store = Arc::new(silent_store());
+            let work = Work::ungated();
             let layer = layer(&store, Guarded, Refuse);
             let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
             let app = work.app(layer.clone());
@@ -108,7 +110,9 @@ async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocke
 async fn a_write_without_a_reply_keeps_the_trace_of_an_earlier_handler() {
     for safety in [Guarded, Plain] {
         for is_unseen in [false, true] {
-            let (store, work, redlock) = (Arc::new(silent_store()), Work::ungated(), locks(safety));
+            let store = Arc::new(silent_store());
+            let work = Work::ungated();
+            let redlock = locks(safety);
             let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
             interrupt(&work.app(first), keyed("k")).await;
             sleep(SECOND).await;
@@ -192,7 +196,8 @@ async fn a_late_attempt_does_not_remove_that_of_the_next_holder() {
 #[tokio::test(start_paused = true)]
 async fn without_fencing_tokens_a_late_attempt_stays_if_a_retry_may_replace_it() {
     let gate = Gate::default();
-    let (begin_gate, abort_delay) = (Some(gate.clone()), 60 * SECOND);
+    let begin_gate = Some(gate.clone());
+    let abort_delay = 60 * SECOND;
     let store = Arc::new(TestStore { begin_gate, abort_delay, ..TestStore::default() });
     let layer = layer(&store, Plain, PassToHandler);
     let app = Work::ungated().app(layer.clone());
@@ -274,7 +279,8 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
         ("s=ann", "10", StatusCode::PAYMENT_REQUIRED, "0", false),
         ("s=ann", "10", StatusCode::OK, "14", false),
     ] {
-        let (store, work) = (Arc::new(TestStore::default()), Work::default());
+        let store = Arc::new(TestStore::default());
+        let work = Work::default();
         let app = work.app(layer(&store, Plain, Rerun));
         let other = post(async move || (status, [("grpc-status", grpc)], "other"));
         let other = Router::new().route("/", other).layer(layer(&store, Plain, Rerun));
@@ -293,7 +299,8 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
 
 #[tokio::test(start_paused = true)]
 async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_interrupted() {
-    let ((store, gate), work) = (slow_store(), Work::ungated());
+    let (store, gate) = slow_store();
+    let work = Work::ungated();
     let app = work.app(layer(&store, Guarded, Refuse));
     let other = work.app(layer(&store.records, Guarded, Refuse));
     let overtakes = async {
@@ -308,7 +315,8 @@ async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_i
 #[tokio::test(start_paused = true)]
 async fn a_leftover_alias_of_a_403_causes_no_second_charge_while_a_caller_is_added() {
     let store = Arc::new(TestStore { abort_fails: true.into(), ..TestStore::default() });
-    let (work, before) = (Work::ungated(), layer(&store, Guarded, Refuse));
+    let work = Work::ungated();
+    let before = layer(&store, Guarded, Refuse);
     let after = before.clone().caller(|_: &Parts| "ann");
     let apps = [before, after.clone().previously_without_caller(), after].map(|one| work.app(one));
     assert_eq!(send(&apps[0], with_jwt(1).header("answer", 403), "").await.status(), 403);
@@ -325,7 +333,8 @@ async fn a_response_is_sent_and_replayed_although_the_store_fails_before_it_is_c
         [|| with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
     for request in requests {
         for adds_caller in [false, true] {
-            let (store, work) = (Arc::new(TestStore::default()), Work::default());
+            let store = Arc::new(TestStore::default());
+            let work = Work::default();
             let before = layer(&store, Guarded, Refuse);
             let during = before.clone().caller(|_: &Parts| "ann").previously_without_caller();
             let app = work.app(if adds_caller { during } else { before.clone() });

@@ -23,7 +23,8 @@ use crate::{Store, Work, is_replayed, keyed, once, send};
 async fn the_recovery_does_not_lock_a_request_that_is_being_handled() {
     let work = Work::default();
     let layer = once(&Store::default());
-    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
     let running = app.clone();
     let first = tokio::spawn(async move { send(&running, keyed("k"), "").await });
     work.gate.entered().await;
@@ -42,7 +43,8 @@ async fn a_tenant_of_an_outer_layer_does_not_change_the_key_of_the_recovery() {
     let work = Work::default();
     let layer = once(&Store::default());
     let tenants = RedlockLayer::scope_only(Redlock::in_memory()).tenant(|_: &Parts| "acme");
-    let (app, recovery) = (work.app(layer.clone()).layer(tenants), layer.recovery());
+    let app = work.app(layer.clone()).layer(tenants);
+    let recovery = layer.recovery();
     let running = tokio::spawn(async move { send(&app, keyed("k"), "").await });
     work.gate.entered().await;
     let unfinished = recovery.unfinished(10).await.unwrap();
@@ -53,9 +55,11 @@ async fn a_tenant_of_an_outer_layer_does_not_change_the_key_of_the_recovery() {
 
 #[tokio::test(start_paused = true)]
 async fn duplicates_of_a_request_that_is_being_recovered_are_423() {
-    let (work, store) = (Work::ungated(), Arc::new(TestStore::default()));
+    let work = Work::ungated();
+    let store = Arc::new(TestStore::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
-    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
     store.save_fails.store(true, Ordering::SeqCst);
     send(&app, keyed("k"), "").await;
     layer.detached().finished().await;
@@ -73,7 +77,8 @@ async fn duplicates_of_a_request_that_is_being_recovered_are_423() {
 
 #[tokio::test]
 async fn a_paused_handler_does_not_replace_the_response_of_the_recovery() {
-    let (work, store) = (Work::default(), Store::default());
+    let work = Work::default();
+    let store = Store::default();
     let app = work.app(once(&store));
     let paused = app.clone();
     let first = tokio::spawn(async move { send(&paused, keyed("k"), "").await });
@@ -97,7 +102,8 @@ async fn the_response_of_the_recovery_is_stored_for_as_long_as_the_interrupted_r
     let store = Arc::new(TestStore::default());
     store.save_fails.store(true, Ordering::SeqCst);
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
-    let (app, recovery) = (Work::ungated().app(layer.clone()), layer.recovery());
+    let app = Work::ungated().app(layer.clone());
+    let recovery = layer.recovery();
     send(&app, keyed("k"), "").await;
     layer.detached().finished().await;
     store.save_fails.store(false, Ordering::SeqCst);

@@ -46,8 +46,10 @@ async fn a_request_that_ends_before_it_reads_the_answer_stays_locked_until_its_a
 {
     for safety in [Safety::Guarded, Safety::Plain] {
         for has_answered in [false, true] {
-            let (gate, work) = (Gate::default(), Work::ungated());
-            let (begin_gate, abort_delay) = (Some(gate.clone()), 2 * SECOND);
+            let gate = Gate::default();
+            let work = Work::ungated();
+            let begin_gate = Some(gate.clone());
+            let abort_delay = 2 * SECOND;
             let store = Arc::new(TestStore { begin_gate, abort_delay, ..TestStore::default() });
             let app = work.app(inline(safety, store));
             let mut request = Box::pin(send(&app, keyed("k"), ""));

@@ -94,7 +94,8 @@ async fn a_request_that_has_begun_again_since_the_list_is_not_locked() {
     let _task = tokio::spawn(layer.recovery().run(15 * MINUTE, move |recovery, listed| {
         let locked = locked.clone();
         async move {
-            let (old, recent) = (recovery.lock(&listed).await?, recovery.lock(&id).await?);
+            let old = recovery.lock(&listed).await?;
+            let recent = recovery.lock(&id).await?;
             Ok(locked.send((old.is_some(), recent.is_some())).await?)
         }
     }));
@@ -204,7 +205,8 @@ async fn a_request_is_not_aborted_while_the_call_of_a_retry_may_be_on_its_way() 
 #[tokio::test(start_paused = true)]
 async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
     let id: RecordId = "ab".repeat(32).parse().unwrap();
-    let (usual, ever) = (Duration::from_secs(MONTH), Duration::MAX);
+    let usual = Duration::from_secs(MONTH);
+    let ever = Duration::MAX;
     for (policy, keep_for, expires_at, expected) in [
         (Unfinished::PassToHandler, usual, now() - HOUR + MONTH, WriteResult::Stored),
         (Unfinished::PassToHandler, usual, now() - 60 + MONTH, WriteResult::Superseded),
@@ -250,7 +252,8 @@ async fn a_pass_reaches_a_request_behind_any_number_that_nobody_settles() {
 #[tokio::test]
 async fn a_response_that_is_too_large_leaves_the_request_unfinished() {
     let layer = once(&Store::default()).max_response_body(4);
-    let (app, recovery) = (interrupted(&layer, &["a"]).await, layer.recovery());
+    let app = interrupted(&layer, &["a"]).await;
+    let recovery = layer.recovery();
     let (id, _) = recovery.unfinished(1).await.unwrap()[0];
     let request = recovery.lock(&id).await.unwrap().unwrap();
     let error = request.complete_with("too large").await.unwrap_err().to_string();

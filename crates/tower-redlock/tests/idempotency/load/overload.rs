@@ -65,7 +65,8 @@ impl Database {
     }
 
     fn instance_with(self: &Arc<Self>, connections: usize, admission: Option<Admission>) -> Router {
-        let (database, connections) = (Arc::clone(self), Semaphore::new(connections));
+        let database = Arc::clone(self);
+        let connections = Semaphore::new(connections);
         Work::ungated().app(once(Pool { database, connections, admission }))
     }
 }
@@ -154,11 +155,14 @@ struct Payment {
 
 /// Sends payments to the instances in turn. Each phase has the payments a second, and its seconds.
 async fn load(instances: &[Router], client: RetryLayer, phases: &[(u32, u32)]) -> Vec<Payment> {
-    let (began, mut due, mut payments) = (Instant::now(), Duration::ZERO, Vec::new());
+    let began = Instant::now();
+    let mut due = Duration::ZERO;
+    let mut payments = Vec::new();
     for (rate, seconds) in phases {
         for instance in instances.iter().cycle().take((rate * seconds) as usize) {
             sleep_until(began + due).await;
-            let (client, key) = (client.layer(instance.clone()), payments.len().to_string());
+            let client = client.layer(instance.clone());
+            let key = payments.len().to_string();
             payments.push(tokio::spawn(async move {
                 let response = client.oneshot(keyed(&key).body(Body::empty()).unwrap()).await;
                 let is_made = response.is_ok_and(|response| response.status() == 201);
@@ -232,7 +236,8 @@ async fn clients_whose_timeout_is_a_third_above_the_quarantine_all_ride_it_out()
 
 #[tokio::test(start_paused = true)]
 async fn new_payments_succeed_although_all_refused_clients_return_at_the_end_of_a_quarantine() {
-    let (database, connections) = (Database::new(Duration::ZERO), Semaphore::new(10));
+    let database = Database::new(Duration::ZERO);
+    let connections = Semaphore::new(10);
     let store = Pool { database, connections, admission: Some(Admission::new(10)) };
     let (_cluster, instance) = after_a_restart(store).await;
     let payments = load(&[instance], RetryLayer::new(), &[(7, 120)]).await;
@@ -248,7 +253,8 @@ async fn large_requests_are_refused_at_once_only_while_over_256_mib_of_bodies_wa
     const ORDINARY: usize = 16 << 10;
     let log = Log::listen(Level::WARN);
     let database = Database::new(Duration::ZERO);
-    let (connections, admission) = (Semaphore::new(1), Some(Admission::new(1)));
+    let connections = Semaphore::new(1);
+    let admission = Some(Admission::new(1));
     let layer = once(Pool { database: Arc::clone(&database), connections, admission });
     // A debug build would hash the bodies for many seconds.
     let layer = layer.max_request_body(usize::MAX).fingerprint(|_: &Parts, _: &Bytes| "");
@@ -263,7 +269,8 @@ async fn large_requests_are_refused_at_once_only_while_over_256_mib_of_bodies_wa
         let sizes = sizes.iter().enumerate();
         join_all(sizes.map(|(number, bytes)| upload(format!("{name}-{number}"), *bytes))).await
     };
-    let (handled, refused) = ((201, false), (503, true));
+    let handled = (201, false);
+    let refused = (503, true);
     // The first request needs no wait, so it does not count.
     let sizes = [LARGE, LARGE, LARGE, LARGE, LARGE, ORDINARY + 1, ORDINARY, 0];
     let mut expected = [handled; 8];
@@ -351,7 +358,8 @@ async fn real_stores_begin_requests_before_they_have_looked_up_a_whole_burst() {
     const BURST: usize = 1000;
 
     async fn calls_before_the_first_handler(store: impl RecordStore) -> usize {
-        let (calls, work) = (Arc::new(AtomicUsize::new(0)), Work::default());
+        let calls = Arc::new(AtomicUsize::new(0));
+        let work = Work::default();
         let app = work.app(once(Arc::new(Counted(store, Arc::clone(&calls)))));
         let pay = |number: usize| keyed(&number.to_string()).body(Body::empty()).unwrap();
         for number in 0..BURST {
@@ -372,7 +380,8 @@ async fn real_stores_begin_requests_before_they_have_looked_up_a_whole_burst() {
 /// Sends 100 requests whose clients leave after a second, and whose handlers take ten. Returns the
 /// most handlers that have run at once. Each request succeeds when it is repeated.
 async fn most_handlers_under(layers: impl FnOnce(Router) -> Router) -> usize {
-    let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let running = Arc::new(AtomicUsize::new(0));
+    let most = Arc::new(AtomicUsize::new(0));
     let seen = Arc::clone(&most);
     let app = layers(Router::new().route(
         "/",

@@ -106,7 +106,8 @@ impl Spending {
             None => load.fetch_one(&self.loads_from).await,
         };
         let Ok(row) = row else { return StatusCode::SERVICE_UNAVAILABLE };
-        let (spent, version) = (row.get::<i64, _>("spent"), row.try_get("version"));
+        let spent = row.get::<i64, _>("spent");
+        let version = row.try_get("version");
         self.in_step.wait().await;
         let write = query(write).bind(spent + 1).bind(7_i64).bind(version.unwrap_or(token));
         let written = match transaction {
@@ -260,7 +261,8 @@ async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
 
 #[tokio::test]
 async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
-    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    let bank = Bank::start().await;
+    let fleet = Fleet::start(1).await;
     for paths in [
         ["/usual/ab", "/usual/AB"],
         ["/usual/ab", "/tenant/ab"],
@@ -279,7 +281,8 @@ async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
 
 #[tokio::test]
 async fn a_version_refuses_no_write_under_one_key() {
-    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    let bank = Bank::start().await;
+    let fleet = Fleet::start(1).await;
     let work = bank.work(Check::Version, 1);
     assert_eq!(twenty_requests(&fleet, work, ["/usual/ab"; 2]).await, [200; 20]);
     assert_eq!(bank.take_booked().await, 20);
@@ -287,7 +290,8 @@ async fn a_version_refuses_no_write_under_one_key() {
 
 #[tokio::test]
 async fn a_load_for_update_books_every_request_and_leaves_the_version_to_the_write() {
-    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    let bank = Bank::start().await;
+    let fleet = Fleet::start(1).await;
     for (check, paths) in [
         (Check::ForUpdate, ["/usual/ab"; 2]),
         (Check::ForUpdateInTransaction, ["/usual/ab", "/usual/AB"]),
@@ -300,7 +304,8 @@ async fn a_load_for_update_books_every_request_and_leaves_the_version_to_the_wri
 
 #[tokio::test]
 async fn a_load_that_raises_the_version_fails_on_a_replica() {
-    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
+    let bank = Bank::start().await;
+    let fleet = Fleet::start(1).await;
     let standby = bank.server.start_standby();
     let replica = connect(&standby).await;
     query("SELECT pg_wal_replay_pause()").execute(&replica).await.unwrap();

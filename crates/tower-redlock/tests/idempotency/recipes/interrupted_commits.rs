@@ -91,8 +91,10 @@ async fn settle(once: &IdempotencyLayer<SqlRecords>, is_done: bool) {
 
 /// Each of the `outcomes` says whether the commit succeeds despite the fault.
 async fn assert_booked_once(fault: Fault, outcomes: &[bool]) {
-    let (bank, fleet) = (Bank::start().await, Fleet::start(1).await);
-    let (locks, proxy) = (fleet.urls().remove(0), Proxy::in_front_of_postgres(&bank.server).await);
+    let bank = Bank::start().await;
+    let fleet = Fleet::start(1).await;
+    let locks = fleet.urls().remove(0);
+    let proxy = Proxy::in_front_of_postgres(&bank.server).await;
     provision(&redlock(&locks)).await;
     SqlRecords::from_pool(bank.pool.clone()).create_table().await.unwrap();
     let url = proxy.url();

@@ -108,7 +108,8 @@ async fn the_whole_router_of_the_main_readme_locks_only_the_routes_before_its_la
     let patient = Config::cluster(groups.clone()).ttl(LONG_TTL).max_ttl(LONG_TTL);
     let other = Redlock::new(patient.server_deadline(HANG).build()?);
     provision(&other).await;
-    let ([first, second], redeem) = (groups, faulty);
+    let [first, second] = groups;
+    let redeem = faulty;
     let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
     // The recipe begins.
     let config = Config::cluster([first, second]).build()?;

@@ -73,7 +73,8 @@ async fn the_search_of_the_readme_has_no_decision_for_a_charge_that_may_still_be
     assert_eq!(provider::charge("ab", 999_999).await, Ok(Decision::Declined));
     assert_eq!(find().await, Ok(Some(Decision::Declined)));
 
-    let (paid, pending) = (Ok(Some(Decision::Paid)), Err(StatusCode::BAD_GATEWAY));
+    let paid = Ok(Some(Decision::Paid));
+    let pending = Err(StatusCode::BAD_GATEWAY);
     for (charges, expected) in [
         ("ab pending 5", pending),
         ("ab requires_action 5", pending),

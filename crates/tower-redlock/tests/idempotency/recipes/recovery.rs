@@ -107,7 +107,9 @@ fn start_recovery(once: &IdempotencyLayer<Store>) -> JoinHandle<()> {
 
 #[rustfmt::skip]
 async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Result<(), BoxError> {
-    let (recovery, records, lag) = (shop.once.recovery(), &shop.store, 15 * MINUTE);
+    let recovery = shop.once.recovery();
+    let records = &shop.store;
+    let lag = 15 * MINUTE;
     let reference = &id.to_string()[..32];
     // The recipe begins.
     // The search has found no charge. It shows a charge at most `lag` after the start of its attempt.
@@ -287,7 +289,8 @@ async fn an_abort_outside_of_the_task_spares_a_request_that_was_retried_since_th
 #[tokio::test(start_paused = true)]
 async fn two_shops_send_the_same_reference_unless_one_names_its_service() {
     for is_named in [false, true] {
-        let (first, mut second) = (Shop::new(), Shop::new());
+        let first = Shop::new();
+        let mut second = Shop::new();
         if is_named {
             second.once = second.once.service("second");
         }

@@ -18,8 +18,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Returns a service that has just handled a new request, and the key of that request.
 async fn accepted(url: &str, policy: Unfinished, work: &Work) -> (Router, String) {
     let records = RedisRecords::connect(url).await.unwrap();
-    let (app, key) =
-        (work.app(layer(&records).on_unfinished(policy)), fastrand::u64(..).to_string());
+    let app = work.app(layer(&records).on_unfinished(policy));
+    let key = fastrand::u64(..).to_string();
     assert_eq!(pay(&app, &key).await, (201, false));
     (app, key)
 }
@@ -51,7 +51,8 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
     for (policy, next) in
         POLICIES.iter().flat_map(|policy| [(*policy, &evicts), (*policy, &replica)])
     {
-        let (address, work) = (Proxy::in_front_of(&safe).await, Work::ungated());
+        let address = Proxy::in_front_of(&safe).await;
+        let work = Work::ungated();
         let records = RedisRecords::connect(&address.url()).await.unwrap();
         let app = work.app(layer(&records).on_unfinished(policy));
         assert!(records.find(&id(1)).await.unwrap().is_none());
@@ -147,7 +148,9 @@ async fn the_lookup_before_the_lock_finds_what_the_script_finds() {
     for (number, field) in [(3, "version"), (4, "version"), (5, "other"), (6, "state")] {
         server.run(&["HSET", &key(number), field, "2"]).await;
     }
-    let (live, missing, unreadable) = (Some(true), Some(false), None);
+    let live = Some(true);
+    let missing = Some(false);
+    let unreadable = None;
     for (number, expected) in
         (0..).zip([missing, live, missing, unreadable, missing, missing, unreadable])
     {

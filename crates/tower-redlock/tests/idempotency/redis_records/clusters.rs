@@ -23,7 +23,8 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().replicas(1).password("secret").start().await;
     let owner = cluster.owner(&key(0)).await;
-    let (other, replica) = ((owner + 1) % 3, cluster.replica_of(owner).await);
+    let other = (owner + 1) % 3;
+    let replica = cluster.replica_of(owner).await;
     let records = RedisRecords::connect(&cluster.url()).await.unwrap();
     // The tags `a`, `b` and `c` are on three different nodes.
     for prefix in ["", "app:", "{a}:", "{b}:", "{c}:"] {
@@ -54,7 +55,8 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
 async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
-    let (of_locks, of_records) = (cluster.owner("{locks}").await, cluster.owner("{records}").await);
+    let of_locks = cluster.owner("{locks}").await;
+    let of_records = cluster.owner("{records}").await;
     let config = Config::servers([cluster.url()]).server_deadline(Duration::from_secs(4));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
@@ -74,7 +76,8 @@ async fn records_follow_a_planned_failover_and_a_crash_in_a_cluster() {
     let first = cluster.owner(&key(0)).await;
     let second = cluster.replica_of(first).await;
     let url = cluster.url_with_seeds([second, (first + 1) % 3]);
-    let (records, work) = (RedisRecords::connect(&url).await.unwrap(), Work::ungated());
+    let records = RedisRecords::connect(&url).await.unwrap();
+    let work = Work::ungated();
     let app = work.app(layer(&records));
     assert_eq!(pay(&app, "a").await, (201, false));
 

@@ -115,7 +115,8 @@ async fn redis_records_are_not_replaced_with_an_older_token() {
 #[tokio::test]
 async fn tokens_that_lua_can_not_tell_apart_as_numbers_are_compared_exactly() {
     let server = RedisServer::start().await;
-    let (records, forever) = (records(&server), attempt(1, u64::MAX));
+    let records = records(&server);
+    let forever = attempt(1, u64::MAX);
     for (token, result) in [
         (9, WriteResult::Stored),
         (10, WriteResult::Stored),
@@ -177,7 +178,8 @@ async fn format_1_is_read_and_written_byte_by_byte() {
     }
     server.run(&["ZADD", "{redlock}:records:unfinished", "1700000000", &ids[0]]).await;
 
-    let (old, new) = (records(&server), records(&server).key_prefix("app:"));
+    let old = records(&server);
+    let new = records(&server).key_prefix("app:");
     let [a, b, c] = ids.each_ref().map(|id| id.parse::<RecordId>().unwrap());
     let begun = attempt(1_700_000_000, 9_999_999_999);
     assert_eq!(old.unfinished(9).await.unwrap(), [(a, begun)]);
@@ -237,7 +239,8 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
     let _taken = pool.get_owned().await.unwrap();
     let records = RedisRecords::new(pool);
     let body: Vec<u8> = (0..=255).cycle().take(1 << 20).collect();
-    let (fingerprint, headers) = (Fingerprint::from_bytes(FINGERPRINT), HeaderMap::new());
+    let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
+    let headers = HeaderMap::new();
     let record = Record::new(fingerprint, StatusCode::OK, headers, Some(body.into()), u64::MAX);
     let one_command = BTreeMap::from([("evalsha".to_owned(), 1)]);
     fleet.reset_stats().await;
@@ -267,8 +270,8 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
 async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
     let server = RedisServer::start().await;
     let records = RedisRecords::connect(&server.url()).await.unwrap();
-    let (fingerprint, body) =
-        (Fingerprint::from_bytes(FINGERPRINT), Some(vec![7; 17 << 20].into()));
+    let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
+    let body = Some(vec![7; 17 << 20].into());
     let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
     records.save(&id(1), record.clone(), None).await.unwrap();
     let Some(Entry::Finished(found)) = records.find(&id(1)).await.unwrap() else { panic!() };
@@ -373,7 +376,8 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
     for number in 1..=2_000 {
         begin(&records, number, attempt(1, u64::MAX)).await;
     }
-    let (app, page) = (Work::ungated().app(layer(&records)), "x".repeat(50_000));
+    let app = Work::ungated().app(layer(&records));
+    let page = "x".repeat(50_000);
     for number in 0..200 {
         server.set_foreign(&format!("page:{number}"), &page, LONG_TTL).await;
         assert_eq!(pay(&app, &number.to_string()).await, (201, false), "{number}");
@@ -401,13 +405,14 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
         for redlock in &processes {
             redlock_tests::all_vote(redlock).await;
         }
-        let (records, work) = (records(&server), Work::default());
+        let records = records(&server);
+        let work = Work::default();
         let [one, other] =
             processes.map(|redlock| work.app(IdempotencyLayer::new(redlock, records.clone())));
         let running = start(&work, &one, "running").await;
 
-        let (fingerprint, body) =
-            (Fingerprint::from_bytes(FINGERPRINT), Some(vec![0; 20_000].into()));
+        let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
+        let body = Some(vec![0; 20_000].into());
         let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
         let mut number = 1;
         let error = loop {
@@ -435,7 +440,8 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
 async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
     // Without a memory limit, the policy has no effect.
     let server = RedisServer::options().maxmemory(0, "allkeys-lru").start().await;
-    let (records, work) = (records(&server), Work::default());
+    let records = records(&server);
+    let work = Work::default();
     let app = work.app(layer(&records));
     let running = start(&work, &app, "running").await;
     server.config_set("maxmemory", "1gb").await;
@@ -462,7 +468,8 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
 async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_ones() {
     for policy in [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun] {
         let server = RedisServer::start().await;
-        let (records, work) = (records(&server), Work::default());
+        let records = records(&server);
+        let work = Work::default();
         let layer = layer(&records).on_unfinished(policy);
         let app = work.app(layer.clone());
         begin(&records, 1, attempt(1, u64::MAX)).await;
@@ -505,12 +512,14 @@ async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_cr
 /// New requests get a 503 until the address leads to the primary.
 #[tokio::test]
 async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_primary() {
-    let (old, new) = (RedisServer::start().await, RedisServer::start().await);
+    let old = RedisServer::start().await;
+    let new = RedisServer::start().await;
     for server in [&old, &new] {
         server.config_set("repl-diskless-sync-delay", "0").await;
     }
     let address = Proxy::in_front_of(&old).await;
-    let (records, work) = (RedisRecords::new(pool(&address.url())), Work::ungated());
+    let records = RedisRecords::new(pool(&address.url()));
+    let work = Work::ungated();
     let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
     assert_eq!(pay(&app, "early").await, (201, false));
     new.follow(old.port()).await;
@@ -533,7 +542,8 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
 async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
     let server = RedisServer::start().await;
     let address = Proxy::in_front_of(&server).await;
-    let (records, work) = (RedisRecords::connect(&address.url()).await.unwrap(), Work::default());
+    let records = RedisRecords::connect(&address.url()).await.unwrap();
+    let work = Work::default();
     // With this policy, the layer does not repeat a save.
     let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
     let running = start(&work, &app, "k").await;
@@ -587,7 +597,8 @@ async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
             .run(&["ACL", "SETUSER", command, "on", ">pw", "~*", "+@all", &format!("-{command}")])
             .await;
         let url = format!("redis://{command}:pw@127.0.0.1:{}", server.port());
-        let (records, work) = (RedisRecords::connect(&url).await.unwrap(), Work::ungated());
+        let records = RedisRecords::connect(&url).await.unwrap();
+        let work = Work::ungated();
         let paid = pay(&work.app(layer(&records)), "k").await;
         assert_eq!((paid, work.times()), ((503, false), 0), "{command}");
         let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
@@ -648,7 +659,8 @@ async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
 async fn a_server_that_comes_back_empty_logs_a_warning_and_a_first_start_does_not() {
     own_process!();
     const EMPTY: &str = "WARN redlock_core::node::state: server has lost all of its data";
-    let (log, server) = (Log::listen(Level::INFO), RedisServer::start().await);
+    let log = Log::listen(Level::INFO);
+    let server = RedisServer::start().await;
     let redlock = Redlock::new(guarded_config([server.url()]).build().unwrap());
     let is_logged = async || !log.lines("server is in quarantine").is_empty();
     eventually(HANG, "the first quarantine", is_logged).await;

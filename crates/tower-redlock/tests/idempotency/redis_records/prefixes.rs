@@ -36,7 +36,8 @@ async fn records_have_the_key_prefix_of_the_locks_unless_the_store_has_its_own()
 #[tokio::test]
 async fn a_store_that_may_share_its_records_with_another_service_logs_one_warning() {
     own_process!();
-    let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
+    let log = Log::listen(Level::WARN);
+    let server = RedisServer::start().await;
     let warnings =
         || ["has no key prefix", "different key prefixes"].map(|text| log.lines(text).len());
     let chosen = records(&server).key_prefix("");
@@ -61,7 +62,8 @@ async fn a_store_that_may_share_its_records_with_another_service_logs_one_warnin
 #[tokio::test]
 async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are_logged() {
     own_process!();
-    let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
+    let log = Log::listen(Level::WARN);
+    let server = RedisServer::start().await;
     for (before, after) in [("", "{locks}:"), ("{locks}:", ""), ("app:", "{app}:")] {
         server.run(&["FLUSHALL"]).await;
         let advice = format!("`RedisRecords::key_prefix({before:?})`");
@@ -90,7 +92,8 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
         provision(&redlock).await;
         redlock
     };
-    let (url, in_cluster) = (server.url(), cluster.url());
+    let url = server.url();
+    let in_cluster = cluster.url();
     let database = format!("{url}5");
     for ((old_url, old_prefix), (new_url, new_prefix)) in [
         ((&url, "a:"), (&url, "b:")),
@@ -98,7 +101,8 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
         ((&url, "d:"), (&in_cluster, "{d}:")),
         ((&in_cluster, "{locks}:"), (&url, "")),
     ] {
-        let (work, old) = (Work::ungated(), locks(old_url, old_prefix).await);
+        let work = Work::ungated();
+        let old = locks(old_url, old_prefix).await;
         let records = RedisRecords::from_redlock(&old).unwrap();
         let before = work.app(IdempotencyLayer::new(old, records));
         assert_eq!(pay(&before, "k").await, (201, false));

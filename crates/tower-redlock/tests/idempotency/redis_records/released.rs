@@ -57,8 +57,11 @@ async fn check(records: &RedisRecords, prefix: &str, constructor: &str) {
         .route("/github", post(handle).layer(once().webhooks(delivery)));
     assert_eq!(once().recovery().unfinished(100).await.unwrap().len(), 3);
 
-    let (nobody, ann, amount) = (("accept", "*/*"), ("x-user", "ann"), "amount=5");
-    let (text, bytes) = (Some("grüße".as_bytes()), Vec::from_iter(0..=255));
+    let nobody = ("accept", "*/*");
+    let ann = ("x-user", "ann");
+    let amount = "amount=5";
+    let text = Some("grüße".as_bytes());
+    let bytes = Vec::from_iter(0..=255);
     let [jwt, refreshed] = JWTS.map(|jwt| ("authorization", jwt));
     for (route, key, caller, request, status, body) in [
         ("caller", "order-1", ann, amount, 201, text),

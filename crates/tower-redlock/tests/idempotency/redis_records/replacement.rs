@@ -28,7 +28,8 @@ const MAX_AGE_BY_URL: Duration = Duration::from_secs(15);
 async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_primary() {
     for has_pool in [true, false] {
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-        let (name, work) = (Proxy::in_front_of(&old).await, Work::ungated());
+        let name = Proxy::in_front_of(&old).await;
+        let work = Work::ungated();
         let store = match has_pool {
             true => RedisRecords::new(pool(&name.url())),
             false => RedisRecords::connect(&name.url()).await.unwrap(),
@@ -49,7 +50,8 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
 #[tokio::test]
 async fn a_store_on_the_server_of_the_locks_leaves_a_cut_off_primary_within_half_of_max_ttl() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let (name, max_ttl) = (Proxy::in_front_of(&old).await, Duration::from_secs(6));
+    let name = Proxy::in_front_of(&old).await;
+    let max_ttl = Duration::from_secs(6);
     let config = plain_config([name.url()])
         .server_deadline(max_ttl / 6)
         .ttl(max_ttl)
@@ -67,8 +69,9 @@ async fn a_store_on_the_server_of_the_locks_leaves_a_cut_off_primary_within_half
 async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_the_connection_expires()
  {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let (before, after, port) =
-        (Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3), free_port().unwrap());
+    let before = Ipv4Addr::new(127, 0, 0, 2);
+    let after = Ipv4Addr::new(127, 0, 0, 3);
+    let port = free_port().unwrap();
     let _relays = tokio::join!(
         Proxy::start_at((before, port), old.port()),
         Proxy::start_at((after, port), new.port())

@@ -27,7 +27,8 @@ struct Service {
 impl Service {
     async fn start(url: &str) -> Self {
         let locks = || Redlock::new(plain_config([url]).build().unwrap());
-        let (work, first) = (Work::ungated(), locks());
+        let work = Work::ungated();
+        let first = locks();
         let of_locks = RedisRecords::from_redlock(&first).unwrap();
         let connected = RedisRecords::connect(url).await.unwrap();
         let instances = [(first, of_locks), (locks(), connected)]
@@ -38,7 +39,8 @@ impl Service {
     /// Each instance handles one payment, and replays that of the other.
     async fn pays(&self, name: &str) {
         for (first, second) in [(0, 1), (1, 0)] {
-            let (key, before) = (format!("{name}-{first}"), self.work.times());
+            let key = format!("{name}-{first}");
+            let before = self.work.times();
             let what = format!("the payment {key} with {}", self.url);
             for (instance, is_replayed) in [(first, false), (second, true)] {
                 let paid =
@@ -64,7 +66,8 @@ impl Service {
 
 async fn database() {
     let server = RedisServer::options().unix_socket().start().await;
-    let (tcp, unix) = (server.url(), server.unix_url());
+    let tcp = server.url();
+    let unix = server.unix_url();
     for url in [format!("{tcp}2"), format!("{tcp}?db=3"), format!("{unix}?db=4")] {
         Service::start(&url).await.pays("a").await;
     }
@@ -96,7 +99,8 @@ async fn tls() {
     server.config_set("tls-auth-clients", "yes").await;
     let refused = RedisRecords::connect(&url).await.unwrap_err().to_string();
     assert!(refused.contains("can't connect"), "{refused}");
-    let (cert, key) = (server.certificates().cert_path(), server.certificates().key_path());
+    let cert = server.certificates().cert_path();
+    let key = server.certificates().key_path();
     let url = format!("{url}&cert={}&key={}", cert.display(), key.display());
     Service::start(&url).await.pays("b").await;
 }
@@ -106,7 +110,8 @@ async fn cluster_whose_certificate_has_only_the_name_of_the_seed() {
     let cluster = options.server(|node| node.config("bind", "127.0.0.1 127.0.0.2")).start().await;
     // The certificate has `localhost` and 127.0.0.1.
     cluster[0].config_set("cluster-announce-ip", "127.0.0.2").await;
-    let (port, ca) = (cluster[0].port(), cluster.ca_path().display());
+    let port = cluster[0].port();
+    let ca = cluster.ca_path().display();
     Service::start(&format!("rediss+cluster://localhost:{port}?ca={ca}")).await.pays("a").await;
 }
 
@@ -121,7 +126,8 @@ async fn sentinels_through_a_failover() {
     service.replays("a").await;
     // The old primary accepts writes until the Sentinels have made it a replica.
     for instance in &service.instances {
-        let (before, mut number) = (records_on(new).await, 0);
+        let before = records_on(new).await;
+        let mut number = 0;
         eventually(HANG, "a record on the new primary", async || {
             number += 1;
             pay(instance, &format!("{before}-{number}")).await;
@@ -187,7 +193,8 @@ async fn locks_without_a_single_server_do_not_choose_one_for_the_records() {
 #[tokio::test]
 async fn a_record_that_the_released_version_left_in_database_0_prevents_a_second_payment() {
     own_process!();
-    let (log, server) = (Log::listen(Level::WARN), RedisServer::start().await);
+    let log = Log::listen(Level::WARN);
+    let server = RedisServer::start().await;
     let work = Work::ungated();
     let app = async |end: &str| {
         work.app(layer(&RedisRecords::connect(&format!("{}{end}", server.url())).await.unwrap()))
@@ -211,7 +218,8 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
     let log = Log::listen(Level::WARN);
     let server = RedisServer::options().unix_socket().start().await;
     let cluster = RedisCluster::options().start().await;
-    let (tcp, unix) = (server.url(), server.unix_url());
+    let tcp = server.url();
+    let unix = server.unix_url();
     let urls = [
         (format!("{tcp}1?timeout=5&secret=hunter2"), format!("{tcp}1")),
         (format!("{tcp}2?db=3"), format!("{tcp}2")),

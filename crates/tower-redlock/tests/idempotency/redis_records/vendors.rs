@@ -17,14 +17,15 @@ const NO_INFO_IN_SCRIPTS: (&str, &str) = ("'INFO'", "'NOPE'");
 /// Returns the URL of a relay that changes requests and replies, and its task.
 async fn relay(server: &RedisServer, changes: Changes) -> (String, JoinSet<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, port) = (format!("redis://{}", listener.local_addr().unwrap()), server.port());
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    let port = server.port();
     let mut task = JoinSet::new();
     task.spawn(async move {
         let mut connections = JoinSet::new();
         while let Ok((client, _)) = listener.accept().await {
             let server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-            let ((requests, to_client), (replies, to_server)) =
-                (client.into_split(), server.into_split());
+            let (requests, to_client) = client.into_split();
+            let (replies, to_server) = server.into_split();
             connections.spawn(forward(requests, to_server, changes));
             connections.spawn(forward(replies, to_client, changes));
         }

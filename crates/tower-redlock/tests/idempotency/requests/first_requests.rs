@@ -96,7 +96,8 @@ fn once(redlock: &Redlock, store: &Arc<Distant>) -> IdempotencyLayer<Arc<Distant
 
 #[tokio::test(start_paused = true)]
 async fn a_response_waits_for_a_release_only_if_the_next_request_needs_the_key() {
-    let (cluster, store) = (Cluster::new(1), Arc::default());
+    let cluster = Cluster::new(1);
+    let store = Arc::default();
     let redlock = cluster.redlock();
     redlock.lock("connect").await.unwrap().release().await;
     cluster.server(0).delay(TRIP);
@@ -134,7 +135,8 @@ async fn duplicates_that_all_find_nothing_before_the_lock_are_handled_as_later_o
         (Unfinished::Refuse, 666, 409, 1),
         (Unfinished::PassToHandler, 666, 201, 2),
     ] {
-        let (work, layer) = (Work::ungated(), once(&Redlock::in_memory(), &Arc::default()));
+        let work = Work::ungated();
+        let layer = once(&Redlock::in_memory(), &Arc::default());
         let app = work.app(layer.on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap());
         let first = keyed("k").header("answer", first_answer).body(Body::empty()).unwrap();
         tokio::spawn(app.clone().oneshot(first));
@@ -149,7 +151,8 @@ async fn duplicates_that_all_find_nothing_before_the_lock_are_handled_as_later_o
 async fn a_failure_of_the_store_does_not_remove_an_attempt_that_the_request_has_not_seen() {
     for safety in [Safety::Guarded, Safety::Plain] {
         let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
-        let (work, store) = (Work::ungated(), Arc::<Distant>::default());
+        let work = Work::ungated();
+        let store = Arc::<Distant>::default();
         let app = work.app(once(&redlock, &store).lock(|lock| Ok(lock.wait(HANG))).unwrap());
         let panics = keyed("k").header("answer", 666).body(Body::empty()).unwrap();
         tokio::spawn(app.clone().oneshot(panics)).await.unwrap_err();

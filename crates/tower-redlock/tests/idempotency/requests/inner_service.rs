@@ -101,7 +101,8 @@ async fn a_response_has_an_expiry_only_if_it_is_stored() {
 
 #[tokio::test]
 async fn services_with_one_store_and_different_names_have_different_records() {
-    let (store, redlock) = (Store::default(), Redlock::in_memory());
+    let store = Store::default();
+    let redlock = Redlock::in_memory();
     let work = Work::ungated();
     let app = |service: &'static str| {
         let layer = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
@@ -145,7 +146,8 @@ async fn a_request_is_locked_for_as_long_as_the_layer_tries_to_store_its_respons
 
 #[tokio::test]
 async fn clones_of_a_store_in_memory_share_their_records() {
-    let (records, work) = (MemoryRecords::new(), Work::ungated());
+    let records = MemoryRecords::new();
+    let work = Work::ungated();
     let app = |records| work.app(IdempotencyLayer::new(Redlock::in_memory(), records));
     send(&app(records.clone()), keyed("k"), "").await;
     assert!(is_replayed(&send(&app(records), keyed("k"), "").await));

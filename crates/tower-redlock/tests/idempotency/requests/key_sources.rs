@@ -128,7 +128,8 @@ async fn the_key_is_found_whatever_the_other_fields_have() {
         ("id", br#"{"id":"x","id":"e1"}"#),
         ("/events/1/id", br#"{"events":[7, {"id":"e1"}, {"id":"x"}]}"#),
     ] {
-        let (work, store) = (Work::ungated(), Store::default());
+        let work = Work::ungated();
+        let store = Store::default();
         let layer = || once(&store).fingerprint(|_, _| "");
         let app = work.app(layer().key_field(field).optional());
         assert_eq!(send(&app, Request::post("/"), body.to_vec()).await.status(), 201);

@@ -81,7 +81,8 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
     let delivery = |event: &str| Request::post("/").header(&id, event);
     let work = Work::ungated();
     let layer = once(&Store::default()).webhooks(EventId::header(id.clone())).max_response_body(0);
-    let (app, recovery) = (work.app(layer.clone()), layer.recovery());
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
     for (event, status) in [("settled", StatusCode::OK), ("refused", StatusCode::FORBIDDEN)] {
         interrupt(&app, delivery(event)).await;
         let (id, _) = recovery.unfinished(1).await.unwrap()[0];
@@ -101,7 +102,8 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
 #[tokio::test]
 async fn layers_with_and_without_the_call_find_the_events_of_each_other() {
     for is_shared in [false, true] {
-        let (work, store) = (Work::ungated(), Store::default());
+        let work = Work::ungated();
+        let store = Store::default();
         let layer = if is_shared { once(&store).shared_between_callers() } else { once(&store) };
         let earlier = work.app(layer.clone().key_field("id").on_unfinished(Unfinished::Rerun));
         let later = work.app(layer.webhooks(EventId::field("id")));

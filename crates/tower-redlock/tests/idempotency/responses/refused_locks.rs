@@ -423,7 +423,8 @@ async fn a_refusal_before_the_work_or_a_discarded_response_means_that_nothing_wa
 
 #[tokio::test(start_paused = true)]
 async fn the_retry_of_a_charge_whose_later_lock_was_refused_knows_of_the_charge() {
-    let (redlock, charges) = (Redlock::in_memory(), Arc::new(AtomicUsize::new(0)));
+    let redlock = Redlock::in_memory();
+    let charges = Arc::new(AtomicUsize::new(0));
     let state = (redlock.clone(), Arc::clone(&charges));
     let handler = async move |record: PendingRecord| {
         let work = record.begin_work();

@@ -76,7 +76,8 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored() {
 
 #[tokio::test]
 async fn the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_layer() {
-    let (redlock, work) = (Redlock::in_memory(), Work::ungated());
+    let redlock = Redlock::in_memory();
+    let work = Work::ungated();
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         scope.lock("account").await?;
@@ -100,7 +101,8 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_lay
 
 #[tokio::test]
 async fn the_rejection_of_a_second_lock_in_the_handler_is_stored() {
-    let (redlock, work) = (Redlock::in_memory(), Work::ungated());
+    let redlock = Redlock::in_memory();
+    let work = Work::ungated();
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         scope.lock("a").await?;
@@ -120,7 +122,8 @@ async fn the_rejection_of_a_second_lock_in_the_handler_is_stored() {
 
 #[tokio::test]
 async fn the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_rejected() {
-    let (redlock, work) = (Redlock::in_memory(), Work::ungated());
+    let redlock = Redlock::in_memory();
+    let work = Work::ungated();
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         assert!(scope.lock("optional").await.is_err());
@@ -140,7 +143,8 @@ async fn the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_reje
 
 #[tokio::test]
 async fn the_rejection_of_a_lease_that_ends_too_soon_is_stored() {
-    let (redlock, work) = (Redlock::in_memory(), Work::ungated());
+    let redlock = Redlock::in_memory();
+    let work = Work::ungated();
     let inside = work.clone();
     let handler = move || async move {
         let guard = redlock.lock("k").await?;
@@ -158,7 +162,8 @@ async fn the_rejection_of_a_lease_that_ends_too_soon_is_stored() {
 
 #[tokio::test]
 async fn the_rejection_of_a_first_lock_after_work_is_stored() {
-    let (redlock, work) = (Redlock::in_memory(), Work::ungated());
+    let redlock = Redlock::in_memory();
+    let work = Work::ungated();
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         inside.done.fetch_add(1, Ordering::SeqCst);
@@ -307,7 +312,8 @@ async fn the_rejection_of_a_lock_of_the_layer_around_the_record_is_not_stored() 
 async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again() {
     let redlock = Redlock::in_memory();
     let work = Work::default();
-    let (thief, inside) = (redlock.clone(), work.clone());
+    let thief = redlock.clone();
+    let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         inside.done.fetch_add(1, Ordering::SeqCst);
         let lease = scope.lease().unwrap();
@@ -326,7 +332,9 @@ async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again(
 
 #[tokio::test]
 async fn the_lock_lost_response_of_an_inner_layer_is_not_stored_if_the_handler_has_not_run() {
-    let (redlock, store, work) = (Redlock::in_memory(), Store::default(), Work::ungated());
+    let redlock = Redlock::in_memory();
+    let store = Store::default();
+    let work = Work::ungated();
     let below = RedlockLayer::new(redlock.clone(), |_: &_| "account");
     let no_permits = Arc::new(Semaphore::new(0));
     let limit = GlobalConcurrencyLimitLayer::with_semaphore(no_permits);
@@ -366,7 +374,8 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
         .layer(below.on_disconnect(Disconnect::Detach))
         .layer(once);
 
-    let (first, second) = (runtime(), runtime());
+    let first = runtime();
+    let second = runtime();
     // Not by `send`, whose timeout would end with the first runtime.
     let request = keyed("k").body(Body::empty()).unwrap();
     let mut answer = Box::pin(app.clone().oneshot(request));

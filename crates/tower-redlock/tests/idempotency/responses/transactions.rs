@@ -159,7 +159,8 @@ async fn one_of_two_handlers_without_a_common_lock_commits_its_transaction() {
     drop(records);
     let together = Arc::new(Barrier::new(2));
     let app = || {
-        let (database, together) = (pool.clone(), Arc::clone(&together));
+        let database = pool.clone();
+        let together = Arc::clone(&together);
         let handler = async move |record: PendingRecord| -> Response {
             together.wait().await;
             match charge!(database, record, PAID) {
@@ -173,7 +174,8 @@ async fn one_of_two_handlers_without_a_common_lock_commits_its_transaction() {
         let layer = IdempotencyLayer::new(Redlock::in_memory(), SqlRecords::new(pool.clone()));
         Router::new().route("/", any(handler)).layer(layer.on_unfinished(Unfinished::Rerun))
     };
-    let (one, two) = (app(), app());
+    let one = app();
+    let two = app();
     let (first, second) = tokio::join!(send(&one, keyed("k"), ""), send(&two, keyed("k"), ""));
     let mut statuses = [first.status().as_u16(), second.status().as_u16()];
     statuses.sort_unstable();

@@ -60,7 +60,8 @@ fn header<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
 
 /// Takes the steps in the header `steps`, and gives the answer in the header `answer`.
 async fn handler(record: PendingRecord, scope: LockScope, headers: HeaderMap) -> Response {
-    let (mut response, mut work) = (response(header(&headers, "answer")), None);
+    let mut response = response(header(&headers, "answer"));
+    let mut work = None;
     for step in header(&headers, "steps").split_whitespace() {
         match step {
             "ask" => _ = record.unfinished_since(),
@@ -287,7 +288,8 @@ async fn a_layer_that_reruns_requests_stores_each_finished_response() {
 
 /// Two layers with ids of their own.
 fn nested(outer: Layer) -> (Router, Layer, Layer) {
-    let (outer, inner) = (outer.service("outer"), layer(PassToHandler));
+    let outer = outer.service("outer");
+    let inner = layer(PassToHandler);
     (routes().route_layer(inner.clone()).route_layer(outer.clone()), outer, inner)
 }
 

@@ -42,7 +42,8 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         headers.append("x", "1".parse().unwrap());
         headers.append("x", http::HeaderValue::from_bytes(b"\xff").unwrap());
         headers.append("content-length", "4".parse().unwrap());
-        let (status, body) = (StatusCode::IM_A_TEAPOT, Some(body.into()));
+        let status = StatusCode::IM_A_TEAPOT;
+        let body = Some(body.into());
         let trailer = (http::HeaderName::from_static("grpc-status"), "0".parse().unwrap());
         Record::new(fingerprint, status, headers, body, now + keep_for)
             .with_trailers([trailer].into_iter().collect())
@@ -59,7 +60,8 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         _ => None,
     };
     let unfinished = async |limit| store.unfinished(limit).await.unwrap();
-    let (written, superseded) = (WriteResult::Stored, WriteResult::Superseded);
+    let written = WriteResult::Stored;
+    let superseded = WriteResult::Superseded;
 
     assert!(store.find(&id).await.unwrap().is_none());
     assert_eq!(aborted(None).await, superseded);
@@ -211,7 +213,8 @@ async fn a_response_is_stored_when_another_program_has_ended_its_transaction_in_
     records.create_table().await.unwrap();
     let work = Work::default();
     let layer = IdempotencyLayer::new(Redlock::in_memory(), records);
-    let (app, detached) = (work.app(layer.clone()), layer.detached());
+    let app = work.app(layer.clone());
+    let detached = layer.detached();
     let first = app.clone();
     let running = tokio::spawn(async move { send(&first, keyed("k"), "").await });
     work.gate.entered().await;
@@ -377,7 +380,8 @@ async fn ten_instances_create_the_postgresql_table_concurrently() {
     for _ in 0..5 {
         let together = Arc::new(tokio::sync::Barrier::new(10));
         let create = |_| {
-            let (url, together) = (url.clone(), Arc::clone(&together));
+            let url = url.clone();
+            let together = Arc::clone(&together);
             tokio::spawn(async move {
                 let records = SqlRecords::connect(&url).await.unwrap();
                 together.wait().await;

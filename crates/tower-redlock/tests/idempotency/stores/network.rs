@@ -33,7 +33,8 @@ impl Network {
         F: Future<Output = io::Result<S>> + Send,
     {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (port, network) = (listener.local_addr().unwrap().port(), Arc::clone(self));
+        let port = listener.local_addr().unwrap().port();
+        let network = Arc::clone(self);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let Ok(server) = connect().await else { continue };
@@ -46,7 +47,8 @@ impl Network {
     /// Returns the number of round trips in a row that the request waits for. Unrelated traffic can
     /// only raise it.
     pub(super) async fn round_trips(&self, request: impl Future<Output = ()>) -> usize {
-        let (mut request, mut rounds) = (pin!(request), 0);
+        let mut request = pin!(request);
+        let mut rounds = 0;
         loop {
             self.round.send_replace(Some(rounds));
             tokio::select! {
@@ -104,8 +106,10 @@ impl Network {
         mut server: impl AsyncRead + AsyncWrite + Unpin,
     ) -> io::Result<()> {
         client.set_nodelay(true)?;
-        let (mut request, mut reply) = (vec![0; 1 << 16], vec![0; 1 << 16]);
-        let (mut unanswered, mut is_lost) = (None, false);
+        let mut request = vec![0; 1 << 16];
+        let mut reply = vec![0; 1 << 16];
+        let mut unanswered = None;
+        let mut is_lost = false;
         loop {
             tokio::select! {
                 read = client.read(&mut request) => {
@@ -120,7 +124,8 @@ impl Network {
                 read = server.read(&mut reply) => {
                     let (length @ 1.., false) = (read?, is_lost) else { return Ok(()) };
                     unanswered = None;
-                    let (arrived_in, _held) = (*self.round.borrow(), Counted::among(&self.held));
+                    let arrived_in = *self.round.borrow();
+                    let _held = Counted::among(&self.held);
                     if arrived_in.is_some() {
                         self.round.subscribe().wait_for(|round| *round != arrived_in).await.unwrap();
                     }

@@ -106,7 +106,8 @@ async fn a_response_is_stored_when_its_database_accepts_writes_again() {
     let server = Postgres::start();
     let work = Work::default();
     let layer = once(&records(&server.url("postgres")).await);
-    let (app, detached) = (work.app(layer.clone()), layer.detached());
+    let app = work.app(layer.clone());
+    let detached = layer.detached();
     let first = app.clone();
     let running = tokio::spawn(async move { send(&first, keyed("k"), "").await });
     work.gate.entered().await;
@@ -125,7 +126,8 @@ async fn a_response_is_stored_when_its_database_accepts_writes_again() {
 async fn a_table_that_is_locked_for_long_uses_up_no_connections() {
     let server = Postgres::start();
     let url = server.url("postgres");
-    let (records, operator) = (records(&url).await, connect(&url).await);
+    let records = records(&url).await;
+    let operator = connect(&url).await;
     let mut vacuum = operator.begin().await.unwrap();
     sqlx::query("LOCK TABLE idempotency_records").execute(&mut *vacuum).await.unwrap();
     for _ in 0..4 {
@@ -277,7 +279,8 @@ async fn responses_are_saved_in_transactions_behind_a_pooler_that_loses_prepared
 #[tokio::test]
 async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_one() {
     own_process!();
-    let (log, server) = (Log::listen(Level::WARN), Postgres::start());
+    let log = Log::listen(Level::WARN);
+    let server = Postgres::start();
     let url = |path: &str| format!("{}&options=-c%20search_path%3D{path}", server.url("postgres"));
     let warnings = || log.lines("outside of the current schema");
     let schemas = || {
@@ -313,7 +316,8 @@ async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_o
 #[tokio::test]
 async fn create_table_works_and_warns_for_a_user_who_cannot_read_the_catalog() {
     own_process!();
-    let (log, server) = (Log::listen(Level::WARN), Postgres::start());
+    let log = Log::listen(Level::WARN);
+    let server = Postgres::start();
     records(&server.url("postgres")).await;
     let _ = server.run(
         "CREATE ROLE app LOGIN; GRANT ALL ON idempotency_records TO app; \

@@ -38,7 +38,8 @@ async fn responses_that_the_released_version_stored_are_replayed() {
     let renamed = Router::new().route("/tenant", post(handle).layer(once().caller(acme)));
     let request = Request::post("/tenant").header("idempotency-key", "tenant-1");
     assert!(is_replayed(&send(&renamed, request, "amount=5").await));
-    let (nobody, text) = (("accept", "*/*"), "grüße".as_bytes());
+    let nobody = ("accept", "*/*");
+    let text = "grüße".as_bytes();
     let bytes: Vec<u8> = (0..=255).collect();
     for (route, caller, status, body) in [
         ("text", nobody, 200, Some(text)),

@@ -37,7 +37,8 @@ async fn a_connection_that_goes_silent_after_any_answer_is_replaced() {
     let cases =
         [("00000", 1), ("53100", 1), ("40P01", 1), ("40P01", 2), ("26000", 1), ("25006", 1)];
     let check = async |(code, ping): (&str, usize)| {
-        let (network, socket) = (Arc::<Network>::default(), server.socket());
+        let network = Arc::<Network>::default();
+        let socket = server.socket();
         let port = network.relay(move || UnixStream::connect(socket.clone())).await;
         let options = format!("sslmode=disable&options=-c%20test.code%3D{code}");
         let url = format!("postgres://redlock@127.0.0.1:{port}/postgres?{options}");
@@ -86,7 +87,8 @@ async fn a_connection_that_answers_is_reused_and_passes_the_hook_of_its_pool() {
     });
     let pool = options.connect_lazy(&url).unwrap();
     let backend = || sqlx::query_scalar::<_, i32>("SELECT pg_backend_pid()").fetch_one(&pool);
-    let (first, records) = (backend().await.unwrap(), SqlRecords::from_pool(pool.clone()));
+    let first = backend().await.unwrap();
+    let records = SqlRecords::from_pool(pool.clone());
     records.unfinished(1).await.unwrap();
     is_idle(&pool).await;
     let _ = server.run("DROP TABLE idempotency_records");

@@ -29,7 +29,8 @@ async fn each_request_is_counted_once_with_its_outcome() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let (work, layer) = (Work::default(), once(&Store::default()));
+    let work = Work::default();
+    let layer = once(&Store::default());
     let incidents = ["outcome_unknown", "response_not_stored", "unavailable"];
     assert_eq!(outcomes(&snapshotter), incidents.map(|name| (name.to_owned(), 0)).into());
 

@@ -83,7 +83,8 @@ async fn the_first_live_record_that_a_store_in_memory_evicts_is_logged() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let store = Store::new(MemoryRecords::new().max_records(2));
-    let (day, expired) = (Duration::from_secs(86_400), Duration::ZERO);
+    let day = Duration::from_secs(86_400);
+    let expired = Duration::ZERO;
     for (key, keep_for, warnings) in
         [("a", expired, 0), ("b", day, 0), ("c", day, 0), ("d", day, 1), ("e", day, 1)]
     {
@@ -122,7 +123,8 @@ async fn responses_that_are_too_large_are_logged_once_for_each_route() {
 async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_header() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let (layer, name) = (|| once(&Store::default()), HeaderName::from_static);
+    let layer = || once(&Store::default());
+    let name = HeaderName::from_static;
     for (layer, header, expected) in [
         (layer().key_field("id"), "id", 0),
         (layer().key_header(name("x-put")).methods([Method::POST, Method::PUT]), "x-put", 0),
@@ -131,7 +133,8 @@ async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_h
         (layer().key_field("id"), "Idempotency-Key", 1),
     ] {
         let warnings = || log.lines("`IdempotencyLayer::methods`");
-        let (app, before) = (Work::ungated().app(layer), warnings().len());
+        let app = Work::ungated().app(layer);
+        let before = warnings().len();
         send(app.clone(), Request::put("/")).await;
         for method in ["GET", "POST"] {
             send(app.clone(), Request::builder().method(method).header(header, "s3cret")).await;

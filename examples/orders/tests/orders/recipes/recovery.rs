@@ -18,7 +18,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// The README's handler with its table. It leaves requests that are a day old to an operator, and
 /// has to pass all the same.
 async fn pay(record: PendingRecord) -> Result<StatusCode, StatusCode> {
-    let (reference, work) = (&record.id().to_string()[..32], record.begin_work());
+    let reference = &record.id().to_string()[..32];
+    let work = record.begin_work();
     payments::open(reference, 500).await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
     let earlier = match record.unfinished_since() {
         Some(since) if since + 24 * HOUR < SystemTime::now() => return Err(StatusCode::CONFLICT),

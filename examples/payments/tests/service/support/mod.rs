@@ -74,8 +74,10 @@ pub struct Provider {
 
 impl Provider {
     pub async fn start() -> Self {
-        let (answer, payment_ids) = (watch::Sender::new(None), Arc::new(Mutex::new(Vec::new())));
-        let (answers, ids) = (answer.clone(), Arc::clone(&payment_ids));
+        let answer = watch::Sender::new(None);
+        let payment_ids = Arc::new(Mutex::new(Vec::new()));
+        let answers = answer.clone();
+        let ids = Arc::clone(&payment_ids);
         let charge = post(async move |headers: HeaderMap| {
             ids.lock().unwrap().push(headers["idempotency-key"].to_str().unwrap().to_owned());
             let status = answers.subscribe().wait_for(Option::is_some).await.unwrap().unwrap();
@@ -210,7 +212,8 @@ impl Drop for Service {
 
 pub async fn answer(request: RequestBuilder) -> Answer {
     let Ok(response) = request.send().await else { return Answer::default() };
-    let (status, headers) = (response.status().as_u16(), response.headers().clone());
+    let status = response.status().as_u16();
+    let headers = response.headers().clone();
     let Ok(text) = response.text().await else { return Answer::default() };
     let replayed = headers.contains_key("idempotent-replayed");
     Answer { status, replayed, headers, body: serde_json::from_str(&text).unwrap_or_default() }

@@ -53,7 +53,8 @@ impl Provider {
         order: Order,
         sent_at: i64,
     ) -> sqlx::Result<Decision> {
-        let (is_paid, found_from) = (!order.is_multiple_of(5), sent_at + LAG.as_millis() as i64);
+        let is_paid = !order.is_multiple_of(5);
+        let found_from = sent_at + LAG.as_millis() as i64;
         let insert = query("INSERT OR IGNORE INTO decisions VALUES (?1, ?1, ?2, ?3, ?4)");
         insert.bind(reference).bind(order).bind(is_paid).bind(found_from).execute(&self.0).await?;
         Ok(Decision::of(is_paid))

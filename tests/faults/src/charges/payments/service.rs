@@ -53,7 +53,8 @@ impl Shop {
             .keep_for(Duration::MAX);
         let digits = if job.options.beside.is_some() { 64 } else { 32 };
         let app = App { provider, digits, aborts: !job.is_earlier, recovered: Arc::default() };
-        let (mut recovery, task) = (JoinSet::new(), app.clone());
+        let mut recovery = JoinSet::new();
+        let task = app.clone();
         recovery.spawn(once.recovery().run(MIN_AGE, move |all, id| recover(task.clone(), all, id)));
         let shop = Self { app: app.clone(), detached: once.detached(), recovery };
         (shop, post(pay).route_layer(once).with_state(app))

@@ -47,7 +47,9 @@ pub(super) fn describe<const N: usize>(fence: &Fence<N>, before: &State<N>, step
                 0 => String::new(),
                 floor => format!(", floor {floor}"),
             };
-            let (opener, server, counter) = (opener + 1, server + 1, here.counter);
+            let opener = opener + 1;
+            let server = server + 1;
+            let counter = here.counter;
             format!("opener {opener} opens server {server}{late} with counter {counter}{floor}")
         }
         Step::Abandon { opener } => format!("opener {} gives up", opener + 1),

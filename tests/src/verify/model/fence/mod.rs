@@ -423,7 +423,8 @@ impl<const N: usize> Fence<N> {
             ServerState::Kept { highest, .. } => Some(highest),
             _ => None,
         });
-        let (known, smallest) = (kept.clone().count(), kept.min().unwrap_or_default());
+        let known = kept.clone().count();
+        let smallest = kept.min().unwrap_or_default();
         let is_known = known >= State::<N>::QUORUM;
         match self.mutant {
             Some(Mutant::UnknownIsZero) => Some(Opening { value: 0, floor: 0 }),
@@ -442,8 +443,11 @@ impl<const N: usize> Fence<N> {
         let ended = state.attempts_in(Phase::Returned) | state.attempts_in(Phase::Failed);
         let here = &mut state.servers[server];
         here.data = Data::Open;
-        (here.counter, here.base, here.floor) = (value as u8, value as u8, floor as u8);
-        (here.quarantine, here.familiar) = (0, 0);
+        here.counter = value as u8;
+        here.base = value as u8;
+        here.floor = floor as u8;
+        here.quarantine = 0;
+        here.familiar = 0;
         for (attempt, link) in here.links.iter_mut().enumerate() {
             link.is_gone |= contains(ended, attempt);
         }

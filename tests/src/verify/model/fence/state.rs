@@ -313,7 +313,9 @@ impl<const N: usize> State<N> {
         for server in &mut self.servers {
             server.quarantine &= asking;
             if server.data == Data::Lost {
-                (server.counter, server.floor, server.base) = (0, 0, 0);
+                server.counter = 0;
+                server.floor = 0;
+                server.base = 0;
                 server.familiar = 0;
             }
         }

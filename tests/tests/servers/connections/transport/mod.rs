@@ -103,7 +103,8 @@ async fn locks_work_with_default_settings_on_servers_that_are_80_ms_away() {
 /// Answers lookups of a name only after the returned sender was dropped. Counts them.
 fn slow_resolver(host: &str) -> (Sender<()>, Arc<AtomicUsize>) {
     let (ends_on_drop, end) = channel::<()>();
-    let (end, lookups) = (Mutex::new(end), Arc::new(AtomicUsize::new(0)));
+    let end = Mutex::new(end);
+    let lookups = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&lookups);
     resolve_by(host, move || {
         count.fetch_add(1, Ordering::SeqCst);
@@ -195,8 +196,9 @@ fn asks_for_certificates() -> ServerOptions {
 /// The URL with the authority and a client certificate.
 fn with_certificate(server: &RedisServer, client: &Certificates) -> String {
     let path = |path: &Path| path.to_str().unwrap().to_owned();
-    let (ca, cert, key) =
-        (path(server.ca_path()), path(client.cert_path()), path(client.key_path()));
+    let ca = path(server.ca_path());
+    let cert = path(client.cert_path());
+    let key = path(client.key_path());
     format!("{}?ca={ca}&cert={cert}&key={key}", server.tls_url())
 }
 

@@ -199,7 +199,8 @@ mod tests {
 
     /// The addresses at which `a` is asked, and after the arrow the one for connections.
     fn plan(answers: &Answers) -> String {
-        let (routes, a) = (Routes::of(answers), &view("a", BEFORE).members[0]);
+        let routes = Routes::of(answers);
+        let a = &view("a", BEFORE).members[0];
         let asked = routes.targets_of(a).into_iter().map(|one| one.address.to_string());
         let used =
             routes.address_of(a).map_or_else(|why| why.to_string(), |address| address.to_string());

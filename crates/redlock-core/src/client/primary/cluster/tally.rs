@@ -237,7 +237,8 @@ mod tests {
 
     /// The view of `myself`, which is a replica of the owner unless it is in the list.
     fn view(myself: &str, primaries: &str) -> View {
-        let (mut text, mut ids) = (String::new(), Vec::new());
+        let mut text = String::new();
+        let mut ids = Vec::new();
         for (slot, primary) in primaries.split(' ').enumerate() {
             let failed = if primary.starts_with('!') { ",fail" } else { "" };
             let primary = primary.trim_start_matches('!');

@@ -566,7 +566,9 @@ mod tests {
     #[test]
     fn only_the_token_that_holds_a_key_extends_or_releases_it() {
         let mut server = Server::new();
-        let (mine, other, extend) = (token("me"), token("you"), Op::Extend { ttl: TTL });
+        let mine = token("me");
+        let other = token("you");
+        let extend = Op::Extend { ttl: TTL };
         assert_eq!(server.answer(extend, &mine), ServerAnswer::NotHeld);
         assert_eq!(server.answer(acquire(0), &mine), ServerAnswer::Granted);
         server.pass(TTL / 4);

@@ -70,7 +70,8 @@ async fn status(service: SocketAddr, request: Builder) -> u16 {
 
 /// Sends `count` requests, `rate` in a second or fewer on a slow machine, and counts the 5xx.
 async fn refusals(service: SocketAddr, request: fn() -> Builder, count: u32, rate: u32) -> usize {
-    let (mut ticks, mut requests) = (interval(SECOND / rate), JoinSet::new());
+    let mut ticks = interval(SECOND / rate);
+    let mut requests = JoinSet::new();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for _ in 0..count {
         ticks.tick().await;
@@ -107,7 +108,8 @@ async fn three_servers_bear_lost_packets_as_well_as_one() {
             firewall.lose(server.port(), percent);
         }
         // Both run at once, so that a stall of the machine hits both.
-        let (load, began) = (|service| refusals(service, redemption, 2000, 200), Instant::now());
+        let load = |service| refusals(service, redemption, 2000, 200);
+        let began = Instant::now();
         let (one, three) = tokio::join!(load(one.1), load(three.1));
         eprintln!(
             "{percent} % loss, 2000 requests in {:.0?}: one server fails {one}, three fail {three}",
@@ -170,7 +172,8 @@ async fn check_lost_reply(firewall: &Firewall, name: &str, records: impl RecordS
     let (_locks, warm_up) = payments(&Work::ungated(), records.clone()).await;
     refusals(warm_up, payment, 100, 1000).await;
 
-    let (work, gate) = (Work::ungated(), Gate::default());
+    let work = Work::ungated();
+    let gate = Gate::default();
     let (_locks, service) =
         payments(&work, Observed { store: records, observer: gate.clone() }).await;
     let forgets = async {

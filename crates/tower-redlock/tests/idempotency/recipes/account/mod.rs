@@ -58,7 +58,8 @@ impl Bank {
 
     /// Asserts that a request books once, after a held key and a failed load have refused it.
     async fn assert_retries_run(&self, app: &Router) {
-        let (before, other) = (self.spent().await, self.redlock());
+        let before = self.spent().await;
+        let other = self.redlock();
         let held = other.lock("account:7").await.unwrap();
         assert_eq!(status(app, "/7").await, 423);
         held.release().await;
@@ -118,7 +119,8 @@ async fn an_idempotent_request_runs_once_after_its_account_was_held_and_unreadab
 async fn a_refused_write_is_logged_and_its_retry_books_once() {
     own_process!();
     let log = Log::listen(Level::WARN);
-    let (bank, gate) = (Bank::start().await, Gate::default());
+    let bank = Bank::start().await;
+    let gate = Gate::default();
     let pass = gate.handler();
     let slow = async move |pool, record, account| {
         pass().await;
@@ -172,7 +174,8 @@ async fn a_write_that_is_committed_but_ends_in_an_error_is_not_repeated() {
 /// The version of such a load was never stored, so the next writer raises the row to that version.
 #[tokio::test]
 async fn a_load_whose_commit_fails_overwrites_no_update() {
-    let (bank, gate) = (Bank::start().await, Gate::default());
+    let bank = Bank::start().await;
+    let gate = Gate::default();
     // A deferred constraint fails in the commit, after the statement has returned its row.
     bank.run(
         "CREATE TABLE orphans

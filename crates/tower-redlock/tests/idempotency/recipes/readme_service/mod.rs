@@ -55,7 +55,8 @@ mod program {
         /// While the file `hangs` exists, it never answers, and the calls for 501 cents do not
         /// arrive.
         pub(super) async fn charge(reference: &str, cents: u64) -> Result<Decision, StatusCode> {
-            let (hangs, is_paid) = (exists("hangs").unwrap(), cents < 1000);
+            let hangs = exists("hangs").unwrap();
+            let is_paid = cents < 1000;
             if !hangs || cents != 501 {
                 append(if is_paid { "charges" } else { "declines" }, reference);
             }
@@ -153,7 +154,8 @@ fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once(
     let test = std::thread::current().name().unwrap().to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let (fleet, folder) = (Fleet::start(1).await, tempfile::tempdir().unwrap());
+        let fleet = Fleet::start(1).await;
+        let folder = tempfile::tempdir().unwrap();
         provision(&Redlock::new(Config::servers(fleet.urls()).build().unwrap())).await;
         let start = async || Service::start(&test, folder.path(), &fleet.urls()[0]).await;
         let lines = |file: &str| -> Vec<String> {
@@ -176,7 +178,8 @@ fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once(
         let retries = stream::iter(0..PAYMENTS).map(|number| pay(next.1, number));
         let statuses = retries.buffered(10).collect::<Vec<_>>().await;
         assert_eq!(statuses, [201, 201, 402].repeat(PAYMENTS / 3));
-        let (charges, paid) = (lines("charges"), PAYMENTS / 3 * 2);
+        let charges = lines("charges");
+        let paid = PAYMENTS / 3 * 2;
         assert_eq!((charges.len(), BTreeSet::from_iter(&charges).len()), (paid, paid));
         assert_eq!(lines("declines").len(), PAYMENTS / 3);
     });
