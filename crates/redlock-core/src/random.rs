@@ -85,6 +85,7 @@ mod tests {
         let unused = drawn.unused.clone();
         assert!(!unused.is_empty());
         let later = drawn.next(start + DRAW_LIFETIME).unwrap();
-        assert!(!unused.contains(&later) && drawn.unused.is_empty());
+        assert!(!unused.contains(&later));
+        assert!(drawn.unused.is_empty());
     }
 }

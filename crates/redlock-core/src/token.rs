@@ -196,12 +196,14 @@ mod tests {
         let token: Token = "web:00112233445566778899aabbccddeeff".parse().unwrap();
         for (key, slot) in [("k#0", "0"), ("k#999", "999"), ("k#1#r12", "r12")] {
             let named = token.clone().naming_slot_of(key.as_bytes());
-            assert_eq!((named.label(), named.slot().as_deref()), ("web", Some(slot)));
+            assert_eq!(named.label(), "web");
+            assert_eq!(named.slot().as_deref(), Some(slot));
         }
         for key in ["k", "7", "k#", "k#r", "k#w", "k#1000", "order:r7"] {
             assert_eq!(token.clone().naming_slot_of(key.as_bytes()), token, "{key}");
         }
-        assert_eq!((token.slot(), "a".parse::<Token>().unwrap().slot()), (None, None));
+        assert_eq!(token.slot(), None);
+        assert_eq!("a".parse::<Token>().unwrap().slot(), None);
     }
 
     #[test]

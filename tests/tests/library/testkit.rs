@@ -132,7 +132,8 @@ async fn a_restarted_server_keeps_its_port_and_loses_its_data() {
     assert_eq!(fleet.total_keys().await, 1);
     fleet.kill(0);
     fleet.restart(0).await;
-    assert_eq!((fleet[0].port(), fleet.total_keys().await), (port, 0));
+    assert_eq!(fleet[0].port(), port);
+    assert_eq!(fleet.total_keys().await, 0);
 }
 
 #[tokio::test]
@@ -172,7 +173,8 @@ async fn the_checker_finds_a_single_overlap_among_many_holds() {
     two.released("k", "two");
     one.released("k", "one");
     let verdict = check(&History::read(&path).unwrap());
-    assert_eq!((verdict.holds, verdict.overlaps.len()), (1_002, 1));
+    assert_eq!(verdict.holds, 1_002);
+    assert_eq!(verdict.overlaps.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -226,7 +226,8 @@ async fn wait_limits_the_time_for_a_lock_of_the_same_process() {
     assert!(error.retry_after() > Some(HANG), "{error}");
 
     let at_once = frozen(redlock.try_lock("order")).await.unwrap_err();
-    assert_eq!((at_once.kind(), at_once.holder()), (ErrorKind::Contended, Some("holder")));
+    assert_eq!(at_once.kind(), ErrorKind::Contended);
+    assert_eq!(at_once.holder(), Some("holder"));
     guard.release().await;
     redlock.try_lock("order").await.unwrap().release().await;
 }
@@ -243,7 +244,8 @@ async fn wait_limits_the_time_for_a_lock_of_another_process() {
     let asks = here.lock("order").wait(budget);
     let error = timeout(HANG, asks.into_future()).await.expect("an end").unwrap_err();
     assert!(began.elapsed() >= budget);
-    assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("there")));
+    assert_eq!(error.kind(), ErrorKind::Contended);
+    assert_eq!(error.holder(), Some("there"));
 
     // A longer wait succeeds.
     let patient = tokio::spawn(here.lock("order").wait(HANG).into_future());

@@ -129,7 +129,8 @@ fn assert_exclusive(histories: &TempDir) {
     check(&history).assert_exclusive();
     // Both processes have the same clock, so it orders the tokens after a loss of all counters.
     let tokens = check_tokens(&history, &CounterResets::default());
-    assert_eq!((tokens.duplicates, tokens.regressions), (vec![], vec![]));
+    assert_eq!(tokens.duplicates, []);
+    assert_eq!(tokens.regressions, []);
 }
 
 async fn take_over_the_servers_of_each_other(released: &Path) {

@@ -22,7 +22,8 @@ fn simulated_runs_violate_no_guarantee() {
         holds += outcome.holds;
         faults += outcome.faults;
     }
-    assert!(holds > 500 && faults > 3_000, "{holds} locks, {faults} faults");
+    assert!(holds > 500, "{holds} locks, {faults} faults");
+    assert!(faults > 3_000, "{holds} locks, {faults} faults");
 }
 
 #[test]
@@ -77,7 +78,8 @@ fn simulated_connections_catch_up_across_losses_of_data_and_violate_no_guarantee
     }
     println!("{catch_ups:?}");
     let across = [catch_ups.across_flush, catch_ups.across_restart, catch_ups.across_failover];
-    assert!(catch_ups.all > 200 && !across.contains(&0), "{catch_ups:?}");
+    assert!(catch_ups.all > 200, "{catch_ups:?}");
+    assert!(!across.contains(&0), "{catch_ups:?}");
 }
 
 /// Returns the whole seconds until a server votes, for a client that comes 20 s after the loss.

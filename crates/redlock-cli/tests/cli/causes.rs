@@ -93,7 +93,8 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
         let run =
             ended(redlock(&url, "shop", &["run", "--server-wait", "1h", "job", "--", "true"]))
                 .await;
-        assert!(run.code == Some(69) && run.stderr.contains(reason), "{run:?}");
+        assert_eq!(run.code, Some(69), "{run:?}");
+        assert!(run.stderr.contains(reason), "{run:?}");
     }
 }
 

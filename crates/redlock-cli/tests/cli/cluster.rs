@@ -32,7 +32,8 @@ async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
     assert!(doctor.contains(&format!("owner {}", cluster.address(owner))), "{doctor}");
     let warnings: Vec<_> = doctor.lines().filter(|line| line.contains("Warning")).collect();
     let is_warned = matches!(&*warnings, [one] if one.contains("Shards without a replica: 3."));
-    assert!(doctor.contains("shards 3") && is_warned, "{doctor}");
+    assert!(doctor.contains("shards 3"), "{doctor}");
+    assert!(is_warned, "{doctor}");
 
     let mut job = redlock(&url, &["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo on; cat"]);
     job.env("REDLOCK_LABEL", "web-1").stdin(Stdio::piped());

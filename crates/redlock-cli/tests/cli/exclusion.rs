@@ -25,7 +25,8 @@ async fn a_locked_key_ends_with_75_and_the_name_of_the_holder() {
     assert_eq!(holder.line().await, "locked");
 
     let second = answered(|| redlock(&fleet, &["run", "job", "--", "echo", "ran"])).await;
-    assert_eq!((second.code, second.stdout.as_str()), (Some(75), ""), "{second:?}");
+    assert_eq!(second.code, Some(75), "{second:?}");
+    assert_eq!(second.stdout, "", "{second:?}");
     let label = format!("/{}\n", holder.child.id().unwrap());
     assert!(second.stderr.starts_with("redlock: job is locked by "), "{second:?}");
     assert!(second.stderr.ends_with(&label), "{second:?}");
@@ -67,7 +68,8 @@ async fn a_job_with_min_hold_runs_once_although_three_machines_start_it() {
     assert_eq!(ended(redlock(&fleet, &arguments)).await, ran());
     for _ in 0..2 {
         let late = ended(redlock(&fleet, &arguments)).await;
-        assert_eq!((late.code, late.stdout.as_str()), (Some(75), ""), "{late:?}");
+        assert_eq!(late.code, Some(75), "{late:?}");
+        assert_eq!(late.stdout, "", "{late:?}");
     }
 }
 

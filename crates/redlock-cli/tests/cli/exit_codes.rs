@@ -134,7 +134,8 @@ async fn a_command_runs_only_if_a_majority_of_the_servers_votes() {
         fleet.kill(running);
         let arguments = ["run", "--server-wait", wait, "job", "--", "echo", "ran"];
         let run = ended(redlock(&fleet, &arguments)).await;
-        assert_eq!((run.code, run.stdout.as_str()), (Some(code), stdout), "{run:?}");
+        assert_eq!(run.code, Some(code), "{run:?}");
+        assert_eq!(run.stdout, stdout, "{run:?}");
         assert_eq!(run.stderr.contains("redlock doctor"), code == 69, "{run:?}");
     }
 }
@@ -171,7 +172,8 @@ async fn the_exit_code_is_kept_if_the_caller_ignores_the_end_of_children() {
     let starter = ["env", "--ignore-signal=CHLD"];
     let arguments = ["--safety", "plain", "run", "--wait", WAIT, "job", "--", "sh", "-c", "exit 3"];
     let run = ended(started_by(&starter, &fleet, &arguments)).await;
-    assert_eq!((run.code, run.stderr.as_str()), (Some(3), ""), "{run:?}");
+    assert_eq!(run.code, Some(3), "{run:?}");
+    assert_eq!(run.stderr, "", "{run:?}");
 }
 
 #[tokio::test]
@@ -212,7 +214,8 @@ async fn a_script_without_an_interpreter_line_runs_in_a_shell_as_under_cron() {
         let mut run = redlock(&fleet, &arguments);
         run.env("PATH", format!("{}:/usr/bin:/bin", folder.path().display()));
         let run = ended(run).await;
-        assert_eq!((run.code, run.stdout.as_str()), (Some(7), "job a b c\n"), "{run:?}");
+        assert_eq!(run.code, Some(7), "{run:?}");
+        assert_eq!(run.stdout, "job a b c\n", "{run:?}");
     }
 }
 
@@ -226,7 +229,8 @@ async fn a_command_runs_after_the_quarantine_of_restarted_servers() {
         fleet.restart(0).await;
         fleet.restart(1).await;
         let run = ended(redlock(&[&["run"], wait, &["job", "--", "echo", "ran"]].concat())).await;
-        assert_eq!((run.code, run.stdout.as_str()), (Some(0), "ran\n"), "{run:?}");
+        assert_eq!(run.code, Some(0), "{run:?}");
+        assert_eq!(run.stdout, "ran\n", "{run:?}");
     }
 }
 

@@ -63,7 +63,8 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
 
     assert_eq!(keys(&list(&fleet, &["--json", "order:*"]).await), ["order:1", "order:2"]);
     let some = list(&fleet, &["--json", "--limit", "1"]).await;
-    assert_eq!((keys(&some), &some.json()["complete"]), (vec!["job".into()], &json!(false)));
+    assert_eq!(keys(&some), ["job"]);
+    assert_eq!(some.json()["complete"], false);
     let text = list(&fleet, &[]).await.stdout;
     assert!(text.starts_with("job      web-1  "), "{text}");
     assert!(text.ends_with("\n3 keys are locked (key prefix \"app:\")\n"), "{text}");
@@ -192,7 +193,8 @@ async fn held_permits_and_readers_are_not_reported_as_free() {
         (&["release", "pool", "--token", "wrong"], 75),
     ] {
         let told = answered(|| redlock(command)).await;
-        assert!(told.code == Some(code) && is_named(&told.stdout), "{command:?}: {told:?}");
+        assert_eq!(told.code, Some(code), "{command:?}: {told:?}");
+        assert!(is_named(&told.stdout), "{command:?}: {told:?}");
     }
     let inspection = answered(|| redlock(&["inspect", "pool", "--json"])).await.json();
     assert_eq!(inspection["slots"], json!(slots), "{inspection}");
@@ -226,7 +228,8 @@ async fn inspect_and_release_name_a_held_hashed_key_and_leave_it_alone() {
             assert!(told.stdout.contains(state) && told.stdout.contains(&held), "{told:?}");
         }
         let json = run(&["inspect", name, "--json"]).await.json();
-        assert_eq!((&json["locked"], &json["hashed_key"]), (&json!(false), &json!(hashed)));
+        assert_eq!(json["locked"], false);
+        assert_eq!(json["hashed_key"], hashed);
         assert!(release(&hashed).await.stdout.starts_with(&format!("{hashed} is released")));
         assert!(!run(&["inspect", name]).await.stdout.contains("hash"));
 

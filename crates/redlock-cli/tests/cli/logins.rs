@@ -29,7 +29,8 @@ const RELEASE: [&str; 4] = ["release", "job", "--force", "--yes"];
 async fn release_by_force(fleet: &Fleet, url: &str) {
     let released = answered(|| with_url(fleet, url, &RELEASE)).await;
     let value = fleet[0].get("app:job").await;
-    assert_eq!((released.code, value), (Some(0), None), "{url}: {released:?}");
+    assert_eq!(released.code, Some(0), "{url}: {released:?}");
+    assert_eq!(value, None, "{url}: {released:?}");
 }
 
 #[tokio::test]

@@ -30,7 +30,8 @@ async fn a_quiet_job_reports_a_hold_that_its_own_line_cannot_have_left() {
         async |options, key| answered(|| redlock(&fleet, &job(options, key, "echo ran"))).await;
     assert_eq!(start("--min-hold 23h", "report").await.stdout, "ran\n");
     let skipped = start("--min-hold 4m", "report").await;
-    assert_eq!((skipped.code, skipped.stdout.as_str()), (Some(0), ""), "{skipped:?}");
+    assert_eq!(skipped.code, Some(0), "{skipped:?}");
+    assert_eq!(skipped.stdout, "", "{skipped:?}");
     for part in ["report is locked by", "h, which is longer", "`redlock release --force`"] {
         assert!(skipped.stderr.contains(part), "{skipped:?}");
     }
@@ -92,7 +93,8 @@ async fn a_repeated_release_removes_the_hold_from_a_server_that_was_down() {
     assert_eq!(unconfirmed.code, Some(64), "{unconfirmed:?}");
     assert!(down.pttl("report").await > Some(HOUR));
     let repeated = release().await;
-    assert_eq!((repeated.code, down.get("report").await), (Some(0), None), "{repeated:?}");
+    assert_eq!(repeated.code, Some(0), "{repeated:?}");
+    assert_eq!(down.get("report").await, None, "{repeated:?}");
     assert!(repeated.stdout.contains("the copy of its hold is released"), "{repeated:?}");
 }
 

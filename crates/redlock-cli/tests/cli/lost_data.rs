@@ -53,13 +53,12 @@ impl Loss {
 async fn provision_waits_for_the_next_renewal_and_refuses() {
     let loss = Loss::of_lock(USERS, Duration::from_secs(30), LONG_TTL).await;
     let refused = loss.answer(&["provision"]).await;
-    assert!(
-        refused.code == Some(75) && refused.stderr.contains("app:job is locked"),
-        "{refused:?}"
-    );
+    assert_eq!(refused.code, Some(75), "{refused:?}");
+    assert!(refused.stderr.contains("app:job is locked"), "{refused:?}");
 
     let report = ended(loss.redlock(&["doctor"])).await;
-    assert!(report.code == Some(69) && !report.stdout.contains("provision"), "{report:?}");
+    assert_eq!(report.code, Some(69), "{report:?}");
+    assert!(!report.stdout.contains("provision"), "{report:?}");
     let listed = loss.answer(&["ls"]).await;
     assert!(listed.stdout.starts_with("job  "), "{listed:?}");
 }
@@ -69,7 +68,8 @@ async fn provision_skips_no_quarantine_of_a_service_if_it_may_not_look_for_locks
     let [ttl, max_ttl] = [10, 20].map(Duration::from_secs);
     let loss = Loss::of_lock(&USERS.replace(" +scan", ""), ttl, max_ttl).await;
     let answer = loss.answer(&["provision", "--json"]).await;
-    assert!(answer.code == Some(0) && answer.json()["provisioned"] == false, "{answer:?}");
+    assert_eq!(answer.code, Some(0), "{answer:?}");
+    assert_eq!(answer.json()["provisioned"], false, "{answer:?}");
 }
 
 #[tokio::test]
@@ -97,7 +97,8 @@ async fn provision_takes_no_value_of_a_cache_for_a_lock() {
     let fleet = Fleet::start(1).await;
     fleet[0].set_foreign("etag:home", "md5:d41d8cd98f00b204e9800998ecf8427e", LONG_TTL).await;
     let answer = answered(|| with_servers(&fleet, &["provision", "--json"])).await;
-    assert!(answer.code == Some(0) && answer.json()["provisioned"] == true, "{answer:?}");
+    assert_eq!(answer.code, Some(0), "{answer:?}");
+    assert_eq!(answer.json()["provisioned"], true, "{answer:?}");
 }
 
 #[tokio::test]

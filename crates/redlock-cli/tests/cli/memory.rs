@@ -115,8 +115,10 @@ async fn a_job_whose_key_may_be_evicted_is_skipped_in_one_line() {
             fleet[0].delete("{redlock}:node").await;
         }
         let second = ended(job()).await;
-        assert_eq!((second.code, &*second.stdout), (Some(69), ""), "{second:?}");
+        assert_eq!(second.code, Some(69), "{second:?}");
+        assert_eq!(second.stdout, "", "{second:?}");
         let is_explained = second.stderr.contains("may have evicted the key of the job");
-        assert!(is_explained && second.stderr.lines().count() == 1, "{second:?}");
+        assert!(is_explained, "{second:?}");
+        assert_eq!(second.stderr.lines().count(), 1, "{second:?}");
     }
 }

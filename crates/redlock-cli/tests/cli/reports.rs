@@ -6,7 +6,6 @@ use redlock_core::{Config, Redlock, Released, Safety};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, clean_command, eventually,
 };
-use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -47,7 +46,8 @@ async fn inspect_shows_the_holder_and_the_answer_of_each_server() {
 
     let guard = holder(&fleet).await.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     let locked = inspect(&["--json"]).await.json();
-    assert_eq!((&locked["locked"], &locked["holder"]), (&json!(true), &json!("web-1")));
+    assert_eq!(locked["locked"], true);
+    assert_eq!(locked["holder"], "web-1");
     assert!(
         locked["free_in_ms"].as_u64().is_some_and(|left| Duration::from_millis(left) <= LONG_TTL),
         "{locked}"
@@ -84,14 +84,13 @@ async fn release_takes_the_token_of_the_lock_or_force() {
             );
         }
         let released = release(&arguments).await;
-        assert_eq!(
-            (released.code, released.stdout.as_str()),
-            (Some(0), "job is released (no key prefix)\n")
-        );
+        assert_eq!(released.code, Some(0));
+        assert_eq!(released.stdout, "job is released (no key prefix)\n");
         eventually_released(&fleet).await;
     }
     let free = release(&["--force", "--yes", "--json"]).await;
-    assert_eq!((free.code, free.json()["released"].as_bool()), (Some(0), Some(false)), "{free:?}");
+    assert_eq!(free.code, Some(0), "{free:?}");
+    assert_eq!(free.json()["released"].as_bool(), Some(false), "{free:?}");
 }
 
 #[tokio::test]
@@ -173,7 +172,8 @@ async fn locks_move_from_one_server_to_three() {
     let after = ended(redlock(&new, "1", &job)).await;
     assert_eq!(after.code, Some(0), "{after:?}");
     let late = ended(redlock(&old, "0", &["run", "job", "--", "true"])).await;
-    assert!(late.code == Some(69) && late.stderr.contains("out of date"), "{late:?}");
+    assert_eq!(late.code, Some(69), "{late:?}");
+    assert!(late.stderr.contains("out of date"), "{late:?}");
 }
 
 #[tokio::test]
@@ -228,7 +228,8 @@ async fn doctor_waits_until_a_restarted_server_votes_again() {
     let fleet = fleet().await;
     fleet.restart(0).await;
     let waited = ended(redlock(&fleet, &["doctor", "--wait"])).await;
-    assert!(waited.code == Some(0) && waited.stdout.contains("3 of 3 servers vote"), "{waited:?}");
+    assert_eq!(waited.code, Some(0), "{waited:?}");
+    assert!(waited.stdout.contains("3 of 3 servers vote"), "{waited:?}");
 }
 
 #[tokio::test]

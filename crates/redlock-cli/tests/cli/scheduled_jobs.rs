@@ -67,7 +67,8 @@ async fn night(command: &str, fleet: &Fleet) -> usize {
     let log = folder.path().join("log");
     let machine = async || {
         let run = answered(|| start(command, fleet, &log)).await;
-        assert_eq!((run.code, run.stdout.as_str()), (Some(0), ""), "{run:?}");
+        assert_eq!(run.code, Some(0), "{run:?}");
+        assert_eq!(run.stdout, "", "{run:?}");
         run
     };
     let (first, second) = tokio::join!(machine(), machine());
@@ -120,7 +121,8 @@ async fn a_job_is_not_repeated_after_its_servers_restarted_with_their_data() {
             server.restart().await;
         }
         let second = answered(job).await;
-        assert_eq!((second.code, second.stdout.as_str()), (Some(75), ""), "{second:?}");
+        assert_eq!(second.code, Some(75), "{second:?}");
+        assert_eq!(second.stdout, "", "{second:?}");
         assert!(second.stderr.contains("runs the command or has run it"), "{second:?}");
     };
     tokio::join!(after_restart(1), after_restart(3));

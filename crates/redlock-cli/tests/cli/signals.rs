@@ -141,11 +141,8 @@ async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
             assert!(!exists(worker), "`{starter}`, {is_killed}: the worker has outlived the lock");
             let ended = running.ended().await;
             let code = if is_killed { 137 } else { 143 };
-            assert_eq!(
-                (ended.code, ended.stdout.as_str()),
-                (Some(code), "finished\n"),
-                "{ended:?}"
-            );
+            assert_eq!(ended.code, Some(code), "{ended:?}");
+            assert_eq!(ended.stdout, "finished\n", "{ended:?}");
         }
     }
 }
@@ -162,7 +159,8 @@ async fn a_program_that_ignores_term_is_named_in_one_line_and_then_killed() {
     send(script, Signal::KILL);
     // This deadline is the claim: sooner than the default of `--kill-after`.
     let ended = timeout(std::time::Duration::from_secs(60), running.ended()).await.unwrap();
-    assert_eq!((ended.code, ended.stderr.lines().count()), (Some(137), 1), "{ended:?}");
+    assert_eq!(ended.code, Some(137), "{ended:?}");
+    assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
     assert!(ended.stderr.contains(&format!("(sleep {worker})")), "{ended:?}");
     fleet.eventually_empty(RELEASED).await;
 }
@@ -175,7 +173,8 @@ async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
     let ids = running.line().await;
     let ended = running.ended().await;
     let worker = ids.split_once(' ').unwrap().1;
-    assert_eq!((ended.code, ended.stderr.lines().count()), (Some(70), 1), "{ended:?}");
+    assert_eq!(ended.code, Some(70), "{ended:?}");
+    assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
     assert!(ended.stderr.contains(&format!("sleep {worker}")), "{ended:?}");
     assert!(!exists(worker));
 }
@@ -227,9 +226,11 @@ async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term(
         };
         let of_daemon = (runs, is_named(daemon, "without the lock"), is_named(daemon, "TERM"));
         assert_eq!(of_daemon, (is_kept, is_kept, !is_kept), "{signal:?}: {ended:?}");
-        assert!(!exists(worker) && is_named(worker, "TERM"), "{signal:?}: {ended:?}");
+        assert!(!exists(worker), "{signal:?}: {ended:?}");
+        assert!(is_named(worker, "TERM"), "{signal:?}: {ended:?}");
         let lines = 1 + usize::from(is_kept);
-        assert_eq!((ended.code, ended.stderr.lines().count()), (code.parse().ok(), lines));
+        assert_eq!(ended.code, code.parse().ok());
+        assert_eq!(ended.stderr.lines().count(), lines);
     }
 }
 
@@ -246,7 +247,8 @@ async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named
     let ended = running.ended().await;
     assert!(exists(&daemon), "{ended:?}");
     send(&daemon, Signal::KILL);
-    assert_eq!((ended.code, ended.stderr.lines().count()), (Some(0), 1), "{ended:?}");
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
     assert!(ended.stderr.contains(&format!(" {daemon})")), "{ended:?}");
 }
 
@@ -258,7 +260,8 @@ async fn a_daemon_of_a_command_that_got_no_signal_is_kept_in_silence() {
     let daemon = ended.stdout.trim();
     assert!(exists(daemon), "{ended:?}");
     send(daemon, Signal::KILL);
-    assert_eq!((ended.code, ended.stderr.as_str()), (Some(0), ""));
+    assert_eq!(ended.code, Some(0));
+    assert_eq!(ended.stderr, "");
 }
 
 /// Bash continues a script after Ctrl-C, unless the signal has ended the program in the foreground.
@@ -325,7 +328,8 @@ async fn a_command_whose_lock_is_lost_gets_term_and_at_the_end_of_the_lease_kill
     (0..3).for_each(|server| fleet.kill(server));
     for (run, stdout) in runs.into_iter().zip(["TERM\n", ""]) {
         let lost = run.ended().await;
-        assert_eq!((lost.code, lost.stdout.as_str()), (Some(70), stdout), "{lost:?}");
+        assert_eq!(lost.code, Some(70), "{lost:?}");
+        assert_eq!(lost.stdout, stdout, "{lost:?}");
         assert!(lost.stderr.contains("The command was stopped"), "{lost:?}");
     }
 }
@@ -362,7 +366,8 @@ async fn a_command_is_stopped_before_the_end_of_max_hold() {
     let run = ["run", "--wait", WAIT, "--max-hold", "12s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let stopped = Running::start(redlock(&fleet, &arguments)).ended().await;
-    assert_eq!((stopped.code, stopped.stdout.as_str()), (Some(70), "ready\nTERM\n"), "{stopped:?}");
+    assert_eq!(stopped.code, Some(70), "{stopped:?}");
+    assert_eq!(stopped.stdout, "ready\nTERM\n", "{stopped:?}");
 }
 
 #[tokio::test]
@@ -372,7 +377,8 @@ async fn a_command_whose_lock_is_lost_is_stopped_although_standard_error_is_full
     let run = ["--safety", "plain", "run", "--wait", WAIT, "--max-hold", "12s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let lost = Running::start(started_by(&starter, &fleet, &arguments)).ended().await;
-    assert_eq!((lost.code, lost.stdout.as_str()), (Some(70), "ready\nTERM\n"), "{lost:?}");
+    assert_eq!(lost.code, Some(70), "{lost:?}");
+    assert_eq!(lost.stdout, "ready\nTERM\n", "{lost:?}");
 }
 
 #[tokio::test]

@@ -341,12 +341,19 @@ pub(super) mod tests {
         assert_eq!(config.reconnection_interval(), (millis(40), millis(2000)));
         assert_eq!(config.ttl(), millis(90_000));
         assert_eq!(config.server_deadline(), millis(20));
-        assert_eq!((config.key_prefix(), config.label()), (&b"app:"[..], "me"));
-        assert_eq!((config.ring(), config.wake_up()), (RingScheme::Ketama, WakeUp::Poll));
-        assert_eq!((config.max_waiters(), config.max_readers()), (7, 9));
-        assert_eq!((config.safety(), config.max_ttl()), (Safety::Guarded, millis(120_000)));
-        assert_eq!((config.epoch(), config.fleet(), config.durable()), (3, Some("eu"), true));
-        assert_eq!((config.max_clock_skew(), config.own_thread()), (Some(millis(40)), true));
+        assert_eq!(config.key_prefix(), &b"app:"[..]);
+        assert_eq!(config.label(), "me");
+        assert_eq!(config.ring(), RingScheme::Ketama);
+        assert_eq!(config.wake_up(), WakeUp::Poll);
+        assert_eq!(config.max_waiters(), 7);
+        assert_eq!(config.max_readers(), 9);
+        assert_eq!(config.safety(), Safety::Guarded);
+        assert_eq!(config.max_ttl(), millis(120_000));
+        assert_eq!(config.epoch(), 3);
+        assert_eq!(config.fleet(), Some("eu"));
+        assert!(config.durable());
+        assert_eq!(config.max_clock_skew(), Some(millis(40)));
+        assert!(config.own_thread());
         assert_eq!(config.check(ServerCheck::Eviction), CheckPolicy::Warn);
         assert_eq!(config.check(ServerCheck::Persistence), CheckPolicy::Refuse);
         assert_eq!(config.check(ServerCheck::Role), CheckPolicy::Refuse);
@@ -487,7 +494,8 @@ pub(super) mod tests {
     #[test]
     fn a_short_max_ttl_needs_no_other_variable() {
         let config = with_servers(&[("REDLOCK_MAX_TTL", "2s")]).unwrap();
-        assert_eq!((config.ttl(), config.max_ttl()), (Duration::from_secs(2), config.ttl()));
+        assert_eq!(config.ttl(), Duration::from_secs(2));
+        assert_eq!(config.max_ttl(), config.ttl());
         let both = [("REDLOCK_MAX_TTL", "2s"), ("REDLOCK_TTL", "3s")];
         let error = with_servers(&both).unwrap_err().to_string();
         let start = "REDLOCK_MAX_TTL = 2s: it is shorter than the ttl, 3s: ";

@@ -508,13 +508,16 @@ mod tests {
     #[test]
     fn the_memory_backend_uses_the_same_settings() {
         let config = Config::memory().ttl(secs(1)).label("test").build().unwrap();
-        assert!(config.memory && config.ttl() == secs(1) && config.label() == "test");
+        assert!(config.memory);
+        assert_eq!(config.ttl(), secs(1));
+        assert_eq!(config.label(), "test");
         assert_eq!(config.groups.len(), 1);
         assert!(config.groups[0].servers().is_empty());
         let error = Config::memory().ttl(Duration::ZERO).build().unwrap_err();
         assert_eq!(error.field(), "ttl");
         let default = Config::in_memory();
-        assert!(default.memory && default.ttl() == secs(10));
+        assert!(default.memory);
+        assert_eq!(default.ttl(), secs(10));
         assert!(default.usable_ttl(default.ttl()).is_ok());
     }
 

@@ -509,7 +509,8 @@ mod tests {
         let error = LockError::contended(vec![held("api-7", 900)]);
         let later = error.aged(Duration::from_millis(300));
         assert_eq!(later.retry_after(), Some(Duration::from_millis(600)));
-        assert_eq!((later.holder(), later.servers()), (Some("api-7"), error.servers()));
+        assert_eq!(later.holder(), Some("api-7"));
+        assert_eq!(later.servers(), error.servers());
         assert_eq!(later.aged(Duration::from_secs(9)).retry_after(), Some(Duration::ZERO));
         assert_eq!(error.retry_after(), Some(Duration::from_millis(900)));
     }

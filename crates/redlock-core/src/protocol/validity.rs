@@ -868,7 +868,8 @@ mod tests {
             assert_eq!(validity.next_timer(), Some(at(1_005)));
             assert_eq!(validity.due(at(1_004)), Due::Nothing);
             assert_eq!(validity.due(at(1_005)), Due::Release);
-            assert_eq!((validity.due(at(1_006)), validity.next_timer()), (Due::Nothing, None));
+            assert_eq!(validity.due(at(1_006)), Due::Nothing);
+            assert_eq!(validity.next_timer(), None);
             assert_eq!(validity.defer_release(at(1_005)), None);
         }
     }
@@ -1125,7 +1126,8 @@ mod random_orders {
                 overlapping += world.overlapping;
                 on_standby += world.on_standby;
             }
-            assert!(overlapping > 1_000 && on_standby > 1_000, "{overlapping}, {on_standby}");
+            assert!(overlapping > 1_000, "{overlapping}, {on_standby}");
+            assert!(on_standby > 1_000, "{overlapping}, {on_standby}");
         }
     }
 }

@@ -307,13 +307,17 @@ async fn held_and_waiting_list_the_keys_of_this_process() {
 
     let held = redlock.held();
     assert_eq!(held.iter().map(|lock| &lock.key).collect::<Vec<_>>(), [first.key(), second.key()]);
-    assert_eq!((held[0].name, held[0].label.as_str(), held[0].is_renewed), ("jobs", "web-1", true));
-    assert_eq!((held[1].name, held[1].is_renewed), ("", false));
+    assert_eq!(held[0].name, "jobs");
+    assert_eq!(held[0].label, "web-1");
+    assert!(held[0].is_renewed);
+    assert_eq!(held[1].name, "");
+    assert!(!held[1].is_renewed);
     assert!(held[0].held_for >= Duration::from_secs(1));
     assert_eq!(held[1].remaining, second.remaining());
     let waiting = redlock.waiting();
     assert_eq!(waiting.len(), 1);
-    assert_eq!((&waiting[0].key, waiting[0].requests), (second.key(), 1));
+    assert_eq!(&waiting[0].key, second.key());
+    assert_eq!(waiting[0].requests, 1);
 
     drop(first);
     drop(second);
@@ -344,7 +348,8 @@ async fn without_retries_a_key_that_this_process_holds_is_an_error_at_once() {
     let _guard = redlock.lock("k").await.unwrap();
     let began = Instant::now();
     let error = redlock.lock("k").await.unwrap_err();
-    assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("web-1")));
+    assert_eq!(error.kind(), ErrorKind::Contended);
+    assert_eq!(error.holder(), Some("web-1"));
     assert!(error.retry_after().is_some());
     assert!(began.elapsed() < Duration::from_millis(10));
 }
@@ -374,7 +379,8 @@ async fn a_permit_or_a_reader_is_adopted_once_by_the_shared_key() {
             let token = guard.into_token();
             assert_eq!(redlock.adopt("another", &token).await.unwrap_err().kind(), ErrorKind::Lost);
             let adopted = redlock.adopt(key, &token).await.unwrap();
-            assert_eq!((adopted.key().as_bytes(), adopted.slot()), (key.as_bytes(), slot));
+            assert_eq!(adopted.key().as_bytes(), key.as_bytes());
+            assert_eq!(adopted.slot(), slot);
             assert_eq!(redlock.adopt(key, &token).await.unwrap_err().kind(), ErrorKind::Lost);
             assert!(redlock.is_held_by(key, adopted.token()).await.unwrap());
             assert_eq!(adopted.release().await, Released::Released);
@@ -387,5 +393,6 @@ async fn an_ordinary_lock_whose_token_looks_like_that_of_a_slot_is_adopted_by_it
     let redlock = Redlock::in_memory();
     let token = redlock.lock("ticket#7").await.unwrap().into_token();
     let adopted = redlock.adopt("ticket#7", &token).await.unwrap();
-    assert_eq!((adopted.key().as_bytes(), adopted.slot()), (&b"ticket#7"[..], None));
+    assert_eq!(adopted.key().as_bytes(), &b"ticket#7"[..]);
+    assert_eq!(adopted.slot(), None);
 }

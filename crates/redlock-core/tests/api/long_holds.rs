@@ -84,7 +84,8 @@ async fn a_long_hold_does_not_lengthen_a_quarantine_and_the_job_never_runs_besid
     sleep(20 * SECOND).await;
     cluster.servers().for_each(|server| server.restart_empty());
     let second = timeout(40 * SECOND, job(&other).into_future()).await;
-    assert!(second.is_ok_and(|second| second.is_ok()) && first.is_lost());
+    assert!(second.is_ok_and(|second| second.is_ok()));
+    assert!(first.is_lost());
 }
 
 #[tokio::test(start_paused = true)]

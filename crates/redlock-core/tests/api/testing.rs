@@ -44,7 +44,8 @@ async fn clients_of_a_cluster_exclude_each_other() {
     let other = cluster.redlock();
     let guard = one.lock("k").label("one").await.unwrap();
     let error = other.try_lock("k").await.unwrap_err();
-    assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("one")));
+    assert_eq!(error.kind(), ErrorKind::Contended);
+    assert_eq!(error.holder(), Some("one"));
     let first = guard.fencing_token().unwrap();
     assert_eq!(guard.release().await, Released::Released);
     let guard = other.lock("k").await.unwrap();
@@ -179,7 +180,8 @@ async fn a_late_command_is_stopped_if_its_connection_can_be_killed() {
     let error = redlock.try_lock("late").await.unwrap_err();
     assert!(error.is_unavailable(), "{error}");
     redlock.lock("k").wait(LONG).await.unwrap().release().await;
-    assert_eq!((cluster.server(0).on_the_way(), cluster.server(0).holders()), (0, vec![]));
+    assert_eq!(cluster.server(0).on_the_way(), 0);
+    assert_eq!(cluster.server(0).holders(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,7 +199,8 @@ async fn a_late_command_locks_a_key_for_its_ttl_if_its_connection_can_not_be_kil
     assert_eq!(cluster.server(0).on_the_way(), 1);
     sleep(millis(500)).await;
     // The release arrived before the late acquisition.
-    assert_eq!((cluster.server(0).on_the_way(), cluster.server(0).holders().len()), (0, 1));
+    assert_eq!(cluster.server(0).on_the_way(), 0);
+    assert_eq!(cluster.server(0).holders().len(), 1);
     sleep(TTL).await;
     assert_eq!(cluster.server(0).holders(), []);
 }

@@ -329,14 +329,16 @@ mod tests {
         let read = body.read_for(100, Duration::from_secs(1));
         let read = tokio::time::timeout(Duration::from_secs(60), read).await;
         read.expect("the wait ends");
-        assert_eq!((body.as_whole(), body.size_hint().exact()), (None, Some(4)));
+        assert_eq!(body.as_whole(), None);
+        assert_eq!(body.size_hint().exact(), Some(4));
     }
 
     #[tokio::test]
     async fn a_body_whose_size_hint_exceeds_the_limit_is_not_read() {
         let mut body = BufferedBody::unread(Full::new(Bytes::from_static(b"12345")));
         body.read(4).await;
-        assert_eq!((body.len(), body.as_whole()), (0, None));
+        assert_eq!(body.len(), 0);
+        assert_eq!(body.as_whole(), None);
         assert_eq!(body.size_hint().exact(), Some(5));
         assert_eq!(format!("{body:?}"), "BufferedBody { read: 0, whole: false, .. }");
         body.read(5).await;
@@ -349,7 +351,8 @@ mod tests {
         let mut trailers = HeaderMap::new();
         trailers.insert("checksum", http::HeaderValue::from_static("7"));
         let mut body = BufferedBody::<Full<Bytes>>::whole("four".into(), trailers);
-        assert_eq!((body.size_hint().lower(), body.size_hint().exact()), (4, None));
+        assert_eq!(body.size_hint().lower(), 4);
+        assert_eq!(body.size_hint().exact(), None);
         assert!(body.frame().await.unwrap().unwrap().is_data());
         assert!(!body.is_end_stream());
         assert!(body.frame().await.unwrap().unwrap().is_trailers());

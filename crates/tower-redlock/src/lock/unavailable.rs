@@ -132,7 +132,8 @@ mod tests {
         cluster.server(1).restart_empty();
         sleep(Duration::from_secs(1)).await;
         let quarantined = redlock.try_lock("k").await.unwrap_err();
-        assert!(quarantined.is_quarantined() && has_no_majority(&quarantined), "{quarantined}");
+        assert!(quarantined.is_quarantined(), "{quarantined}");
+        assert!(has_no_majority(&quarantined), "{quarantined}");
 
         redlock.close(Duration::ZERO).await;
         assert!(!has_no_majority(&redlock.try_lock("k").await.unwrap_err()));

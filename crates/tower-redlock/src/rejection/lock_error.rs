@@ -138,7 +138,8 @@ mod tests {
         let guard = redlock.lock("k").await.unwrap();
         let denied = Rejection::from(redlock.try_lock("k").await.unwrap_err());
         let too_little = Rejection::from(guard.ensure(Duration::from_secs(3600)).unwrap_err());
-        assert_eq!((denied.nothing_done, too_little.nothing_done), (true, false));
+        assert!(denied.nothing_done);
+        assert!(!too_little.nothing_done);
     }
 
     #[tokio::test]

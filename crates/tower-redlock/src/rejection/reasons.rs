@@ -337,7 +337,8 @@ mod tests {
         for kind in kinds {
             let problem = body(&Rejection::new(kind, StatusCode::OK, "").to_response());
             let title = problem["title"].as_str().unwrap().to_owned();
-            assert!(title.starts_with("The ") && seen.insert(title));
+            assert!(title.starts_with("The "));
+            assert!(seen.insert(title));
             let fragment = kind.fragment();
             assert!(seen.insert(fragment.to_owned()));
             for documented in [format!("`…#{fragment}` |"), format!("//! ## {fragment}\n")] {
@@ -350,10 +351,8 @@ mod tests {
     fn a_lost_lock_has_a_retry_after_only_if_the_handler_has_not_begun() {
         let lost = Rejection::lost(LostReason::Expired);
         let before = lost.clone().before_the_handler().to_response();
-        assert_eq!(
-            (before.status().as_u16(), before.headers()[RETRY_AFTER].as_bytes()),
-            (503, &b"1"[..])
-        );
+        assert_eq!(before.status(), 503);
+        assert_eq!(before.headers()[RETRY_AFTER].as_bytes(), &b"1"[..]);
         let lost = lost.to_response();
         assert!(!lost.headers().contains_key(RETRY_AFTER));
         assert_eq!(body(&lost).get("retry_after_ms"), None);

@@ -148,7 +148,8 @@ async fn a_request_is_503_if_the_token_store_fails() {
 
     let layer = FenceLayer::new(Broken, key::path()).on_rejection(|rejection| {
         let why = rejection.source().unwrap().to_string();
-        assert!(rejection.lock_error().is_none() && why.contains("db-7"), "{why}");
+        assert!(rejection.lock_error().is_none(), "{why}");
+        assert!(why.contains("db-7"), "{why}");
         (StatusCode::IM_A_TEAPOT, "later")
     });
     let refused = send(store().layer(layer), write("/7", 1)).await;
@@ -251,7 +252,8 @@ fn debug_output_has_the_methods_of_a_layer_and_the_kind_of_a_rejection() {
     assert!(format!("{layer:?}").contains("PUT"));
     let refused = Rejection::stale_token();
     assert_eq!(refused.kind(), RejectionKind::StaleToken);
-    assert!(format!("{refused:?}").contains("StaleToken") && refused.retry_after().is_none());
+    assert!(format!("{refused:?}").contains("StaleToken"));
+    assert!(refused.retry_after().is_none());
 }
 
 #[tokio::test]

@@ -33,9 +33,12 @@ async fn a_key_is_the_same_with_quotes_and_parameters_and_without() {
     let app = work.app(once(&Store::default()));
     let first = send(&app, keyed("\"k-1\""), "").await;
     let again = send(&app, keyed("k-1"), "").await;
-    assert_eq!((is_replayed(&first), is_replayed(&again)), (false, true));
+    assert!(!is_replayed(&first));
+    assert!(is_replayed(&again));
     assert!(is_replayed(&send(&app, keyed("\"k-1\"; a=1;b=\"2\""), "").await));
-    assert_eq!((text(first).await, text(again).await, work.times()), ("1".into(), "1".into(), 1));
+    assert_eq!(text(first).await, "1");
+    assert_eq!(text(again).await, "1");
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]
@@ -53,7 +56,8 @@ async fn a_request_without_a_key_is_400_or_handled_each_time() {
     for number in 1..=2 {
         let answer = send(&app, Request::post("/"), "").await;
         assert!(!answer.headers().contains_key(EXPIRES_IN));
-        assert_eq!((answer.status(), work.times()), (StatusCode::CREATED, number));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(work.times(), number);
     }
 }
 
@@ -100,7 +104,8 @@ async fn a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_respons
     assert_eq!(text(first.await.unwrap()).await, "1");
     let waited = waiting.await.unwrap();
     assert!(is_replayed(&waited));
-    assert_eq!((text(waited).await, work.times()), ("1".into(), 1));
+    assert_eq!(text(waited).await, "1");
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]
@@ -148,7 +153,8 @@ async fn successes_and_errors_are_replayed() {
         work.app(once(&Store::default()).record_if(|answer| answer.status.is_success()));
     for _ in 0..2 {
         let answer = send(&successes, keyed("k").header("answer", "500"), "").await;
-        assert!(!is_replayed(&answer) && !answer.headers().contains_key(EXPIRES_IN));
+        assert!(!is_replayed(&answer));
+        assert!(!answer.headers().contains_key(EXPIRES_IN));
     }
     assert_eq!(work.times(), done + 2);
 }
@@ -339,7 +345,8 @@ async fn a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
     store.find_fails.store(false, Ordering::SeqCst);
     store.begin_fails.store(true, Ordering::SeqCst);
     let refused = send(&app, keyed("k"), "").await;
-    assert_eq!((refused.status(), work.times()), (StatusCode::SERVICE_UNAVAILABLE, 0));
+    assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(work.times(), 0);
     store.begin_fails.store(false, Ordering::SeqCst);
 
     store.save_fails.store(true, Ordering::SeqCst);
@@ -403,7 +410,8 @@ async fn a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_seconds
     let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)));
     store.begin_hangs.store(true, Ordering::SeqCst);
     let refused = send(&app, keyed("k"), "").await;
-    assert_eq!((refused.status(), work.times()), (StatusCode::SERVICE_UNAVAILABLE, 0));
+    assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(work.times(), 0);
     store.begin_hangs.store(false, Ordering::SeqCst);
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
     tokio::time::sleep(LONGEST_WRITE).await;
@@ -429,7 +437,8 @@ async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
         assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
         layer.detached().finished().await;
         let unfinished = recovery.unfinished(9).await.unwrap();
-        assert_eq!((gate.finished(), unfinished.len()), (1, 0), "{safety:?}");
+        assert_eq!(gate.finished(), 1, "{safety:?}");
+        assert_eq!(unfinished.len(), 0, "{safety:?}");
         assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
     }
 }
@@ -453,7 +462,8 @@ async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
     eventually(HANG, "the attempt is stored", is_stored).await;
     drop(request);
     layer.detached().finished().await;
-    assert_eq!((recovery.unfinished(9).await.unwrap().len(), work.times()), (0, 0));
+    assert_eq!(recovery.unfinished(9).await.unwrap().len(), 0);
+    assert_eq!(work.times(), 0);
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
 }
 
@@ -505,7 +515,8 @@ async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() 
     store.finds_nothing.store(true, Ordering::SeqCst);
     let retry = send(&app, keyed("k"), "").await;
     assert!(!store.finds_nothing.load(Ordering::SeqCst), "its handler has run");
-    assert_eq!((retry.status(), is_replayed(&retry)), (StatusCode::CREATED, true));
+    assert_eq!(retry.status(), StatusCode::CREATED);
+    assert!(is_replayed(&retry));
 }
 
 async fn is_outcome_unknown(response: Response) -> bool {
@@ -596,7 +607,8 @@ async fn a_client_that_disconnects_gets_the_response_when_it_retries() {
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     let answer = send(&app, keyed("k"), "").await;
     assert!(is_replayed(&answer));
-    assert_eq!((text(answer).await, work.times()), ("1".into(), 1));
+    assert_eq!(text(answer).await, "1");
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]
@@ -614,7 +626,8 @@ async fn after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repeated() 
         assert_eq!(panicked.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(recovery.unfinished(9).await.unwrap().len(), unfinished, "{policy:?}");
         let retry = send(&app, keyed("k"), "").await;
-        assert_eq!((retry.status().as_u16(), work.times()), (retried, times), "{policy:?}");
+        assert_eq!(retry.status(), retried, "{policy:?}");
+        assert_eq!(work.times(), times, "{policy:?}");
     }
 }
 
@@ -631,7 +644,8 @@ async fn a_request_that_exceeds_a_timeout_above_the_layer_gets_its_response_on_t
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     let answer = send(&app, keyed("k"), "").await;
     assert!(is_replayed(&answer));
-    assert_eq!((text(answer).await, work.times()), ("1".into(), 1));
+    assert_eq!(text(answer).await, "1");
+    assert_eq!(work.times(), 1);
 }
 
 /// Sends a request and disconnects while its handler waits at the gate.
@@ -697,7 +711,8 @@ async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() 
         assert_eq!(retry.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
     let seen = seen.lock().clone();
-    assert_eq!((seen.len(), seen[0]), (3, None));
+    assert_eq!(seen.len(), 3);
+    assert_eq!(seen[0], None);
     assert!(seen[1].is_some() && seen[1] == seen[2], "{seen:?}");
 }
 
@@ -725,7 +740,8 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
     }
     let retry = send(&app, keyed("k"), "").await;
     assert!(is_replayed(&retry));
-    assert_eq!((text(retry).await, work.times()), ("recovered".into(), 0));
+    assert_eq!(text(retry).await, "recovered");
+    assert_eq!(work.times(), 0);
 }
 
 #[tokio::test]
@@ -780,7 +796,8 @@ async fn a_request_that_passes_two_layers_is_recorded_by_the_outer_one() {
     let app = work.app(layer.clone()).layer(layer);
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
     assert_eq!(work.times(), 1);
 }

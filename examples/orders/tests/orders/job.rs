@@ -216,7 +216,8 @@ async fn a_pass_that_outlasts_the_hold_runs_alone_and_tries_each_payment() {
         tokio::spawn(shop.job(redlock.clone()).run());
     }
     sleep(24 * MINUTE + MINUTE / 2).await;
-    assert_eq!((shop.passes.load(Relaxed), shop.searches.lock().unwrap().len()), (1, 200));
+    assert_eq!(shop.passes.load(Relaxed), 1);
+    assert_eq!(shop.searches.lock().unwrap().len(), 200);
 }
 
 #[tokio::test(start_paused = true)]

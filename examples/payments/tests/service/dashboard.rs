@@ -144,7 +144,8 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
         (0..3).for_each(|server| fleet.kill(server));
     };
     let (statuses, ()) = tokio::join!(join_all((0..10).map(pay)), crash);
-    assert_eq!((statuses, pay(10).await), (vec![500; 10], 503));
+    assert_eq!(statuses, vec![500; 10]);
+    assert_eq!(pay(10).await, 503);
     prometheus.wait_for("sum(redlock_lost_total) == 10").await;
     prometheus.wait_for(r#"increase(redlock_acquire_total{outcome="unavailable"}[1h]) > 0"#).await;
     prometheus.wait_for(r#"redlock_idempotency_total{outcome="unavailable"} > 0"#).await;

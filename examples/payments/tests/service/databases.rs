@@ -36,11 +36,14 @@ async fn a_database_of_the_released_version_keeps_its_payments() {
         .await;
     for (key, account, cents) in [("order-1", "alice", 1_999), ("order-4", "carol", 700)] {
         let again = service.pay(key, account, cents).await;
-        assert_eq!((again.status, again.replayed), (201, true), "{key}");
+        assert_eq!(again.status, 201, "{key}");
+        assert!(again.replayed, "{key}");
     }
     let again = service.withdraw("atm-1", "bob", 1_000).await;
-    assert_eq!((again.status, again.replayed), (200, true));
-    assert_eq!((balance("alice").await, balance("bob").await), (Some(98_001), Some(98_500)));
+    assert_eq!(again.status, 200);
+    assert!(again.replayed);
+    assert_eq!(balance("alice").await, Some(98_001));
+    assert_eq!(balance("bob").await, Some(98_500));
 }
 
 /// A failover may lose the last transactions. The provider ignores an id that it has charged.
@@ -52,7 +55,9 @@ async fn a_payment_that_the_database_has_lost_is_charged_under_the_same_id() {
         let lost = "DELETE FROM ledger; DELETE FROM payments; DELETE FROM idempotency_records";
         raw_sql(lost).execute(&database.pool().await).await.unwrap();
         let again = service.pay("k", "alice", 1).await;
-        assert_eq!((again.status, again.replayed, again.body), (201, false, charged.body));
+        assert_eq!(again.status, 201);
+        assert!(!again.replayed);
+        assert_eq!(again.body, charged.body);
     }
 }
 

@@ -35,7 +35,8 @@ async fn burst(service: &Service, without_lock: bool) -> i64 {
 async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_without_it() {
     for database in Database::both().await {
         let service = Service::start(command(&database).env("PAYMENTS_PROVIDER_DELAY", "500ms"));
-        assert_eq!((burst(&service, false).await, service.balance().await), (1, (99_999, 1)));
+        assert_eq!(burst(&service, false).await, 1);
+        assert_eq!(service.balance().await, (99_999, 1));
         // On a busy machine, the copies may arrive one after the other.
         eventually(HANG, "a double charge", async || {
             let (balance, charges) = service.balance().await;
@@ -48,8 +49,11 @@ async fn copies_of_a_payment_are_charged_once_with_the_lock_and_several_times_wi
         // Only the lock is missing: a copy that arrives later is recognized.
         let first = service.post(WITHOUT_LOCK, "k", &payment()).await;
         let later = service.post(WITHOUT_LOCK, "k", &payment()).await;
-        assert_eq!((first.status, first.replayed), (201, false));
-        assert_eq!((later.status, later.replayed, later.body), (201, true, first.body));
+        assert_eq!(first.status, 201);
+        assert!(!first.replayed);
+        assert_eq!(later.status, 201);
+        assert!(later.replayed);
+        assert_eq!(later.body, first.body);
 
         assert_eq!(service.pay("k", "alice", 1).await.status, 201);
         let plain = json!({ "times": 2, "payment": payment() });
@@ -92,7 +96,9 @@ async fn the_simulated_provider_charges_a_payment_and_loses_only_its_answers() {
     assert_eq!(service.balance().await, (99_999, 1));
 
     let retry = service.pay("lost", "alice", 1).await;
-    assert_eq!((retry.status, retry.replayed, service.balance().await), (201, false, (99_998, 2)));
+    assert_eq!(retry.status, 201);
+    assert!(!retry.replayed);
+    assert_eq!(service.balance().await, (99_998, 2));
     assert_eq!(provider.get("/charges").await.body, charged, "the retry has sent no charge");
     let id = retry.body["payment_id"].as_str().unwrap();
     assert_eq!(provider.post("/charges", id, &payment()).await.status, 504, "only a lookup helps");

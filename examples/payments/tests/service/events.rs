@@ -58,13 +58,15 @@ async fn a_tenant_sees_its_requests_and_locks_live_and_counts_those_of_others() 
         }
         let shown = json!({ "number": null, "key": "k", "account": "alice", "amount_cents": 5,
                             "held_ms": null, "remaining_ms": null, "fence": null });
-        assert_eq!((&lock, &held["others"]), (&shown, &json!(0)));
+        assert_eq!(lock, shown);
+        assert_eq!(held["others"], 0);
         let counted = json!({ "locks": [], "others": 1 });
         other.find("locks", |event| *event == counted).await.unwrap();
 
         let locked = service.pay("k", "alice", 5).await;
         let result = own.find("request", |event| event["status"] == 423).await.unwrap();
-        assert_eq!((locked.status, &result["outcome"]), (423, &json!("locked")));
+        assert_eq!(locked.status, 423);
+        assert_eq!(result["outcome"], "locked");
         assert!(result["retry_after"].is_u64() && result["took_ms"].is_u64(), "{result}");
         provider.answer(201);
         own.find("request", |event| event["outcome"] == "charged").await.unwrap();
@@ -80,7 +82,8 @@ async fn clients_beyond_the_limit_get_503_and_a_stop_ends_all_streams() {
         Service::start(command.env("PAYMENTS_EVENT_CLIENTS", "1").env("PAYMENTS_GRACE", "1h"));
     let mut events = Events::of(&service, "public").await;
     let rejected = answer(service.request(Method::GET, "/events")).await;
-    assert_eq!((rejected.status, &rejected.headers["retry-after"]), (503, &"5".parse().unwrap()));
+    assert_eq!(rejected.status, 503);
+    assert_eq!(rejected.headers["retry-after"], "5");
     service.terminate();
     assert_eq!(events.find("none", |_| true).await, None);
     assert!(service.ended().await.success());

@@ -27,11 +27,14 @@ async fn a_repeated_payment_or_withdrawal_is_booked_once_and_gets_the_same_answe
             let payment = json!({
                 "payment_id": id, "account": "alice", "amount_cents": 1999, "status": "charged"
             });
-            assert_eq!((paid.status, paid.replayed, &paid.body), (201, replayed, &payment));
+            assert_eq!(paid.status, 201);
+            assert_eq!(paid.replayed, replayed);
+            assert_eq!(paid.body, payment);
             assert_eq!(service.get(&format!("/payments/{id}")).await.body, payment);
             let withdrawn = service.withdraw(key, "alice", 1000).await;
             let account = json!({ "account": "alice", "balance_cents": 97_001, "charges": 1, "withdrawals": 1 });
-            assert_eq!((withdrawn.status, withdrawn.replayed), (200, replayed));
+            assert_eq!(withdrawn.status, 200);
+            assert_eq!(withdrawn.replayed, replayed);
             assert_eq!(withdrawn.body, account);
             let ledger = service.get("/accounts/alice/ledger").await.body;
             let booked = ledger.as_array().unwrap().iter();
@@ -62,9 +65,11 @@ async fn a_payment_in_progress_locks_its_key_and_reserves_its_money() {
             assert_eq!(service.withdraw("other", "alice", 1).await.status, 402);
             provider.answer(201);
         });
-        assert_eq!((paid.status, service.balance().await), (201, (0, 1)));
+        assert_eq!(paid.status, 201);
+        assert_eq!(service.balance().await, (0, 1));
         let refused = service.pay("other", "alice", 1).await;
-        assert_eq!((refused.status, refused.replayed), (402, true), "a refusal is final");
+        assert_eq!(refused.status, 402, "a refusal is final");
+        assert!(refused.replayed, "a refusal is final");
     }
 }
 
@@ -80,10 +85,13 @@ async fn only_a_402_of_the_provider_frees_the_money() {
         }
         provider.answer(402);
         let declined = service.pay("k", "alice", 100_000).await;
-        assert_eq!((declined.status, declined.replayed), (402, false));
+        assert_eq!(declined.status, 402);
+        assert!(!declined.replayed);
         provider.answer(201);
         let again = service.pay("k", "alice", 100_000).await;
-        assert_eq!((again.status, again.replayed, again.body), (402, true, declined.body));
+        assert_eq!(again.status, 402);
+        assert!(again.replayed);
+        assert_eq!(again.body, declined.body);
         assert_eq!(service.withdraw("k", "alice", 100_000).await.status, 200);
     }
 }
@@ -101,10 +109,8 @@ async fn a_retry_looks_its_charge_up_and_does_not_send_it_again() {
             provider.answer_lookups(lookup);
             assert_eq!(service.pay("k", "alice", 10).await.status, status, "{lookup}");
         }
-        assert_eq!(
-            (provider.requests(1).await.len(), service.balance().await),
-            (sent, (99_990, 1))
-        );
+        assert_eq!(provider.requests(1).await.len(), sent);
+        assert_eq!(service.balance().await, (99_990, 1));
     }
 }
 
@@ -140,7 +146,8 @@ async fn after_an_outage_of_the_provider_an_abandoned_payment_ends_as_charged_or
         })
         .await;
         let late = service.pay("k", "alice", 10).await;
-        assert_eq!((late.status, late.replayed), (decision, true));
+        assert_eq!(late.status, decision);
+        assert!(late.replayed);
         let rest = service.withdraw("k", "alice", available).await;
         assert_eq!(rest.body["balance_cents"], 0, "no money stays reserved: {rest:?}");
     }
@@ -244,6 +251,7 @@ async fn a_charged_payment_is_not_charged_again_if_its_stored_response_is_gone()
             assert_eq!(again.status, 410, "{again:?}");
             assert!(again.body["detail"].as_str().unwrap().contains(id), "{again:?}");
         }
-        assert_eq!((provider.requests(1).await.len(), service.balance().await), (1, (99_990, 1)));
+        assert_eq!(provider.requests(1).await.len(), 1);
+        assert_eq!(service.balance().await, (99_990, 1));
     }
 }

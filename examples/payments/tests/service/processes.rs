@@ -86,8 +86,10 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
     })
     .await;
     let refused = service.pay("later", "alice", 1).await;
-    assert_eq!((refused.status, refused.headers.contains_key("retry-after")), (503, true));
-    assert_eq!((service.get("/healthz").await.status, service.balance().await), (200, (99_999, 1)));
+    assert_eq!(refused.status, 503);
+    assert!(refused.headers.contains_key("retry-after"));
+    assert_eq!(service.get("/healthz").await.status, 200);
+    assert_eq!(service.balance().await, (99_999, 1));
     fleet.restart(0).await;
     fleet.restart(1).await;
     eventually(HANG, "payments work again", async || {
@@ -132,7 +134,8 @@ async fn lock_servers_of_the_service_can_be_stopped_and_end_with_it() {
     }
     eventually(HANG, "no majority", async || service.pay("one", "alice", 1).await.status == 503)
         .await;
-    assert_eq!((control("0/start").await, control("1/start").await), (204, 204));
+    assert_eq!(control("0/start").await, 204);
+    assert_eq!(control("1/start").await, 204);
     eventually(HANG, "a server is in quarantine", async || {
         let servers = service.get("/demo/servers").await.body["servers"].take();
         servers[0]["state"] == "quarantined" && servers[0]["votes_in_ms"].is_u64()

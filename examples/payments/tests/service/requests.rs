@@ -12,7 +12,8 @@ const VALID: &str = r#"{"account":"alice","amount_cents":5}"#;
 
 /// Checks that an answer is a problem with this status.
 fn check(answer: &Answer, status: u16) {
-    assert_eq!((answer.status, &answer.body["status"]), (status, &json!(status)), "{answer:?}");
+    assert_eq!(answer.status, status, "{answer:?}");
+    assert_eq!(answer.body["status"], status, "{answer:?}");
     assert_eq!(answer.headers["content-type"], "application/problem+json");
     let detail = answer.body["detail"].as_str().unwrap();
     assert!((1..1000).contains(&detail.len()), "{detail}");

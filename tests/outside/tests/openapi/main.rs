@@ -32,7 +32,8 @@ async fn document_describes_the_responses<D: Serialize>(app: fn(Redlock) -> (Rou
     assert_eq!([&id["name"], &id["in"], &id["schema"]["type"]], ["id", "path", "integer"]);
 
     let (status, _, body) = withdraw(&router).await;
-    assert_eq!((&*status, &*body), ("200", &b"withdrawn from 7"[..]));
+    assert_eq!(status, "200");
+    assert_eq!(&*body, &b"withdrawn from 7"[..]);
     assert!(operation["responses"]["200"].is_object(), "{operation:#}");
 
     let held = redlock.lock("account:7").await.unwrap();

@@ -83,7 +83,8 @@ impl RedisCluster {
     /// its login, so this does not work with TLS.
     #[must_use]
     pub fn url_on_cut_off_side(&self) -> String {
-        assert!(self.network.is_some() && !self.options.has_tls(), "needs relays, and no TLS");
+        assert!(self.network.is_some(), "needs relays, and no TLS");
+        assert!(!self.options.has_tls(), "needs relays, and no TLS");
         self.url_with(&format!("{0}:{0}@", network::CUT_OFF_USER), 0..self.len())
     }
 

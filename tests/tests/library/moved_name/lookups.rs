@@ -37,7 +37,8 @@ async fn a_name_is_looked_up_with_a_final_dot_only_if_it_was_written_with_one() 
             let redlock = restless(form(&format!("{}{written}", name.to_uppercase())));
             redlock.try_lock("seat").await.unwrap_err();
             let [asked, not_asked] = resolvers.map(|resolver| resolver.lookups());
-            assert!(asked > 0 && not_asked == 0, "{name}{written}: {asked}, {not_asked}");
+            assert!(asked > 0, "{name}{written}: {asked}, {not_asked}");
+            assert_eq!(not_asked, 0, "{name}{written}: {asked}, {not_asked}");
         }
     }
 }

@@ -53,9 +53,11 @@ async fn a_blocking_batch_that_fails_panics_or_hangs_gives_an_error_and_frees_it
     let leader = tokio::spawn(async move { lead_blocking(&leader).await });
     let is_held = async || redlock.inspect("mailer:batch").await.unwrap().held;
     pass_seconds(590).await;
-    assert!(is_held().await && !leader.is_finished(), "a slow batch keeps its lock");
+    assert!(is_held().await, "a slow batch keeps its lock");
+    assert!(!leader.is_finished(), "a slow batch keeps its lock");
     pass_seconds(25).await;
-    assert!(!is_held().await && leader.is_finished());
+    assert!(!is_held().await);
+    assert!(leader.is_finished());
     assert!(leader.await.unwrap().is_err());
 }
 

@@ -90,7 +90,8 @@ async fn the_mailer_finishes_slow_batches_and_logs_nothing() {
     WORK.set(Work::Takes(59 * SECOND));
     start(1);
     sleep(180 * SECOND).await;
-    assert_eq!((FINISHED.get(), LOG.take().len()), (3, 0));
+    assert_eq!(FINISHED.get(), 3);
+    assert_eq!(LOG.take().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -82,7 +82,8 @@ async fn a_holder_that_reaches_only_the_previous_owner_loses_its_lock_before_the
         cluster.take_over(replica).await;
     };
     let outcome = contest.survive(contest.hold().await, takeover).await;
-    assert!(outcome.renewed_was_lost && outcome.plain_has_two_holders, "{outcome:?}");
+    assert!(outcome.renewed_was_lost, "{outcome:?}");
+    assert!(outcome.plain_has_two_holders, "{outcome:?}");
     cluster.heal();
     contest.continues_on(&cluster, replica).await;
 }

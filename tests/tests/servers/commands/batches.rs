@@ -43,7 +43,8 @@ async fn release_with(redlock: &Redlock, key: &str, mut guards: Vec<Guard>) {
     let last = guards.pop().unwrap();
     drop(guards);
     let (refused, released) = tokio::join!(redlock.unlock(key, &stranger), last.release());
-    assert_eq!((refused.unwrap(), released), (Released::Indeterminate, Released::Released));
+    assert_eq!(refused.unwrap(), Released::Indeterminate);
+    assert_eq!(released, Released::Released);
 }
 
 #[tokio::test]
@@ -56,7 +57,8 @@ async fn releases_at_the_same_time_are_one_call_to_each_server() {
         drop(guards);
         fleet.eventually_empty(HANG).await;
         let commands = fleet.commands().await;
-        assert_eq!((commands["del"], commands["evalsha"]), (3, 3), "{commands:?}");
+        assert_eq!(commands["del"], 3, "{commands:?}");
+        assert_eq!(commands["evalsha"], 3, "{commands:?}");
         // Releases are no votes, so they do not read the state of the server.
         assert!(!commands.contains_key("hmget"), "{safety:?}: {commands:?}");
     }
@@ -75,7 +77,8 @@ async fn several_free_keys_are_locked_by_two_calls_to_each_server() {
     eventually(HANG, "every vote", async || fleet.total_keys().await == 15).await;
     let commands = fleet.commands().await;
     // The votes of a call share one witness.
-    assert_eq!((commands["set"], commands["zadd"]), (15, 6), "{commands:?}");
+    assert_eq!(commands["set"], 15, "{commands:?}");
+    assert_eq!(commands["zadd"], 6, "{commands:?}");
 }
 
 #[tokio::test]
@@ -119,7 +122,8 @@ async fn a_key_of_another_program_does_not_block_other_releases_of_its_batch() {
         release_with(&redlock, "list", guards).await;
         eventually(HANG, "the list is left", async || fleet.total_keys().await == 3).await;
         let commands = fleet.commands().await;
-        assert_eq!((commands["evalsha"], commands.get("eval")), (3, None), "{commands:?}");
+        assert_eq!(commands["evalsha"], 3, "{commands:?}");
+        assert_eq!(commands.get("eval"), None, "{commands:?}");
     }
 }
 

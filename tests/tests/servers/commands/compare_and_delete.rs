@@ -200,6 +200,8 @@ async fn background_releases_and_cancelled_acquisitions_use_the_native_command()
         let together = count("EVAL");
         let alone = count("SET");
         let released = count("DELIFEQ");
-        assert_eq!((alone + together, released + together, count("EVALSHA")), (40, 40, 0));
+        assert_eq!(alone + together, 40);
+        assert_eq!(released + together, 40);
+        assert_eq!(count("EVALSHA"), 0);
     }
 }

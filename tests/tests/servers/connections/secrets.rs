@@ -138,7 +138,8 @@ async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
     for event in ["lock lost", "server is unavailable", "ward:…"] {
         assert!(log.text().contains(event), "{event}");
     }
-    assert!(output.values.contains(KEY) && output.errors.contains("held by ward"));
+    assert!(output.values.contains(KEY));
+    assert!(output.errors.contains("held by ward"));
     output.has_none_of(&log.text(), &secrets);
 }
 

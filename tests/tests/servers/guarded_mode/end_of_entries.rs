@@ -87,7 +87,8 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
         server.try_run::<u64>(&format!("HLEN {RECORD}")).await.unwrap()
     };
     let (deleted, blanked) = tokio::join!(fields_left(" +hdel"), fields_left(""));
-    assert!(deleted < 32 && blanked > 2048, "{deleted} and {blanked} fields");
+    assert!(deleted < 32, "{deleted} and {blanked} fields");
+    assert!(blanked > 2048, "{deleted} and {blanked} fields");
 }
 
 #[tokio::test]

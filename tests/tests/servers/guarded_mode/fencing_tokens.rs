@@ -84,7 +84,8 @@ async fn a_lock_of_a_frequently_used_key_needs_one_round_trip() {
     // compare-and-delete command of newer servers. A second ZADD would be a second round trip. Two
     // locks in a batch share one.
     let releases = ["get", "delex", "delifeq"].iter().filter_map(|name| commands.get(*name));
-    assert_eq!((commands["set"], releases.sum()), (60, 60), "{commands:?}");
+    assert_eq!(commands["set"], 60, "{commands:?}");
+    assert_eq!(releases.sum::<u64>(), 60, "{commands:?}");
     assert!(commands["zadd"] <= 60, "{commands:?}");
 }
 

@@ -66,7 +66,8 @@ async fn a_shorter_extension_shortens_the_lease_but_not_the_key() {
     let redlock = provisioned(&fleet, LONG_TTL).await;
     let guard = redlock.lock("order").await.unwrap();
     let validity = guard.extend(LONG_TTL / 4).await.unwrap();
-    assert!(validity < LONG_TTL / 4 && guard.remaining() < LONG_TTL / 4);
+    assert!(validity < LONG_TTL / 4);
+    assert!(guard.remaining() < LONG_TTL / 4);
     for server in &fleet {
         let left = eventually(HANG, "the key", async || server.pttl("order").await).await;
         assert!(left > LONG_TTL / 2, "{left:?}");

@@ -304,7 +304,8 @@ async fn a_server_that_lost_a_part_of_its_record_begins_a_quarantine() {
     server.run(&[&["HSET", "record"], &kept[..]].concat()).await;
     let unchanged = ("KEYS[1]", "KEYS[1]");
     let state = state(&server, unchanged, &[("command", "read")]).await;
-    assert_eq!((&*state[0], &*state[7]), ("closed", "new"));
+    assert_eq!(state[0], "closed");
+    assert_eq!(state[7], "new");
 }
 
 /// Most versions load the transactions of their append-only file with the rights of the user
@@ -337,7 +338,8 @@ async fn a_server_like_dragonfly_that_does_not_name_its_run_is_quarantined_after
     server.run(&["SAVE"]).await;
     server.restart().await;
     let state = state(&server, unnamed, &DATE).await;
-    assert_eq!((&*state[0], &*state[8]), ("closed", ""));
+    assert_eq!(state[0], "closed");
+    assert_eq!(state[8], "");
 }
 
 #[tokio::test]
@@ -351,5 +353,6 @@ async fn a_replica_that_a_managed_service_promotes_without_a_command_is_not_take
     eventually(HANG, "a copy", async || replica.keys().await.len() == 2).await;
     replica.promote().await;
     let state = state(&replica, uncounted, &DATE).await;
-    assert_eq!((&*state[0], &*state[8]), ("closed", ""));
+    assert_eq!(state[0], "closed");
+    assert_eq!(state[8], "");
 }

@@ -200,7 +200,8 @@ async fn backups_cost_nothing() {
         assert!(!held.is_lost());
         held.release().await;
         let (now, raised) = incarnation(&fleet[0]).await;
-        assert!(now == first && raised >= counter, "{now} {raised}, and {first} {counter} before");
+        assert_eq!(now, first, "{now} {raised}, and {first} {counter} before");
+        assert!(raised >= counter, "{now} {raised}, and {first} {counter} before");
         if were_replicas {
             promote(&fleet[0]).await;
             is_in_one_quarantine("a second promotion", &redlock).await;
@@ -498,7 +499,8 @@ async fn goes_on(event: &str, loss: impl AsyncFn(&RedisServer)) {
     sleep(3 * SHORT).await;
     assert!(guards.iter().all(|guard| !guard.is_lost()), "{event}: {guards:?}");
     assert!(!next.is_finished());
-    assert!(!leader.is_finished() && began.is_empty(), "{event}: the term has ended");
+    assert!(!leader.is_finished(), "{event}: the term has ended");
+    assert!(began.is_empty(), "{event}: the term has ended");
     leader.abort();
     let token = order.fencing_token();
     order.release().await;

@@ -39,7 +39,8 @@ async fn each_key_of_another_program_causes_one_warning_that_names_key_prefix() 
         let lines = log.lines("another program");
         let (values, lists): (Vec<_>, Vec<_>) =
             lines.iter().partition(|line| line.contains("is not a token of this library"));
-        assert_eq!((values.len(), lists.len()), (2, 1), "{safety:?}: {lines:#?}");
+        assert_eq!(values.len(), 2, "{safety:?}: {lines:#?}");
+        assert_eq!(lists.len(), 1, "{safety:?}: {lines:#?}");
         for line in &lines {
             assert!(line.contains("WARN redlock_core::lock::key_conflicts: "), "{line}");
             assert!(

@@ -77,12 +77,14 @@ async fn no_retry_time_is_reported_for_a_foreign_value_that_never_expires() {
             for (number, error) in errors(&redlock).await.into_iter().enumerate() {
                 let context = format!("{safety:?}, on {on}, {number}: {error}");
                 assert_eq!(error.kind(), ErrorKind::Contended, "{context}");
-                assert_eq!((error.retry_after(), error.holder()), (None, None), "{context}");
+                assert_eq!(error.retry_after(), None, "{context}");
+                assert_eq!(error.holder(), None, "{context}");
                 assert!(context.contains("never expires; set `key_prefix`"), "{context}");
             }
             let inspection = redlock.inspect(KEY).await.unwrap();
             assert!(inspection.held, "{safety:?}, on {on}");
-            assert_eq!((inspection.free_in, inspection.holder), (None, None), "on {on}");
+            assert_eq!(inspection.free_in, None, "on {on}");
+            assert_eq!(inspection.holder, None, "on {on}");
         }
     }
 }
@@ -99,12 +101,14 @@ async fn a_foreign_value_on_one_of_three_servers_costs_one_vote_and_hides_no_ret
             let left = guard.remaining();
             for (number, error) in errors(&rival).await.into_iter().enumerate() {
                 let context = format!("{safety:?}, on {foreign}, {number}: {error}");
-                assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("holder")));
+                assert_eq!(error.kind(), ErrorKind::Contended);
+                assert_eq!(error.holder(), Some("holder"));
                 let free_in = error.retry_after().expect(&context);
                 assert!(free_in > left / 3 && free_in <= Duration::from_secs(20), "{context}");
             }
             let inspection = rival.inspect(KEY).await.unwrap();
-            assert!(inspection.held && inspection.free_in > Some(left / 3), "{inspection:?}");
+            assert!(inspection.held, "{inspection:?}");
+            assert!(inspection.free_in > Some(left / 3), "{inspection:?}");
             assert_eq!(guard.release().await, Released::Released);
             assert_eq!(fleet[foreign].get(KEY).await.as_deref(), Some("of another program"));
         }
@@ -132,7 +136,8 @@ async fn the_retry_time_for_foreign_values_is_when_a_majority_has_expired() {
         assert_eq!(error.kind(), ErrorKind::Contended);
         assert!(second_expires.contains(&promised(&error)), "{safety:?}: {error}");
         let inspection = redlock.inspect(KEY).await.unwrap();
-        assert!(inspection.held && second_expires.contains(&inspection.free_in.unwrap()));
+        assert!(inspection.held);
+        assert!(second_expires.contains(&inspection.free_in.unwrap()));
     }
 }
 

@@ -174,7 +174,8 @@ async fn queued_requests_report_the_holder_in_another_process_and_its_remaining_
             here.lock("order").wait(wait).into_future()
         });
         for error in join_all(requests).await.into_iter().map(Result::unwrap_err) {
-            assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("there")));
+            assert_eq!(error.kind(), ErrorKind::Contended);
+            assert_eq!(error.holder(), Some("there"));
             let free_in = error.retry_after().unwrap();
             assert!(free_in < left + WAIT && free_in > left / 2, "{free_in:?} of {left:?}");
         }

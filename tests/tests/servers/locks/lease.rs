@@ -247,7 +247,8 @@ async fn another_process_can_extend_and_release_a_lock_with_its_token() {
     let validity = other.extend("k", &token, 10 * LONG_TTL).await.unwrap();
     assert!(validity > 9 * LONG_TTL, "{validity:?}");
     let inspection = other.inspect("k").await.unwrap();
-    assert_eq!((inspection.held, inspection.holder.as_deref()), (true, Some("lease")));
+    assert!(inspection.held);
+    assert_eq!(inspection.holder.as_deref(), Some("lease"));
     assert!(inspection.free_in.unwrap() > 9 * LONG_TTL);
     assert_eq!(other.unlock("k", &token).await.unwrap(), Released::Released);
     fleet.eventually_empty(HANG).await;

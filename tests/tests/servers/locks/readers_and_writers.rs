@@ -169,7 +169,8 @@ async fn no_writer_gets_the_key_while_another_becomes_a_reader() {
     let waits =
         async || theirs.held().iter().filter(|held| held.key.as_bytes() == b"catalog").count() > 0;
     eventually(HANG, "the next writer to wait for the reader", waits).await;
-    assert!(!next.is_finished() && !reader.remaining().is_zero());
+    assert!(!next.is_finished());
+    assert!(!reader.remaining().is_zero());
     reader.release().await;
     let next = next.await.unwrap().unwrap();
     assert!(next.fencing_token("catalog") > fence);

@@ -29,7 +29,8 @@ async fn health_reports_a_majority_with_one_of_three_servers_down_but_not_with_t
     for (stop, restart) in [(Fleet::kill as fn(&Fleet, usize), true), (Fleet::pause, false)] {
         stop(&fleet, 0);
         let two = voting(&redlock, 2).await;
-        assert!(two.has_majority() && redlock.ready().await.is_ok(), "{two:?}");
+        assert!(two.has_majority(), "{two:?}");
+        assert!(redlock.ready().await.is_ok(), "{two:?}");
         // The report lists each server with its address and its problem.
         for (report, url) in two.servers.iter().zip(fleet.urls()) {
             assert!(url.contains(report.server.split('/').next().unwrap()), "{url}: {report:?}");
@@ -38,7 +39,8 @@ async fn health_reports_a_majority_with_one_of_three_servers_down_but_not_with_t
 
         stop(&fleet, 1);
         let one = voting(&redlock, 1).await;
-        assert!(!one.has_majority() && redlock.ready().await.is_err(), "{one:?}");
+        assert!(!one.has_majority(), "{one:?}");
+        assert!(redlock.ready().await.is_err(), "{one:?}");
 
         for server in [0, 1] {
             if restart { fleet.restart(server).await } else { fleet.resume(server) }

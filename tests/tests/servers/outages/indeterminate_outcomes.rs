@@ -113,9 +113,11 @@ async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
         set.exec_async(&mut server.connection().await).await.unwrap();
     }
     let inspection = redlock.inspect("k").await.unwrap();
-    assert_eq!((inspection.held, inspection.free_in), (true, None));
+    assert!(inspection.held);
+    assert_eq!(inspection.free_in, None);
     let error = redlock.try_lock("k").await.unwrap_err();
-    assert_eq!((error.kind(), error.retry_after()), (ErrorKind::Contended, None));
+    assert_eq!(error.kind(), ErrorKind::Contended);
+    assert_eq!(error.retry_after(), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,7 +51,8 @@ async fn the_documented_rights_are_sufficient_in_the_plain_mode() {
     let error = rival.try_lock("order").await.unwrap_err();
     assert_eq!(error.holder(), Some("least"), "{error}");
     let inspection = rival.inspect("order").await.unwrap();
-    assert!(inspection.held && inspection.free_in > Some(LONG_TTL * 3 / 2));
+    assert!(inspection.held);
+    assert!(inspection.free_in > Some(LONG_TTL * 3 / 2));
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
 

@@ -39,7 +39,8 @@ async fn a_refused_server_gets_one_small_connection_per_attempt_and_votes_when_i
         let now = after(before[0] + 30).await;
         let [attempts, logins, bytes] = [0, 1, 2].map(|count| now[count] - before[count]);
         let shown = format!("{spoil:?}: {attempts} attempts, {logins} logins, {bytes} bytes");
-        assert!(logins < 2 * attempts && bytes < 5_000 * attempts, "{shown}");
+        assert!(logins < 2 * attempts, "{shown}");
+        assert!(bytes < 5_000 * attempts, "{shown}");
 
         server.run(mend).await;
         // A former replica is in quarantine.

@@ -166,7 +166,8 @@ async fn named_groups_map_keys_independently_of_their_order() {
         let key = format!("order:{order}");
         let guard = here.lock(&key).await.unwrap();
         let error = there.try_lock(&key).await.unwrap_err();
-        assert_eq!((error.kind(), error.holder()), (ErrorKind::Contended, Some("ring")));
+        assert_eq!(error.kind(), ErrorKind::Contended);
+        assert_eq!(error.holder(), Some("ring"));
         guard.release().await;
     }
     // The position of a group in a Ketama ring matters, so the order must be the same everywhere.

@@ -43,7 +43,8 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
             let file = format!("\u{feff}{first}\r\n{}\r\n", line.replace("ID", name));
             let told = records(&shop.fleet, "", command, file).await;
             let cause = format!("line 2 has the status `{status}`");
-            assert!(told.code == Some(64) && told.stderr.contains(&cause), "{line}: {told:?}");
+            assert_eq!(told.code, Some(64), "{line}: {told:?}");
+            assert!(told.stderr.contains(&cause), "{line}: {told:?}");
             assert!(told.stderr.contains("pass only the ids"), "{told:?}");
             let is_decline = ["declined", "failed"].contains(&status);
             assert_eq!(told.stderr.contains(ADVICE_FOR_A_DECLINE), is_decline, "{told:?}");
@@ -73,7 +74,8 @@ async fn columns_that_do_not_plainly_contradict_the_flag_are_ignored() {
         }
         let told = records(&shop.fleet, "", command, file).await;
         let settled = told.stdout.matches(" is settled").count();
-        assert_eq!((told.code, settled), (Some(0), rests.len()), "{told:?}");
+        assert_eq!(told.code, Some(0), "{told:?}");
+        assert_eq!(settled, rests.len(), "{told:?}");
         assert!(!told.stderr.contains("has the status"), "{told:?}");
     }
 }
@@ -89,7 +91,8 @@ async fn done_settles_lines_with_the_status_pending_and_warns_once() {
             file += &format!("{}{rest}\n", plant(&shop.store, number, attempt(HOUR)).await);
         }
         let told = records(&shop.fleet, "", &[command, &["--json"]].concat(), file).await;
-        assert_eq!((told.code, &told.json()["settled"]), (Some(0), &3.into()), "{told:?}");
+        assert_eq!(told.code, Some(0), "{told:?}");
+        assert_eq!(told.json()["settled"], 3, "{told:?}");
         assert_eq!(told.stderr.matches("`pending`").count(), 1, "{told:?}");
         assert!(told.stderr.contains("warning: line 2 has the status `pending` (2 of 3 lines)"));
     }

@@ -69,7 +69,8 @@ async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
         let Ended { stdout, stderr, .. } = doctor(&shop, &store, &[], cause).await;
         assert!(!stdout.contains(SECRET) && !stderr.contains(SECRET), "{stdout}{stderr}");
         let listed = super::records(&shop.fleet, &store, &["list"], "").await;
-        assert!(listed.code == Some(69) && listed.stderr.contains(cause), "{listed:?}");
+        assert_eq!(listed.code, Some(69), "{listed:?}");
+        assert!(listed.stderr.contains(cause), "{listed:?}");
     }
 }
 

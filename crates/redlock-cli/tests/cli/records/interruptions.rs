@@ -76,7 +76,8 @@ const DEFAULTS: &str = "--default-signal=INT,HUP";
 async fn an_interrupted_settle_has_named_exactly_the_requests_that_it_has_settled() {
     let Signalled { ended, by_signal, ids, settled } =
         signalled(REQUESTS, DEFAULTS, Signal::INT, &[]).await;
-    assert!(by_signal == Some(Signal::INT.as_raw()) && settled < REQUESTS, "{settled}: {ended:?}");
+    assert_eq!(by_signal, Some(Signal::INT.as_raw()), "{settled}: {ended:?}");
+    assert!(settled < REQUESTS, "{settled}: {ended:?}");
     let named: Vec<_> = ended.stdout.lines().map(|line| &line[..64]).collect();
     assert_eq!(named, ids[..settled]);
     assert!(ended.stderr.contains(&format!("settled {settled} of {REQUESTS}")), "{ended:?}");
@@ -94,8 +95,10 @@ async fn an_interrupted_settle_prints_its_json_and_ends_by_the_signal() {
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let Signalled { ended, by_signal, settled, .. } =
             signalled(REQUESTS, DEFAULTS, signal, &["--json"]).await;
-        assert!(by_signal == Some(signal.as_raw()) && settled < REQUESTS, "{settled}: {ended:?}");
-        assert_eq!((ended.stdout.lines().count(), &ended.json()["settled"]), (1, &settled.into()));
+        assert_eq!(by_signal, Some(signal.as_raw()), "{settled}: {ended:?}");
+        assert!(settled < REQUESTS, "{settled}: {ended:?}");
+        assert_eq!(ended.stdout.lines().count(), 1);
+        assert_eq!(ended.json()["settled"], settled);
         let expected = [vec!["settled"; settled], vec!["skipped"; REQUESTS - settled]];
         assert_eq!(results(&ended), expected.concat());
         // The signal may have ended the reader of the pipe too.
@@ -109,7 +112,8 @@ async fn settle_goes_on_after_a_signal_that_its_caller_ignores() {
         [("--ignore-signal=HUP", Signal::HUP), ("--ignore-signal=INT", Signal::INT)]
     {
         let Signalled { ended, settled, .. } = signalled(200, ignored, signal, &["--json"]).await;
-        assert_eq!((ended.code, settled), (Some(0), 200), "{}", ended.stderr);
+        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+        assert_eq!(settled, 200, "{}", ended.stderr);
     }
 }
 
@@ -140,7 +144,8 @@ async fn settle_stops_on_a_full_disk_and_not_when_its_reader_has_seen_enough() {
         let child = with_servers(&shop.fleet, &SETTLE).args(ids).stdout(output).spawn().unwrap();
         let told = timeout(HANG, child.wait_with_output()).await.unwrap().unwrap();
         let unfinished = shop.store.unfinished(9).await.unwrap().len();
-        assert_eq!((told.status.code(), unfinished), (Some(exit), left), "{told:?}");
+        assert_eq!(told.status.code(), Some(exit), "{told:?}");
+        assert_eq!(unfinished, left, "{told:?}");
         let is_named =
             String::from_utf8_lossy(&told.stderr).contains(&format!("{} is settled", ids[0]));
         assert_eq!(is_named, exit != 0, "{told:?}");
@@ -202,10 +207,8 @@ async fn a_later_ctrl_c_ends_a_settle_whose_pipe_is_full_before_its_grace_period
     })
     .await;
     let told = stuck.child.wait_with_output().await.unwrap();
-    assert!(
-        told.status.signal() == Some(Signal::INT.as_raw()) && told.stderr.is_empty(),
-        "{told:?}"
-    );
+    assert_eq!(told.status.signal(), Some(Signal::INT.as_raw()), "{told:?}");
+    assert!(told.stderr.is_empty(), "{told:?}");
 }
 
 #[tokio::test]

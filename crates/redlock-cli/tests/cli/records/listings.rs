@@ -60,9 +60,11 @@ async fn an_empty_answer_names_its_database_except_to_a_script() {
     let file = format!("{}/records.db", folder.path().display());
     table(&format!("sqlite://{file}")).await;
     let told = records(&fleet, &format!("sqlite://{file}"), &["list"], "").await;
-    assert!(told.code == Some(0) && told.stderr.contains(&format!("SQLite at {file}")), "{told:?}");
+    assert_eq!(told.code, Some(0), "{told:?}");
+    assert!(told.stderr.contains(&format!("SQLite at {file}")), "{told:?}");
     let told = records(&fleet, &format!("sqlite://{file}"), &["list", "--json"], "").await;
-    assert!(told.json()["complete"] == true && told.stderr.is_empty(), "{told:?}");
+    assert_eq!(told.json()["complete"], true, "{told:?}");
+    assert!(told.stderr.is_empty(), "{told:?}");
 }
 
 #[tokio::test]
@@ -72,7 +74,8 @@ async fn a_healthy_poll_with_json_prints_no_message_and_scans_no_keys() {
     shop.fleet[0].config_resetstat().await;
     let poll = async |options: &[&str]| {
         let told = shop.run(&[&["list", "--json"], options].concat()).await;
-        assert_eq!((told.code, &*told.stderr), (Some(0), ""), "{options:?}");
+        assert_eq!(told.code, Some(0), "{options:?}");
+        assert_eq!(told.stderr, "", "{options:?}");
         assert!(told.json()["requests"].as_array().unwrap().is_empty(), "{told:?}");
         assert!(!shop.fleet[0].command_stats().await.contains_key("scan"), "{options:?}");
     };
@@ -88,7 +91,8 @@ async fn a_healthy_poll_with_json_prints_no_message_and_scans_no_keys() {
 #[tokio::test]
 async fn a_poll_with_json_prints_no_message_before_the_first_start_of_the_service() {
     let told = records(&Fleet::start(1).await, "", &["list", "--json"], "").await;
-    assert_eq!((told.code, &*told.stderr), (Some(0), ""));
+    assert_eq!(told.code, Some(0));
+    assert_eq!(told.stderr, "");
 }
 
 #[tokio::test]
@@ -97,11 +101,13 @@ async fn only_an_empty_answer_searches_the_keys_and_it_needs_no_permission_for_t
     shop.fleet[0].run(&["ACL", "SETUSER", "app", "on", ">word", "~*", "+@all", "-scan"]).await;
     let restricted = shop.fleet[0].url().replace("://", "://app:word@");
     let empty = records(&shop.fleet, &restricted, &["list"], "").await;
-    assert_eq!((empty.code, &*empty.stdout), (Some(0), ""), "{empty:?}");
+    assert_eq!(empty.code, Some(0), "{empty:?}");
+    assert_eq!(empty.stdout, "", "{empty:?}");
     plant(&shop.store, 1, attempt(HOUR)).await;
     shop.fleet[0].config_resetstat().await;
     let listed = shop.run(&["list", "--json"]).await;
-    assert_eq!((listed.code, &*listed.stderr), (Some(0), ""), "{listed:?}");
+    assert_eq!(listed.code, Some(0), "{listed:?}");
+    assert_eq!(listed.stderr, "", "{listed:?}");
     assert!(!shop.fleet[0].command_stats().await.contains_key("scan"));
 }
 
@@ -109,17 +115,20 @@ async fn only_an_empty_answer_searches_the_keys_and_it_needs_no_permission_for_t
 async fn lists_all_but(shop: &Shop, store: &str, sound: &[String], damaged: &[String]) {
     let told = records(&shop.fleet, store, &["list"], "").await;
     let listed: Vec<_> = told.stdout.lines().map(|line| line[..64].to_owned()).collect();
-    assert_eq!((told.code, &*listed), (Some(69), sound), "{told:?}");
+    assert_eq!(told.code, Some(69), "{told:?}");
+    assert_eq!(listed, sound, "{told:?}");
     assert!(damaged.iter().all(|id| told.stderr.contains(id)), "{told:?}");
     let told = records(&shop.fleet, store, &["list", "--json"], "").await;
     let json = told.json();
     let counts = [sound.len(), damaged.len()];
-    assert!(told.code == Some(69) && json["complete"] == false, "{told:?}");
+    assert_eq!(told.code, Some(69), "{told:?}");
+    assert_eq!(json["complete"], false, "{told:?}");
     assert_eq!(["requests", "damaged"].map(|name| json[name].as_array().unwrap().len()), counts);
     // A damaged record is never taken for a missing or a finished one.
     for id in [&damaged[0], &damaged[0][..32]] {
         let told = records(&shop.fleet, store, &["show", id], "").await;
-        assert!(told.code == Some(69) && told.stderr.contains(&damaged[0]), "{told:?}");
+        assert_eq!(told.code, Some(69), "{told:?}");
+        assert!(told.stderr.contains(&damaged[0]), "{told:?}");
         assert!(!told.stderr.contains("Check that the store runs"), "{told:?}");
     }
     let told = records(&shop.fleet, store, &["settle", "--done", &sound[0][..32]], "").await;

@@ -173,7 +173,8 @@ async fn settles_a_crash(store: &str) {
     assert_eq!(listed.stdout.lines().count(), IN_FLIGHT, "{listed:?}");
 
     let done = records(&fleet, store, &["settle", "--done", "--json"], &charged.join("\n")).await;
-    assert_eq!((done.code, &done.json()["settled"]), (Some(0), &charged.len().into()), "{done:?}");
+    assert_eq!(done.code, Some(0), "{done:?}");
+    assert_eq!(done.json()["settled"], charged.len(), "{done:?}");
     let rest = records(&fleet, store, &["list"], "").await.stdout;
     let not_done = records(&fleet, store, &["settle", "--not-done", "--yes"], &rest).await;
     assert_eq!(not_done.code, Some(0), "{not_done:?}");
@@ -285,7 +286,8 @@ async fn a_running_request_is_settled_neither_under_its_prefix_nor_under_an_unkn
     for outcome in ["--done", "--not-done"] {
         let settle = ["settle", outcome, "--yes", "--store-prefix", PREFIX, &id];
         let locked = shop.run(&settle).await;
-        assert!(locked.code == Some(75) && locked.stdout.contains("is locked"), "{locked:?}");
+        assert_eq!(locked.code, Some(75), "{locked:?}");
+        assert!(locked.stdout.contains("is locked"), "{locked:?}");
         for prefix in ["", "shop"] {
             let refused = shop.run(&[&settle[..], &["--key-prefix", prefix]].concat()).await;
             assert_eq!(refused.code, Some(64), "{refused:?}");
@@ -304,7 +306,8 @@ async fn a_forgotten_prefix_is_refused_also_after_a_stray_process_without_one() 
     let id = shop.handle(&shop.app(shop.layer()), "lost", 504).await;
     let settle = ["records", "settle", "--done", "--store-prefix", PREFIX, &id];
     let refused = ended(with_servers(&shop.fleet, &settle)).await;
-    assert!(refused.code == Some(64) && refused.stderr.contains("--key-prefix"), "{refused:?}");
+    assert_eq!(refused.code, Some(64), "{refused:?}");
+    assert!(refused.stderr.contains("--key-prefix"), "{refused:?}");
     let named =
         ended(with_servers(&shop.fleet, &[&settle[..], &["--key-prefix", ""]].concat())).await;
     assert_eq!(named.code, Some(0), "{named:?}");
@@ -317,9 +320,11 @@ async fn in_the_plain_mode_the_operator_has_to_name_the_prefix() {
     let id = shop.handle(&app, "lost", 504).await;
     let settle = ["settle", "--done", "--safety", "plain", &id];
     let refused = shop.run(&settle).await;
-    assert!(refused.code == Some(64) && refused.stderr.contains("--key-prefix"), "{refused:?}");
+    assert_eq!(refused.code, Some(64), "{refused:?}");
+    assert!(refused.stderr.contains("--key-prefix"), "{refused:?}");
     let settled = shop.run(&[&settle[..], &["--key-prefix", PREFIX]].concat()).await;
-    assert_eq!((settled.code, pay(&app, "lost").await), (Some(0), 410), "{settled:?}");
+    assert_eq!(settled.code, Some(0), "{settled:?}");
+    assert_eq!(pay(&app, "lost").await, 410, "{settled:?}");
 }
 
 #[tokio::test]
@@ -333,7 +338,8 @@ async fn not_done_needs_the_confirmation_of_the_operator() {
         [(&["settle", "--not-done"][..], &*id), (&["settle", "--not-done", &id], "y\n")]
     {
         let refused = records(&shop.fleet, "", arguments, input).await;
-        assert!(refused.code == Some(64) && refused.stderr.contains("--yes"), "{refused:?}");
+        assert_eq!(refused.code, Some(64), "{refused:?}");
+        assert!(refused.stderr.contains("--yes"), "{refused:?}");
     }
     for (answer, expected) in [("\n", 64), ("y\n", 0)] {
         assert_eq!(shop.stored().await, before);
@@ -344,7 +350,8 @@ async fn not_done_needs_the_confirmation_of_the_operator() {
         let output = timeout(HANG, asked.wait_with_output()).await.unwrap().unwrap();
         assert_eq!(output.status.code(), Some(expected), "{output:?}");
     }
-    assert_eq!((pay(&app, "lost").await, shop.handled.lock().unwrap().len()), (504, 2));
+    assert_eq!(pay(&app, "lost").await, 504);
+    assert_eq!(shop.handled.lock().unwrap().len(), 2);
 }
 
 #[tokio::test]
@@ -358,10 +365,12 @@ async fn done_gives_retries_a_410_that_names_the_status() {
     let expiry = async || shop.run(&["show", &id, "--json"]).await.json()["expires_at"].clone();
     let before = expiry().await;
     let settled = shop.run(&["settle", "--done", "--status", "402", &id, &id]).await;
-    assert_eq!((settled.code, pay(&app, "lost").await), (Some(0), 410), "{settled:?}");
+    assert_eq!(settled.code, Some(0), "{settled:?}");
+    assert_eq!(pay(&app, "lost").await, 410, "{settled:?}");
     let shown = shop.run(&["show", &id, "--json"]).await.json();
     assert!(shown["status"] == 402 && shown["has_body"] == false, "{shown}");
-    assert_eq!((expiry().await, shop.handled.lock().unwrap().len()), (before, 1));
+    assert_eq!(expiry().await, before);
+    assert_eq!(shop.handled.lock().unwrap().len(), 1);
 }
 
 #[tokio::test]
@@ -381,7 +390,8 @@ async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
     let before = shop.stored().await;
 
     let listed = shop.run(&["list"]).await.stdout;
-    assert!(listed.lines().count() == 2 && lost.iter().all(|id| listed.contains(id)), "{listed}");
+    assert_eq!(listed.lines().count(), 2, "{listed}");
+    assert!(lost.iter().all(|id| listed.contains(id)), "{listed}");
     assert_eq!(shop.run(&["list", "--older-than", "1h"]).await.stdout, "");
     assert_eq!(shop.run(&["list", "--limit", "1", "--json"]).await.json()["complete"], false);
     assert!(shop.run(&["show", &paid]).await.stdout.contains("retries get that response"));
@@ -399,11 +409,8 @@ async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
                 .filter(|one| one["result"] == result)
                 .count()
         };
-        assert_eq!(
-            (told.code, ["finished", "alias", "missing"].map(count)),
-            (Some(65), [2, 3, 1]),
-            "{json}"
-        );
+        assert_eq!(told.code, Some(65), "{json}");
+        assert_eq!(["finished", "alias", "missing"].map(count), [2, 3, 1], "{json}");
     }
     let told = records(&shop.fleet, "", &["settle", "--done"], &others).await.stdout;
     assert!(lost.iter().all(|id| told.contains(&format!("its request has the id {id}"))), "{told}");
@@ -426,7 +433,8 @@ async fn a_wrong_store_is_an_error_and_is_not_created() {
         (&fleet[1].url(), 0, "0 unfinished requests in Redis at 127.0.0.1:"),
     ] {
         let told = records(&fleet, store, &["list"], "").await;
-        assert!(told.code == Some(code) && told.stderr.contains(text), "{told:?}");
+        assert_eq!(told.code, Some(code), "{told:?}");
+        assert!(told.stderr.contains(text), "{told:?}");
     }
     assert_eq!(directory.path().read_dir().unwrap().count(), 0);
 }

@@ -32,7 +32,8 @@ async fn list_and_show_give_the_time_of_the_latest_attempt_or_say_that_it_is_unk
         assert_eq!(shop.run(&["show", &id, "--json"]).await.json()["latest_at"], latest_at);
         for told in [lines.lines().nth(at).unwrap(), &shop.run(&["show", &id]).await.stdout] {
             let latest = told.split_once("latest attempt: ").unwrap().1.replace("1h ago", "1h ");
-            assert!(told.starts_with(&id) && latest.contains(text), "{told}");
+            assert!(told.starts_with(&id), "{told}");
+            assert!(latest.contains(text), "{told}");
         }
     }
 }
@@ -54,7 +55,8 @@ async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone()
         let list = shop.run(&["list", "--older-than", "30m"]).await.stdout;
         if is_removed_first {
             let settled = records(&shop.fleet, "", &SETTLE, &list).await;
-            assert_eq!((settled.code, &*settled.stderr), (Some(0), ""), "{settled:?}");
+            assert_eq!(settled.code, Some(0), "{settled:?}");
+            assert_eq!(settled.stderr, "", "{settled:?}");
             assert_eq!(results(&settled), ["settled"]);
         }
         assert_eq!(shop.handle(&app, "lost", 504).await, id);
@@ -92,7 +94,8 @@ async fn without_older_than_a_recent_attempt_is_settled_with_a_warning() {
         let recent = plant(&shop.store, number + 1, retried).await;
         let told =
             shop.run(&[&["settle", "--not-done", "--yes", &old, &recent], format].concat()).await;
-        assert_eq!((told.code, shop.store.unfinished(9).await.unwrap().len()), (Some(0), 0));
+        assert_eq!(told.code, Some(0));
+        assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 0);
         assert!(told.stderr.contains(&recent) && !told.stderr.contains(&old), "{told:?}");
     }
 }
@@ -103,7 +106,8 @@ async fn done_settles_a_recent_attempt_without_a_warning_and_takes_no_older_than
     let id = plant(&shop.store, 1, attempt(0)).await;
     assert_eq!(shop.run(&["settle", "--done", "--older-than", "1h", &id]).await.code, Some(64));
     let told = shop.run(&["settle", "--done", "--json", &id]).await;
-    assert_eq!((told.code, &*told.stderr), (Some(0), ""), "{told:?}");
+    assert_eq!(told.code, Some(0), "{told:?}");
+    assert_eq!(told.stderr, "", "{told:?}");
 }
 
 #[tokio::test]

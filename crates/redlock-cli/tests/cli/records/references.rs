@@ -15,7 +15,8 @@ async fn a_reference_names_the_only_unfinished_request_that_begins_with_it() {
     plant(&table(&url).await, 1, attempt(HOUR)).await;
     for store in ["", &url] {
         let shown = records(&shop.fleet, store, &["show", "--json", &id[..32]], "").await;
-        assert_eq!((shown.code, &shown.json()["id"]), (Some(0), &(*id).into()), "{shown:?}");
+        assert_eq!(shown.code, Some(0), "{shown:?}");
+        assert_eq!(shown.json()["id"], *id, "{shown:?}");
         // One request is settled once, however it is spelled.
         let lines = format!("\"{}\"\r\n{id}\n{}", id[..32].to_uppercase(), &id[..32]);
         let settled = records(&shop.fleet, store, &["settle", "--done", "--json"], lines).await;
@@ -35,7 +36,8 @@ async fn a_reference_is_found_behind_more_requests_than_list_prints() {
     shop.fleet[0].run(&["EVAL", older, "0", "shop:{redlock}:records:"]).await;
     let id = plant(&shop.store, 1, attempt(HOUR)).await;
     let shown = shop.run(&["show", &id[..32]]).await;
-    assert!(shown.code == Some(0) && shown.stdout.starts_with(&id), "{shown:?}");
+    assert_eq!(shown.code, Some(0), "{shown:?}");
+    assert!(shown.stdout.starts_with(&id), "{shown:?}");
 }
 
 #[tokio::test]
@@ -48,7 +50,8 @@ async fn a_reference_without_exactly_one_match_gives_65_and_stops_no_other_id() 
     shop.store.begin(&second_twin, attempt(HOUR), Existing::Keep, None).await.unwrap();
     for command in [&["show"][..], &["settle", "--done"]] {
         let told = shop.run(&[command, &[&paid[..32]]].concat()).await;
-        assert!(told.code == Some(65) && told.stdout.contains("may have finished"), "{told:?}");
+        assert_eq!(told.code, Some(65), "{told:?}");
+        assert!(told.stdout.contains("may have finished"), "{told:?}");
         assert!(!(told.stdout + &told.stderr).contains("no record"));
     }
     let told = shop.run(&["settle", "--done", "--json", &paid[..32], &twin[..32], &other]).await;
@@ -81,7 +84,8 @@ async fn a_refused_file_gets_its_cause_and_settles_nothing() {
     ];
     for (file, cause) in files {
         let told = records(&shop.fleet, "", &["settle", "--done"], file).await;
-        assert!(told.code == Some(64) && told.stderr.contains(cause), "{cause}: {told:?}");
+        assert_eq!(told.code, Some(64), "{cause}: {told:?}");
+        assert!(told.stderr.contains(cause), "{cause}: {told:?}");
     }
     assert_eq!(shop.stored().await, before);
 }
@@ -94,6 +98,7 @@ async fn the_words_after_an_id_may_have_any_encoding_or_look_like_a_reference() 
         let id = plant(&shop.store, number, attempt(HOUR)).await;
         let file = ["\u{feff}".as_bytes(), id.as_bytes(), rest].concat();
         let told = records(&shop.fleet, "", &["settle", "--done"], file).await;
-        assert!(told.code == Some(0) && told.stdout.starts_with(&id), "{told:?}");
+        assert_eq!(told.code, Some(0), "{told:?}");
+        assert!(told.stdout.starts_with(&id), "{told:?}");
     }
 }

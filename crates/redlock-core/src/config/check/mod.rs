@@ -302,7 +302,8 @@ pub(super) mod tests {
             assert_eq!(config.max_ttl(), millis(400));
         }
         let longer = one().max_ttl(millis(60_000)).build().unwrap();
-        assert_eq!((longer.ttl(), longer.server_deadline()), (millis(10_000), millis(50)));
+        assert_eq!(longer.ttl(), millis(10_000));
+        assert_eq!(longer.server_deadline(), millis(50));
         assert_refused(one().max_ttl(millis(12)), "max_ttl", "12ms", "a ttl of at least 13ms");
         assert_refused(one().max_ttl(Duration::ZERO), "max_ttl", "0ns", "at least 1ms");
     }

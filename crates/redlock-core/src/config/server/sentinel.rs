@@ -158,7 +158,8 @@ mod tests {
         }
         assert!(server.tls.is_none());
         let server = checked("valkeys+sentinel://s1/a?sentinel_username=u");
-        assert!(server.tls.is_some() && server.sentinels[0].tls.is_some());
+        assert!(server.tls.is_some());
+        assert!(server.sentinels[0].tls.is_some());
         assert_eq!(login(&server), None);
         assert_eq!(login(&server.sentinels[0]), Some((Some("u".to_owned()), String::new())));
     }

@@ -267,9 +267,12 @@ pub(super) mod tests {
         assert_eq!(addresses(&config), [["a:7000/1"]]);
         let server = &config.groups[0].servers()[0];
         assert_eq!(login(server), Some((None, "\"$a\"".to_owned())));
-        assert!(server.tls.is_some() && config.durable());
-        assert_eq!((config.ttl(), config.safety()), (Duration::from_secs(5), Safety::Plain));
-        assert_eq!((config.epoch(), config.max_waiters()), (3, 7));
+        assert!(server.tls.is_some());
+        assert!(config.durable());
+        assert_eq!(config.ttl(), Duration::from_secs(5));
+        assert_eq!(config.safety(), Safety::Plain);
+        assert_eq!(config.epoch(), 3);
+        assert_eq!(config.max_waiters(), 7);
         assert_eq!(config.key_prefix(), b"shop:");
     }
 

@@ -136,7 +136,8 @@ mod tests {
                 waits.push(wait_after(slow, false).await);
             }
             waits.sort_unstable();
-            assert!(waits[0] <= 4 && (12..=16).contains(&waits[199]), "{waits:?}");
+            assert!(waits[0] <= 4, "{waits:?}");
+            assert!((12..=16).contains(&waits[199]), "{waits:?}");
         }
     }
 

@@ -249,7 +249,8 @@ mod tests {
         let (micros, State::Voting(incarnation)) = read.unwrap() else { panic!() };
         assert_eq!(micros, 1_764_000_000_000_000);
         assert_eq!(incarnation.highest_counter, 1_764_000_000_000_000);
-        assert_eq!((&*incarnation.replid, &*incarnation.id), ("abc", "7f"));
+        assert_eq!(&*incarnation.replid, "abc");
+        assert_eq!(&*incarnation.id, "7f");
         assert_eq!(incarnation.stage, Stage::Previous(6));
         assert_eq!(incarnation.evictions, Some(3));
         assert_eq!(
@@ -268,9 +269,11 @@ mod tests {
             "true",
         ]);
         let (_, State::Quarantined(quarantine)) = read.unwrap() else { panic!() };
-        assert_eq!((quarantine.number, quarantine.highest_counter), (u64::MAX, None));
+        assert_eq!(quarantine.number, u64::MAX);
+        assert_eq!(quarantine.highest_counter, None);
         assert_eq!(quarantine.time_left, Duration::from_millis(250));
-        assert_eq!((quarantine.reason, quarantine.time_left_if_fresh), (Reason::Replaced, None));
+        assert_eq!(quarantine.reason, Reason::Replaced);
+        assert_eq!(quarantine.time_left_if_fresh, None);
     }
 
     #[test]

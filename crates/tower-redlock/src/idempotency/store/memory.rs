@@ -455,7 +455,8 @@ mod tests {
         save(&records, "a", 0, record("", later())).await;
         save(&records, "b", 1, record(vec![0; 10_000], later())).await;
         let found = finished(&records, &id("b", "1")).await;
-        assert_eq!((found.status, found.body), (StatusCode::OK, None));
+        assert_eq!(found.status, StatusCode::OK);
+        assert_eq!(found.body, None);
         assert!(found.headers.is_empty());
         assert!(has(&records, "a", 0).await);
     }
@@ -500,7 +501,8 @@ mod tests {
             assert_eq!([entries, shares], [kept.cost; 2]);
             assert_eq!([numbers, kept.by_expiry.len()], [kept.by_id.len(); 2]);
             assert_eq!(kept.by_cost.len(), kept.callers.len());
-            assert!(kept.cost <= 20_000 && kept.by_id.len() <= 20);
+            assert!(kept.cost <= 20_000);
+            assert!(kept.by_id.len() <= 20);
         }
     }
 }

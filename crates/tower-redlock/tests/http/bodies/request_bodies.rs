@@ -80,7 +80,8 @@ async fn a_slow_body_holds_no_lock_and_is_408_after_the_time_limit() {
             tokio::time::sleep(Duration::from_secs(3)).await;
             assert!(!redlock.inspect("account:7").await.unwrap().held);
             let quick = app.clone().oneshot(to_account(Body::from("5"))).await.unwrap();
-            assert_eq!((quick.status(), &*text(quick).await), (StatusCode::OK, "5"));
+            assert_eq!(quick.status(), StatusCode::OK);
+            assert_eq!(text(quick).await, "5");
         }
         let refused = slow.await.unwrap().unwrap();
         assert_eq!(refused.status(), StatusCode::REQUEST_TIMEOUT);

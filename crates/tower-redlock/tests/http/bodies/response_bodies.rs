@@ -98,7 +98,8 @@ impl Body for Counted {
 async fn a_body_with_a_known_end_releases_the_lock_with_its_last_frame() {
     let redlock = Redlock::in_memory();
     let mut body = under_lock(&redlock, Counted(2)).await;
-    assert_eq!((body.size_hint().exact(), body.is_end_stream()), (Some(2), false));
+    assert_eq!(body.size_hint().exact(), Some(2));
+    assert!(!body.is_end_stream());
     body.frame().await.unwrap().unwrap();
     assert!(!is_free(&redlock).await);
     body.frame().await.unwrap().unwrap();

@@ -63,7 +63,9 @@ async fn a_request_is_repeated_if_its_connection_ends_within_a_small_response() 
         }
     });
     let answer = send(patient(), Request::post(&url), "500 cents").await.unwrap();
-    assert_eq!((answer.status, &*answer.text, answer.tries), (StatusCode::CREATED, "charged", 3));
+    assert_eq!(answer.status, StatusCode::CREATED);
+    assert_eq!(answer.text, "charged");
+    assert_eq!(answer.tries, 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,7 +79,8 @@ async fn a_cut_response_of_any_kind_leads_to_another_try() {
         for request in [Request::post("/"), Request::get("/")] {
             let client = RetryLayer::new().layer(first(move || with(header, cut())));
             let answer = send(client, request, "").await.unwrap();
-            assert_eq!((&*answer.text, answer.tries), ("charged", 2), "{header:?}");
+            assert_eq!(answer.text, "charged", "{header:?}");
+            assert_eq!(answer.tries, 2, "{header:?}");
         }
     }
 }
@@ -140,6 +143,7 @@ async fn a_pause_may_have_a_fraction() {
         let layer = RetryLayer::new().retry_interval(Duration::ZERO, Duration::ZERO);
         let began = Instant::now();
         let answer = send(layer.layer(first(busy)), Request::post("/"), "").await.unwrap();
-        assert_eq!((answer.tries, began.elapsed().as_millis()), (2, millis), "{value}");
+        assert_eq!(answer.tries, 2, "{value}");
+        assert_eq!(began.elapsed().as_millis(), millis, "{value}");
     }
 }

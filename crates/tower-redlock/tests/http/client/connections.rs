@@ -70,7 +70,8 @@ async fn serve_with_losses(app: Router, loss: Loss) -> String {
 }
 
 fn assert_charged_once(answer: &Answer, charges: &AtomicUsize) {
-    assert_eq!((answer.status, &*answer.text), (StatusCode::CREATED, "charge 1"));
+    assert_eq!(answer.status, StatusCode::CREATED);
+    assert_eq!(answer.text, "charge 1");
     assert_eq!(answer.headers["idempotent-replayed"], "true");
     assert_eq!(charges.load(Ordering::SeqCst), 1);
 }
@@ -146,11 +147,14 @@ async fn a_reused_key_and_an_unknown_outcome_are_returned_at_once() {
     let url = serve(payments(&charges).route("/unknown", post(unknown))).await;
     let keyed = || Request::post(&url).header("idempotency-key", "order-1");
     let first = send(patient(), keyed(), "500 cents").await.unwrap();
-    assert_eq!((first.status, first.tries), (StatusCode::CREATED, 1));
+    assert_eq!(first.status, StatusCode::CREATED);
+    assert_eq!(first.tries, 1);
     let other = send(patient(), keyed(), "900 cents").await.unwrap();
-    assert_eq!((other.status, other.tries), (StatusCode::UNPROCESSABLE_ENTITY, 1));
+    assert_eq!(other.status, StatusCode::UNPROCESSABLE_ENTITY);
+    assert_eq!(other.tries, 1);
 
     let answer = send(patient(), Request::post(format!("{url}/unknown")), "").await.unwrap();
-    assert_eq!((answer.status, answer.tries), (StatusCode::CONFLICT, 1));
+    assert_eq!(answer.status, StatusCode::CONFLICT);
+    assert_eq!(answer.tries, 1);
     assert!(answer.text.ends_with("#outcome-unknown\"}"), "{}", answer.text);
 }

@@ -31,7 +31,8 @@ async fn a_request_for_a_locked_resource_waits_as_long_as_the_lock_lasts() {
     let url = account(&redlock).await;
     let held = redlock.lock(KEY).ttl(Duration::from_secs(5)).renew(false).await.unwrap();
     let answer = send(patient(), Request::post(url), "").await.unwrap();
-    assert_eq!((answer.status, &*answer.text), (StatusCode::OK, "paid"));
+    assert_eq!(answer.status, StatusCode::OK);
+    assert_eq!(answer.text, "paid");
     assert!(held.lease().remaining().is_zero());
     // The key goes a little later than the lease ends.
     assert!((2..=4).contains(&answer.tries), "{}", answer.tries);
@@ -44,7 +45,8 @@ async fn a_423_is_returned_at_once_if_the_lock_outlasts_the_timeout() {
     let _held = redlock.lock(KEY).ttl(Duration::from_secs(30)).await.unwrap();
     let client = RetryLayer::new().timeout(Duration::from_secs(10)).layer(hyper_client());
     let answer = send(client, Request::post(url), "").await.unwrap();
-    assert_eq!((answer.status, answer.tries), (StatusCode::LOCKED, 1));
+    assert_eq!(answer.status, StatusCode::LOCKED);
+    assert_eq!(answer.tries, 1);
     assert!(answer.text.contains("#locked"), "the body is complete: {}", answer.text);
 }
 

@@ -75,7 +75,8 @@ async fn only_idempotent_methods_are_repeated_without_a_key() {
     {
         let request = Request::builder().method(method).uri("/");
         let error = send(client.clone(), request, "").await.unwrap_err();
-        assert_eq!((error.tries(), error.idempotency_key()), (tries, None), "{method}");
+        assert_eq!(error.tries(), tries, "{method}");
+        assert_eq!(error.idempotency_key(), None, "{method}");
     }
     assert!(keys.lock().iter().all(Option::is_none));
 }
@@ -100,7 +101,8 @@ async fn a_request_without_a_response_fails_after_the_timeout() {
     let start = Instant::now();
     let error = send(client, Request::post("/"), "").await.unwrap_err();
     assert!(error.is_timeout() && error.lock_error().is_none(), "{error:?}");
-    assert_eq!((start.elapsed().as_secs(), error.tries()), (60, 1));
+    assert_eq!(start.elapsed().as_secs(), 60);
+    assert_eq!(error.tries(), 1);
 
     let client = RetryLayer::new()
         .try_timeout(Duration::from_secs(8))
@@ -119,7 +121,8 @@ async fn the_last_response_is_returned_if_the_next_try_would_be_too_late() {
     let start = Instant::now();
     let client = RetryLayer::new().timeout(Duration::from_secs(30)).layer(busy);
     let answer = send(client, Request::post("/"), "").await.unwrap();
-    assert_eq!((answer.status, answer.tries), (StatusCode::SERVICE_UNAVAILABLE, 4));
+    assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(answer.tries, 4);
     assert_eq!(start.elapsed().as_secs(), 27);
 }
 
@@ -157,13 +160,16 @@ async fn a_response_has_the_key_of_its_tries_and_a_call_with_that_key_does_no_wo
     let service = Router::new().route("/", post(pay)).layer(once).layer(timeout);
     let client = RetryLayer::new().layer(service);
     let first = send::<_, Body, _>(client.clone(), Request::post("/"), "").await.unwrap();
-    assert!(first.tries > 1 && !first.status.is_success(), "{first:?}");
+    assert!(first.tries > 1, "{first:?}");
+    assert!(!first.status.is_success(), "{first:?}");
     let key = first.key.unwrap();
-    assert!(key.get().is_sensitive() && !format!("{key:?}").contains(key.get().to_str().unwrap()));
+    assert!(key.get().is_sensitive());
+    assert!(!format!("{key:?}").contains(key.get().to_str().unwrap()));
     sleep(Duration::from_secs(100)).await;
     let again = Request::post("/").header("idempotency-key", key.get());
     let again = send::<_, Body, _>(client.clone(), again, "").await.unwrap();
-    assert_eq!((&*again.text, work.load(Ordering::SeqCst)), ("paid", 1));
+    assert_eq!(again.text, "paid");
+    assert_eq!(work.load(Ordering::SeqCst), 1);
     assert_eq!(again.key, Some(key));
     assert_eq!(send::<_, Body, _>(client, Request::get("/"), "").await.unwrap().key, None);
 }

@@ -97,7 +97,8 @@ async fn a_key_from_the_body_is_locked_when_the_body_was_read_and_not_before() {
     upload.send(Bytes::from_static(b"{\"account\":")).await.unwrap();
     upload.send(Bytes::from_static(b"\"7\"}")).await.unwrap();
     let quick = app.clone().oneshot(json(Body::from("{\"account\":\"7\"}"))).await.unwrap();
-    assert_eq!((quick.status(), text(quick).await), (StatusCode::OK, "true".into()));
+    assert_eq!(quick.status(), StatusCode::OK);
+    assert_eq!(text(quick).await, "true");
 
     drop(upload);
     assert_eq!(text(slow.await.unwrap().unwrap()).await, "true");
@@ -210,7 +211,8 @@ async fn each_route_has_its_own_lock_settings() {
     assert_eq!(waiting.await.unwrap().status(), StatusCode::OK);
     let _held = redlock.lock("renamed").await.unwrap();
     let refused = send(app.clone(), Request::post("/renamed")).await;
-    assert_eq!((refused.status(), text(refused).await), (StatusCode::CONFLICT, "taken".into()));
+    assert_eq!(refused.status(), StatusCode::CONFLICT);
+    assert_eq!(text(refused).await, "taken");
     assert_eq!(send(app, Request::post("/7")).await.status(), StatusCode::OK);
 }
 

@@ -112,7 +112,8 @@ async fn max_keys_counts_the_different_keys_of_the_layer_and_the_handler() {
     let handler = async |scope: LockScope| {
         scope.lock_all(["b", "a", "b", "b"]).await?;
         let refused = scope.lock_all(["a", "c", "d"]).await.unwrap_err();
-        assert_eq!((refused.status().as_u16(), refused.code()), (400, "bad-lock-key"));
+        assert_eq!(refused.status(), 400);
+        assert_eq!(refused.code(), "bad-lock-key");
         scope.lock("c").await.map(drop)
     };
     let layer = RedlockLayer::new(Redlock::in_memory(), |_: &Parts| "a").max_keys(3);

@@ -62,11 +62,8 @@ async fn a_stored_response_is_replayed_for_every_spelling_of_the_path() {
     for spelling in ["/orders/42/payments", "/orders/4%32/payments", "/orders/%34%32/payments"] {
         let request = Request::post(spelling).header("idempotency-key", "k");
         let response = send(app.clone(), request).await;
-        assert_eq!(
-            (response.status(), &*text(response).await),
-            (StatusCode::OK, "0"),
-            "{spelling}"
-        );
+        assert_eq!(response.status(), StatusCode::OK, "{spelling}");
+        assert_eq!(text(response).await, "0", "{spelling}");
     }
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }

@@ -163,7 +163,8 @@ async fn keys_that_a_request_holds_already_are_shared() {
         let all = scope.lock_all(["account:9", "account:7", "account:8", "account:9"]).await?;
         let keys: Vec<_> = all.iter().map(|lease| lease.key().as_bytes().to_vec()).collect();
         assert_eq!(keys, [b"account:9", b"account:7", b"account:8", b"account:9"]);
-        assert_eq!((all[1].token(), all[2].token()), (second.token(), first.token()));
+        assert_eq!(all[1].token(), second.token());
+        assert_eq!(all[2].token(), first.token());
         assert_eq!(all[0].token(), all[3].token());
 
         // An error leaves the earlier locks as they are.

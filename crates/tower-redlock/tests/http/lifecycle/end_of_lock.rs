@@ -186,7 +186,8 @@ async fn a_scope_that_outlives_a_cancelled_request_holds_and_acquires_no_lock() 
     let request = tokio::spawn(send(app, Request::post("/")));
     let scope = kept.recv().await.unwrap();
     gate.entered().await;
-    assert!(scope.lease().is_some() && is_held(&redlock, "other").await);
+    assert!(scope.lease().is_some());
+    assert!(is_held(&redlock, "other").await);
     request.abort();
     gate.dropped().await;
     for key in ["k", "other"] {
@@ -237,7 +238,8 @@ async fn a_detached_handler_finishes_under_its_lock_after_a_disconnect() {
 
     gate.open();
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
-    assert_eq!((gate.finished(), detached.is_empty()), (1, true));
+    assert_eq!(gate.finished(), 1);
+    assert!(detached.is_empty());
     assert!(!is_held(&redlock, "k").await, "the lock is released before the task ends");
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);
 }

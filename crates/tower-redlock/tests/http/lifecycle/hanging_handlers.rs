@@ -64,7 +64,8 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
         assert!(warning.contains("name=\"orders\"") && !warning.contains(path), "{warning}");
         assert!(warning.contains(" tower_redlock::lock::long_hold: "), "{warning}");
         let held = redlock.held().remove(0);
-        assert_eq!((held.name, held.held_for.as_secs()), ("orders", loud.as_secs()));
+        assert_eq!(held.name, "orders");
+        assert_eq!(held.held_for.as_secs(), loud.as_secs());
         request.abort();
     }
 }

@@ -58,11 +58,13 @@ async fn a_rejected_grpc_request_gets_a_status_without_any_setup() {
     assert!(client.check(request(Some("7"))).await.is_ok());
 
     let keyless = client.check(request(None)).await.unwrap_err();
-    assert_eq!((keyless.code(), pushback(&keyless)), (Code::InvalidArgument, None));
+    assert_eq!(keyless.code(), Code::InvalidArgument);
+    assert_eq!(pushback(&keyless), None);
     assert_eq!(keyless.message(), "the header `x-order` is missing");
     redlock.close(Duration::ZERO).await;
     let closed = client.check(request(Some("7"))).await.unwrap_err();
-    assert_eq!((closed.code(), pushback(&closed)), (Code::Unavailable, Some(1_000)));
+    assert_eq!(closed.code(), Code::Unavailable);
+    assert_eq!(pushback(&closed), Some(1_000));
 }
 
 #[tokio::test]
@@ -71,7 +73,8 @@ async fn a_grpc_request_without_a_permit_gets_resource_exhausted() {
     let mut client = client(per_order(&redlock).permits(1).unwrap()).await;
     let held = redlock.lock("header:x-order:7").permits(1).await.unwrap();
     let refused = client.check(request(Some("7"))).await.unwrap_err();
-    assert_eq!((refused.code(), pushback(&refused)), (Code::ResourceExhausted, Some(1_000)));
+    assert_eq!(refused.code(), Code::ResourceExhausted);
+    assert_eq!(pushback(&refused), Some(1_000));
     held.release().await;
     assert!(client.check(request(Some("7"))).await.is_ok());
 }
@@ -90,7 +93,8 @@ async fn on_rejection_can_return_a_status_of_tonic() {
     let mut client = client(layer).await;
     let _held = redlock.lock("header:x-order:7").await.unwrap();
     let locked = client.check(request(Some("7"))).await.unwrap_err();
-    assert_eq!((locked.code(), locked.message()), (Code::AlreadyExists, "packing"));
+    assert_eq!(locked.code(), Code::AlreadyExists);
+    assert_eq!(locked.message(), "packing");
 }
 
 #[tokio::test]
@@ -173,11 +177,13 @@ async fn a_tonic_handler_can_tell_what_was_done() {
         assert!(!format!("{:?}", locked.metadata()).contains("redlock"), "{locked:?}");
     }
     held.release().await;
-    assert!(pay("7").await.is_ok() && watch().await.is_ok(), "nothing was done before");
+    assert!(pay("7").await.is_ok(), "nothing was done before");
+    assert!(watch().await.is_ok(), "nothing was done before");
 
     assert_eq!(pay("slow provider").await.unwrap_err().code(), Code::DeadlineExceeded);
     let unknown = pay("slow provider").await.unwrap_err();
-    assert_eq!((unknown.code(), pushback(&unknown)), (Code::Aborted, Some(-1)), "{unknown:?}");
+    assert_eq!(unknown.code(), Code::Aborted, "{unknown:?}");
+    assert_eq!(pushback(&unknown), Some(-1), "{unknown:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -187,7 +193,8 @@ async fn a_lost_lock_has_the_status_that_the_table_of_the_documentation_names() 
     let app = axum::Router::new().route("/", hangs).layer(layer);
     let request = http::Request::post("/").header("content-type", "application/grpc");
     let lost = Status::from_header_map(crate::support::send(app, request).await.headers()).unwrap();
-    assert_eq!((lost.code(), pushback(&lost)), (Code::Aborted, Some(-1)));
+    assert_eq!(lost.code(), Code::Aborted);
+    assert_eq!(pushback(&lost), Some(-1));
     let table = include_str!("../../../src/guide/grpc.md");
     let row = table.lines().find(|row| row.contains("`lock-lost`")).unwrap();
     assert!(row.starts_with("| 500") && row.ends_with("| `ABORTED` |"), "{row}");

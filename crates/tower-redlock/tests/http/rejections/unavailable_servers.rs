@@ -100,7 +100,8 @@ async fn while_servers_are_stopped_the_policy_decides_which_requests_run() {
         }
         for response in running {
             let response = response.await.unwrap();
-            assert_eq!((response.status(), fallback(&response)), (StatusCode::OK, header));
+            assert_eq!(response.status(), StatusCode::OK);
+            assert_eq!(fallback(&response), header);
         }
         eventually(HANG, "requests are locked on the servers again", async || {
             let response = request(address, "/7").await.unwrap();
@@ -142,7 +143,8 @@ async fn each_instance_counts_permits_and_readers_itself_while_servers_are_stopp
         running.into_iter().zip([None, None, Some("process"), Some("process")])
     {
         let response = response.await.unwrap();
-        assert_eq!((response.status(), fallback(&response)), (StatusCode::OK, header));
+        assert_eq!(response.status(), StatusCode::OK);
+        assert_eq!(fallback(&response), header);
     }
     assert_eq!(request(address, "/write").await.unwrap().status(), StatusCode::OK);
 }
@@ -183,7 +185,8 @@ async fn a_handler_that_loses_its_lock_is_stopped_with_every_policy() {
         stop_majority(&fleet, &redlock).await;
         let lost = running.await.unwrap();
         assert_eq!(lost.status(), StatusCode::INTERNAL_SERVER_ERROR, "{policy:?}");
-        assert_eq!((fallback(&lost), gate.finished()), (None, 0), "{policy:?}");
+        assert_eq!(fallback(&lost), None, "{policy:?}");
+        assert_eq!(gate.finished(), 0, "{policy:?}");
     }
 }
 
@@ -238,7 +241,8 @@ async fn arguments_and_scopes_follow_the_policy_of_their_request() {
             OnUnavailable::Refuse => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::OK,
         };
-        assert_eq!((response.status(), fallback(&response)), (expected, header), "{policy:?}");
+        assert_eq!(response.status(), expected, "{policy:?}");
+        assert_eq!(fallback(&response), header, "{policy:?}");
         // The handler asks for the lock itself, so it gets the rejection and decides.
         let response = client.send(Request::post("/explicit"), "").await;
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "{policy:?}");

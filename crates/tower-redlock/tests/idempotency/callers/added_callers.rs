@@ -85,16 +85,15 @@ async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
             work.gate.open();
             running.await.unwrap();
             let retry = send(&apps[second], ann(credentials), "").await;
-            assert!(
-                is_replayed(&retry) && !retry.headers().contains_key("redlock-record"),
-                "{case}"
-            );
+            assert!(is_replayed(&retry), "{case}");
+            assert!(!retry.headers().contains_key("redlock-record"), "{case}");
             assert_eq!(
                 send(&apps[second], ann(credentials), "other").await.status(),
                 422,
                 "{case}"
             );
-            assert_eq!((work.times(), store.unfinished(9).await.unwrap()), (1, vec![]), "{case}");
+            assert_eq!(work.times(), 1, "{case}");
+            assert_eq!(store.unfinished(9).await.unwrap(), [], "{case}");
         }
     }
 }
@@ -115,11 +114,8 @@ async fn a_refreshed_token_is_not_handled_again_while_a_caller_is_added() {
                 (false, _) => 201,
             };
             let retry = send(&apps[second], ann(&token(2)), "").await;
-            assert_eq!(
-                (retry.status().as_u16(), work.times()),
-                (status, 1),
-                "from {first} to {second}"
-            );
+            assert_eq!(retry.status(), status, "from {first} to {second}");
+            assert_eq!(work.times(), 1, "from {first} to {second}");
         }
     }
 }
@@ -220,7 +216,8 @@ async fn a_request_is_not_handled_unless_an_instance_without_a_caller_can_find_i
     store.begin_fails.store(false, Ordering::SeqCst);
     store.save_fails.store(true, Ordering::SeqCst);
     assert_eq!(send(&during, of("ann"), "").await.status(), 201);
-    assert_eq!((send(&before, of("ann"), "").await.status().as_u16(), work.times()), (409, 1));
+    assert_eq!(send(&before, of("ann"), "").await.status(), 409);
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]

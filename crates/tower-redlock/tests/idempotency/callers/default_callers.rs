@@ -135,7 +135,8 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
                 let with = |cookie| keyed(key).header(name, "ann").header("cookie", cookie);
                 send(&app, with("s=1"), "").await;
                 let again = send(&app, with("s=2"), "").await;
-                assert_eq!((is_replayed(&again), work.times()), (is_random, 1), "{key}, {name}");
+                assert_eq!(is_replayed(&again), is_random, "{key}, {name}");
+                assert_eq!(work.times(), 1, "{key}, {name}");
                 if !is_random {
                     assert_refused(again, key).await;
                     assert!(is_replayed(&send(&app, with("s=1"), "").await), "{key}, {name}");
@@ -190,7 +191,8 @@ async fn the_response_of_a_guest_is_not_replayed_to_a_user() {
     send(&app, keyed("order-1"), "").await;
     assert_refused(send(&app, bob("order-1"), "").await, "a guest").await;
     let again = send(&app, keyed("order-1"), "").await;
-    assert!(is_replayed(&again) && !again.headers().contains_key("redlock-record"));
+    assert!(is_replayed(&again));
+    assert!(!again.headers().contains_key("redlock-record"));
     // Version 0.2.1 has stored the responses of users in this way, and all versions replay this
     // fingerprint.
     let Some(Entry::Finished(mut record)) = store.find(&released_id(&[])).await.unwrap() else {
@@ -214,7 +216,8 @@ async fn a_retry_after_a_new_login_is_handled() {
             send(&app, keyed(key).header(lapsed.0, lapsed.1).header("answer", 401), "").await;
             for replayed in [false, true] {
                 let retry = send(&app, keyed(key).header("cookie", "s=ann"), "").await;
-                assert_eq!((retry.status().as_u16(), is_replayed(&retry)), (201, replayed));
+                assert_eq!(retry.status(), 201);
+                assert_eq!(is_replayed(&retry), replayed);
             }
         }
     }

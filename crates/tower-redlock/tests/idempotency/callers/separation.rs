@@ -83,7 +83,8 @@ async fn unrecorded_headers_replaces_the_headers_that_are_not_stored() {
         let app = Router::new().route("/", any(handler)).layer(layer);
         send(&app, keyed("k"), "").await;
         let again = send(&app, keyed("k"), "").await;
-        assert!(is_replayed(&again) && !again.headers().contains_key("x-upload-token"));
+        assert!(is_replayed(&again));
+        assert!(!again.headers().contains_key("x-upload-token"));
         assert_eq!(again.headers().contains_key("x-csrf-token"), csrf_is_replayed);
     }
 }
@@ -138,7 +139,8 @@ async fn credentials_are_removed_when_a_record_is_stored_and_when_it_is_replayed
     assert!(!send(&careful, keyed("k"), "").await.headers().contains_key("x-csrf-token"));
     send(&careful, keyed("other"), "").await;
     let recorded = send(&careless, keyed("other"), "").await;
-    assert!(is_replayed(&recorded) && recorded.headers().contains_key("location"));
+    assert!(is_replayed(&recorded));
+    assert!(recorded.headers().contains_key("location"));
     assert!(!recorded.headers().contains_key("x-csrf-token"));
 }
 
@@ -201,7 +203,8 @@ async fn a_record_of_release_0_2_is_found_by_a_client_with_an_unusual_spelling()
     store.save(&id, record, None).await.unwrap();
     let again = send(&work.app(once(&store)), lower_case(), "").await;
     assert!(is_replayed(&again));
-    assert_eq!((text(again).await, work.times()), ("paid".into(), 0));
+    assert_eq!(text(again).await, "paid");
+    assert_eq!(work.times(), 0);
 }
 
 #[tokio::test]
@@ -212,7 +215,8 @@ async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_it
     let attempt = Attempt::new(fingerprint, 1, u64::MAX);
     store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
     let refused = send(&work.app(once(&store)), lower_case(), "").await;
-    assert_eq!((refused.status(), work.times()), (StatusCode::CONFLICT, 0));
+    assert_eq!(refused.status(), StatusCode::CONFLICT);
+    assert_eq!(work.times(), 0);
 
     let handler = |record: PendingRecord, Extension(id): Extension<RecordId>| async move {
         assert_eq!(record.id(), id);
@@ -247,7 +251,8 @@ async fn an_instance_of_release_0_2_finds_the_lock_and_the_record_of_an_unusual_
     work.gate.open();
     assert_eq!(first.await.unwrap().status(), StatusCode::CREATED);
     let Some(Entry::Finished(record)) = store.find(&id).await.unwrap() else { panic!("no record") };
-    assert_eq!((record.fingerprint, record.body), (fingerprint, Some("1".into())));
+    assert_eq!(record.fingerprint, fingerprint);
+    assert_eq!(record.body, Some("1".into()));
 }
 
 #[tokio::test]
@@ -262,6 +267,7 @@ async fn the_functions_of_an_application_get_the_credentials_as_they_were_sent()
     let app = Work::ungated().app(layer);
     for replayed in [false, true] {
         let answer = send(&app, lower_case(), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
 }

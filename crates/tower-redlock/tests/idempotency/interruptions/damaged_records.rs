@@ -72,7 +72,8 @@ async fn assert_recovered(store: impl RecordStore + Clone, damaged: usize, first
     warnings.retain(|line| line.contains("recovering"));
     assert!(warnings.len() == 1 && warnings[0].contains(first), "{}", log.text());
     // A caller of these must not take a damaged record for a missing one.
-    assert!(recovery.unfinished(9).await.is_err() && store.find(&id(1)).await.is_err());
+    assert!(recovery.unfinished(9).await.is_err());
+    assert!(store.find(&id(1)).await.is_err());
 }
 
 #[tokio::test]

@@ -77,7 +77,8 @@ async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_f
             gate.open();
             layer.detached().finished().await;
             let case = format!("{safety:?}, late: {is_late}, fails: {fails}");
-            assert_eq!((attempts(&store).await, work.times()), (1, 1), "{case}");
+            assert_eq!(attempts(&store).await, 1, "{case}");
+            assert_eq!(work.times(), 1, "{case}");
         }
     }
 }
@@ -94,7 +95,8 @@ async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocke
             let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
             let app = work.app(layer.clone());
             _ = timeout(patience, send(&app, request(), "")).await;
-            assert_eq!((attempts(&store).await, work.times()), (1, 0));
+            assert_eq!(attempts(&store).await, 1);
+            assert_eq!(work.times(), 0);
             store.begin_is_silent.store(false, SeqCst);
             sleep(29 * SECOND).await;
             assert_eq!(attempts(&store).await, 0);
@@ -151,7 +153,8 @@ async fn a_late_attempt_is_removed_and_only_a_very_late_one_costs_a_second_call(
         sleep(seconds * SECOND).await;
         gate.open();
         sleep(SECOND).await;
-        assert_eq!((attempts(&store).await, store.aborts.load(SeqCst)), (0, calls), "{seconds} s");
+        assert_eq!(attempts(&store).await, 0, "{seconds} s");
+        assert_eq!(store.aborts.load(SeqCst), calls, "{seconds} s");
     }
 }
 
@@ -309,7 +312,8 @@ async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_i
         gate.open();
     };
     assert_eq!(tokio::join!(send(&app, with_jwt(1), ""), overtakes).0.status(), 503);
-    assert_eq!((attempts(&store).await, work.times()), (0, 1));
+    assert_eq!(attempts(&store).await, 0);
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -83,7 +83,8 @@ async fn follow_the_runbook(
     for command in [no_work, work_done] {
         assert_ne!(run(command, &ids[0]).await.trim(), "1", "a stored response stays");
     }
-    assert_eq!((statuses().await, handled.lock().len()), ([201, 410], 3));
+    assert_eq!(statuses().await, [201, 410]);
+    assert_eq!(handled.lock().len(), 3);
 }
 
 #[tokio::test]

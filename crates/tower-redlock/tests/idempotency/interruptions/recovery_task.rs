@@ -58,10 +58,8 @@ async fn a_call_that_fails_or_hangs_stops_no_other_recovery_and_is_repeated() {
     }));
     for (after, left, called) in [(MINUTE * 3 / 2, 2, 3), (MINUTE, 0, 5)] {
         sleep(after).await;
-        assert_eq!(
-            (layer.recovery().unfinished(9).await.unwrap().len(), *calls.lock()),
-            (left, called)
-        );
+        assert_eq!(layer.recovery().unfinished(9).await.unwrap().len(), left);
+        assert_eq!(*calls.lock(), called);
     }
     let retry = send(&app, keyed("a"), "").await;
     assert!(retry.status() == 201 && retry.headers()["content-type"] == "application/json");
@@ -227,7 +225,8 @@ async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
         );
         for (_, left) in store.unfinished(1).await.unwrap() {
             let ages_from_now_on = left.latest_at.is_some_and(|time| time <= now());
-            assert!(ages_from_now_on && left.idle_for() < 15 * MINUTE, "{left:?}");
+            assert!(ages_from_now_on, "{left:?}");
+            assert!(left.idle_for() < 15 * MINUTE, "{left:?}");
         }
     }
 }

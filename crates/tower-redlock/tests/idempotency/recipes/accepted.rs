@@ -103,7 +103,8 @@ async fn a_202_is_replayed_after_the_decision_and_its_address_has_the_outcome() 
             FAILING.set(failing);
             assert_eq!(send(&app, keyed("a"), PENDING).await.status(), status);
         }
-        assert_eq!((books(), store.unfinished(9).await.unwrap()), (vec![Booking::Open], vec![]));
+        assert_eq!(books(), vec![Booking::Open]);
+        assert_eq!(store.unfinished(9).await.unwrap(), []);
         for (failing, status) in [("book", 503), ("", 200)] {
             FAILING.set(failing);
             assert_eq!(deliver(&app, "decided", Some(decision)).await, status);
@@ -111,9 +112,11 @@ async fn a_202_is_replayed_after_the_decision_and_its_address_has_the_outcome() 
         assert_eq!(deliver(&app, "an older event", None).await, 200);
 
         let retry = send(&app, keyed("a"), PENDING).await;
-        assert!(is_replayed(&retry) && retry.status() == 202);
+        assert!(is_replayed(&retry));
+        assert_eq!(retry.status(), 202);
         let state = send(&app, Request::get(retry.headers()[LOCATION].as_bytes()), "").await;
-        assert_eq!((text(state).await, charges()), (format!("Decided({decision})"), 1));
+        assert_eq!(text(state).await, format!("Decided({decision})"));
+        assert_eq!(charges(), 1);
     }
 }
 
@@ -127,7 +130,8 @@ async fn a_decision_that_arrives_before_the_202_is_booked() {
             assert_eq!(deliver(&app, "decided", Some("Paid")).await, 200);
         }
         assert_eq!(send(&app, keyed("a"), cents).await.status(), 202);
-        assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+        assert_eq!(books(), vec![Booking::Decided(Decision::Paid)]);
+        assert_eq!(charges(), 1);
     }
 }
 

@@ -123,7 +123,8 @@ async fn assert_booked_once(fault: Fault, outcomes: &[bool]) {
 
         let retries = [spend(&app, &key).await, spend(&app, &key).await];
         let booked = bank.number("SELECT spent FROM accounts FOR UPDATE").await;
-        assert_eq!((retries, booked), ([409; 2], i64::from(is_committed)), "{key}");
+        assert_eq!(retries, [409; 2], "{key}");
+        assert_eq!(booked, i64::from(is_committed), "{key}");
         assert_eq!(spend(&app, &format!("other-{key}")).await, 200, "{key}");
 
         settle(&once, is_committed).await;

@@ -126,7 +126,8 @@ async fn the_whole_router_of_the_main_readme_locks_only_the_routes_before_its_la
     };
     let _held = other.lock("account:7").wait(HANG).await?;
     gets("/accounts/7/redeem", 423).await;
-    assert_eq!((get("/health").await, get("/unknown").await), (Some(200), Some(404)));
+    assert_eq!(get("/health").await, Some(200));
+    assert_eq!(get("/unknown").await, Some(404));
     let merged = app.clone().merge(Router::new().route("/later/{account}", post(faulty)));
     assert_eq!(status_of(&merged, Request::post("/later/7"), "").await, Some(200));
 

@@ -194,10 +194,13 @@ async fn the_recovery_books_a_charge_of_the_readme_and_leaves_other_routes_alone
         assert_eq!(send(&shop.app(), keyed("order-1").uri("/refunds"), "").await.status(), 502);
         assert_eq!(shop.pay(cents, "answer").await, 502);
         shop.an_hour_later().await;
-        assert_eq!((shop.recover("").await, books()), (1, vec![Booking::Decided(decision)]));
+        assert_eq!(shop.recover("").await, 1);
+        assert_eq!(books(), vec![Booking::Decided(decision)]);
         let retry = send(&shop.app(), keyed("order-1"), cents).await;
-        assert!(is_replayed(&retry) && retry.status() == status);
-        assert_eq!((text(retry).await.as_str(), charges()), (body, 1));
+        assert!(is_replayed(&retry));
+        assert_eq!(retry.status(), status);
+        assert_eq!(text(retry).await, body);
+        assert_eq!(charges(), 1);
     }
 }
 
@@ -205,11 +208,13 @@ async fn the_recovery_books_a_charge_of_the_readme_and_leaves_other_routes_alone
 async fn a_recovery_whose_step_fails_is_repeated_until_the_charge_is_booked() {
     for failing in ["cents", "search", "book", "confirmation of the booking"] {
         let shop = Shop::new();
-        assert_eq!((shop.pay(PAID, "open").await.as_u16(), charges()), (503, 0));
+        assert_eq!(shop.pay(PAID, "open").await, 503);
+        assert_eq!(charges(), 0);
         assert_eq!(shop.pay(PAID, "book").await, 503);
         shop.an_hour_later().await;
         assert_eq!([shop.recover(failing).await, shop.recover("").await], [1, 0], "{failing}");
-        assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+        assert_eq!(books(), vec![Booking::Decided(Decision::Paid)]);
+        assert_eq!(charges(), 1);
     }
 }
 
@@ -219,11 +224,14 @@ async fn a_payment_without_a_charge_fails_only_after_its_abort_and_can_still_be_
     assert_eq!(shop.pay(PAID, "call").await, 502);
     shop.an_hour_later().await;
     assert_eq!(shop.pay(PAID, "call").await, 502);
-    assert_eq!((shop.recover("").await, books()), (1, vec![Booking::Open]));
+    assert_eq!(shop.recover("").await, 1);
+    assert_eq!(books(), vec![Booking::Open]);
     shop.an_hour_later().await;
-    assert_eq!((shop.recover("").await, books()), (0, vec![Booking::Failed]));
+    assert_eq!(shop.recover("").await, 0);
+    assert_eq!(books(), vec![Booking::Failed]);
     assert_eq!(shop.pay(PAID, "").await, 201);
-    assert_eq!((books(), charges()), (vec![Booking::Decided(Decision::Paid)], 1));
+    assert_eq!(books(), vec![Booking::Decided(Decision::Paid)]);
+    assert_eq!(charges(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -232,7 +240,8 @@ async fn a_key_that_returns_with_another_amount_after_an_abort_is_booked_with_th
     assert_eq!(shop.pay("90000", "call").await, 502);
     assert_eq!(shop.pay(PAID, "").await, 422);
     shop.an_hour_later().await;
-    assert_eq!((shop.recover("").await, books()), (0, vec![Booking::Failed]));
+    assert_eq!(shop.recover("").await, 0);
+    assert_eq!(books(), vec![Booking::Failed]);
     assert_eq!(shop.pay(PAID, "answer").await, 502);
     shop.an_hour_later().await;
     assert_eq!(shop.recover("").await, 0);
@@ -258,11 +267,14 @@ async fn a_pending_charge_stays_unfinished_until_the_provider_decides() {
         for _attempt in 0..2 {
             assert_eq!(shop.pay(PENDING, "").await, 502);
             shop.an_hour_later().await;
-            assert_eq!((shop.recover("").await, books()), (1, vec![Booking::Open]));
+            assert_eq!(shop.recover("").await, 1);
+            assert_eq!(books(), vec![Booking::Open]);
         }
         CHARGES.with_borrow_mut(|charges| charges[0].1 = Some(decision));
-        assert_eq!((shop.recover("").await, books()), (0, vec![Booking::Decided(decision)]));
-        assert_eq!((shop.pay(PENDING, "").await.as_u16(), charges()), (status, 1));
+        assert_eq!(shop.recover("").await, 0);
+        assert_eq!(books(), vec![Booking::Decided(decision)]);
+        assert_eq!(shop.pay(PENDING, "").await, status);
+        assert_eq!(charges(), 1);
     }
 }
 
@@ -281,7 +293,8 @@ async fn an_abort_outside_of_the_task_spares_a_request_that_was_retried_since_th
         abort_by_hand(&shop, id, search_began).await.unwrap();
         sleep(MINUTE).await;
         let after_abort = books();
-        assert_eq!((shop.pay(PAID, "").await.as_u16(), charges()), (201, 1));
+        assert_eq!(shop.pay(PAID, "").await, 201);
+        assert_eq!(charges(), 1);
         assert_eq!(after_abort, [booking]);
     }
 }
@@ -305,7 +318,8 @@ async fn a_running_shop_that_adds_a_service_name_charges_a_retry_again() {
     let mut shop = Shop::new();
     assert_eq!(shop.pay(PAID, "").await, 201);
     shop.once = shop.once.service("shop");
-    assert_eq!((shop.pay(PAID, "").await.as_u16(), charges()), (201, 2));
+    assert_eq!(shop.pay(PAID, "").await, 201);
+    assert_eq!(charges(), 2);
 }
 
 /// The guide gives this as its reason for `--done --status 402`.

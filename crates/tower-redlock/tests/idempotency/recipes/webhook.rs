@@ -132,11 +132,8 @@ async fn an_event_is_handled_again_after_an_error_a_panic_or_a_hang_but_not_afte
         assert_ne!(first.await, Ok(Some(200)), "{fault}");
         for _redelivery in 0..2 {
             sleep(2 * MINUTE).await;
-            assert_eq!(
-                (status_of(&app, signed(), EVENT).await, RUNS.get()),
-                (Some(200), runs),
-                "{fault}"
-            );
+            assert_eq!(status_of(&app, signed(), EVENT).await, Some(200), "{fault}");
+            assert_eq!(RUNS.get(), runs, "{fault}");
         }
     }
 }
@@ -149,13 +146,13 @@ async fn an_unsigned_request_neither_runs_the_handler_nor_gets_a_replay() {
             [(Request::post("/stripe"), EVENT), (signed(), r#"{"id": "evt_1", "a": 1}"#)]
         {
             let response = send(&app, request, body).await;
-            assert_eq!(
-                (response.status().as_u16(), is_replayed(&response), RUNS.get()),
-                (401, false, runs)
-            );
+            assert_eq!(response.status(), 401);
+            assert!(!is_replayed(&response));
+            assert_eq!(RUNS.get(), runs);
         }
         let response = send(&app, signed(), EVENT).await;
-        assert_eq!((response.status().as_u16(), is_replayed(&response)), (200, runs == 1));
+        assert_eq!(response.status(), 200);
+        assert_eq!(is_replayed(&response), runs == 1);
     }
 }
 
@@ -182,9 +179,11 @@ async fn an_event_is_not_handled_while_its_object_is_locked() {
     let event = r#"{"id": "evt_1", "data": {"object": {"id": "sub_1"}}}"#;
     let guard = redlock.lock(Key::hashed("stripe:sub_1")).renew(true).await.unwrap();
     RUNS.set(0);
-    assert_eq!((status_of(&app, signed_for(event), event).await, RUNS.get()), (Some(503), 0));
+    assert_eq!(status_of(&app, signed_for(event), event).await, Some(503));
+    assert_eq!(RUNS.get(), 0);
     guard.release().await;
-    assert_eq!((status_of(&app, signed_for(event), event).await, RUNS.get()), (Some(200), 1));
+    assert_eq!(status_of(&app, signed_for(event), event).await, Some(200));
+    assert_eq!(RUNS.get(), 1);
 }
 
 /// A slow handler takes longer than the `wait`, so an event that had to wait would get a 503.

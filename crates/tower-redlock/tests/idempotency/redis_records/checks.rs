@@ -65,7 +65,8 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
         // The store sees the end of its connection while it is idle, so no call fails.
         eventually(HANG, "the end of the connection", async || address.connections() == 0).await;
         skip(SECOND / 10).await;
-        assert_eq!((pay(&app, "new").await, work.times()), ((503, false), 0), "{policy:?}");
+        assert_eq!(pay(&app, "new").await, (503, false), "{policy:?}");
+        assert_eq!(work.times(), 0, "{policy:?}");
     }
     assert_eq!(evicts.keys().await, Vec::<String>::new());
 }
@@ -105,7 +106,8 @@ async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
             assert_eq!(answers, [(503, false), (201, true)], "{change:?}, {policy:?}");
             server.run(undo).await;
             // The refused request has left no attempt behind.
-            assert_eq!((pay(&app, &new).await, work.times()), ((201, false), 2), "{change:?}");
+            assert_eq!(pay(&app, &new).await, (201, false), "{change:?}");
+            assert_eq!(work.times(), 2, "{change:?}");
         }
     }
 }
@@ -133,7 +135,8 @@ async fn a_permission_that_is_taken_away_stops_the_next_handler() {
             let (app, _) = accepted(&url, policy, &work).await;
             server.run(&["ACL", "SETUSER", "app", command]).await;
             let paid = pay(&app, "new").await;
-            assert_eq!((paid, work.times()), ((503, false), 1), "{command}, {policy:?}");
+            assert_eq!(paid, (503, false), "{command}, {policy:?}");
+            assert_eq!(work.times(), 1, "{command}, {policy:?}");
         }
     }
 }

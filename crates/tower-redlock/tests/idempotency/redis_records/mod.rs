@@ -184,13 +184,15 @@ async fn format_1_is_read_and_written_byte_by_byte() {
     let begun = attempt(1_700_000_000, 9_999_999_999);
     assert_eq!(old.unfinished(9).await.unwrap(), [(a, begun)]);
     let Some(Entry::Finished(whole)) = old.find(&b).await.unwrap() else { panic!() };
-    assert_eq!((whole.status, whole.expires_at), (StatusCode::CREATED, 9_999_999_999));
+    assert_eq!(whole.status, StatusCode::CREATED);
+    assert_eq!(whole.expires_at, 9_999_999_999);
     assert_eq!(whole.body.as_deref(), Some(&b"\x00\xff\r\n\x00"[..]));
     let values: Vec<_> = whole.headers.get_all("x").iter().map(HeaderValue::as_bytes).collect();
     assert_eq!(values, [&b"\xff: \t"[..], b""]);
     assert_eq!(whole.trailers["grpc-status"], "0");
     let Some(Entry::Finished(bodiless)) = old.find(&c).await.unwrap() else { panic!() };
-    assert_eq!((bodiless.status.as_u16(), &bodiless.body), (500, &None));
+    assert_eq!(bodiless.status, 500);
+    assert_eq!(bodiless.body, None);
 
     for id in [a, b] {
         new.begin(&id, begun, Existing::Keep, None).await.unwrap();
@@ -431,7 +433,8 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
         assert!(duplicate.contains(&status), "{safety:?}, {check:?}: {status}");
         work.gate.open();
         assert!(running.await.unwrap());
-        assert_eq!((pay(&other, "running").await, work.times()), ((201, true), 1));
+        assert_eq!(pay(&other, "running").await, (201, true));
+        assert_eq!(work.times(), 1);
     }
 }
 
@@ -461,7 +464,8 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
         }
     }
     server.config_set("maxmemory-policy", "volatile-lfu").await;
-    assert_eq!((pay(&app, "new").await, work.times()), ((201, false), 2));
+    assert_eq!(pay(&app, "new").await, (201, false));
+    assert_eq!(work.times(), 2);
 }
 
 #[tokio::test]
@@ -489,7 +493,8 @@ async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_
         assert_eq!(interrupted.abort().await.unwrap(), WriteResult::Stored);
         assert_eq!(records.delete_expired().await.unwrap(), 1);
         server.config_set("maxmemory", "0").await;
-        assert_eq!((pay(&app, "new").await, work.times()), ((201, false), 2));
+        assert_eq!(pay(&app, "new").await, (201, false));
+        assert_eq!(work.times(), 2);
     }
 }
 
@@ -600,7 +605,8 @@ async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
         let records = RedisRecords::connect(&url).await.unwrap();
         let work = Work::ungated();
         let paid = pay(&work.app(layer(&records)), "k").await;
-        assert_eq!((paid, work.times()), ((503, false), 0), "{command}");
+        assert_eq!(paid, (503, false), "{command}");
+        assert_eq!(work.times(), 0, "{command}");
         let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
         let error = records.find(&id(2)).await.and(begun).unwrap_err().to_string();
         assert!(error.contains("lacks a permission"), "{error}");

@@ -110,7 +110,8 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
         let new = locks(new_url, new_prefix).await;
         let pinned = RedisRecords::connect(old_url).await.unwrap().key_prefix(old_prefix);
         let after = work.app(IdempotencyLayer::new(new.clone(), pinned));
-        assert_eq!((pay(&after, "k").await, work.times()), ((201, true), 1), "{new_url}");
+        assert_eq!(pay(&after, "k").await, (201, true), "{new_url}");
+        assert_eq!(work.times(), 1, "{new_url}");
 
         // The prefix alone is enough only on the same server and database.
         let following = RedisRecords::from_redlock(&new).unwrap().key_prefix(old_prefix);

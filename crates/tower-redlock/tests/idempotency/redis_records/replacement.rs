@@ -43,7 +43,8 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
             let app = work.app(layer(&store));
             assert_eq!(join_all(keys.map(|key| pay(&app, key))).await, [(201, replayed); 4]);
         }
-        assert_eq!((work.times(), old.keys().await), (4, Vec::new()));
+        assert_eq!(work.times(), 4);
+        assert_eq!(old.keys().await, Vec::<String>::new());
     }
 }
 

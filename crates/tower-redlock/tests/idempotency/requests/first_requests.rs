@@ -142,7 +142,8 @@ async fn duplicates_that_all_find_nothing_before_the_lock_are_handled_as_later_o
         tokio::spawn(app.clone().oneshot(first));
         sleep(TRIP / 2).await;
         let second = send(&app, keyed("k"), "").await;
-        assert_eq!((second.status().as_u16(), work.times()), (status, runs));
+        assert_eq!(second.status(), status);
+        assert_eq!(work.times(), runs);
         assert_eq!(is_replayed(&second), first_answer == 201);
     }
 }
@@ -159,6 +160,7 @@ async fn a_failure_of_the_store_does_not_remove_an_attempt_that_the_request_has_
         store.misses_then_fails.store(true, Ordering::SeqCst);
         assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
         store.fails.store(false, Ordering::SeqCst);
-        assert_eq!((send(&app, keyed("k"), "").await.status().as_u16(), work.times()), (409, 1));
+        assert_eq!(send(&app, keyed("k"), "").await.status(), 409);
+        assert_eq!(work.times(), 1);
     }
 }

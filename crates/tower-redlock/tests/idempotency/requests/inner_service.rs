@@ -94,7 +94,8 @@ async fn a_response_has_an_expiry_only_if_it_is_stored() {
     for (store, recorded) in [(TestStore::default(), true), (failing, false), (superseded, false)] {
         let app = Work::ungated().app(IdempotencyLayer::new(Redlock::in_memory(), store));
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status().as_u16(), &answer.headers()["number"]), (201, &1.into()));
+        assert_eq!(answer.status(), 201);
+        assert_eq!(answer.headers()["number"], "1");
         assert_eq!(answer.headers().contains_key(EXPIRES_IN), recorded);
     }
 }

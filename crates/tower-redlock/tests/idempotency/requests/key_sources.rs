@@ -43,7 +43,8 @@ async fn a_key_may_be_a_field_of_the_json_body() {
         let app = work.app(once(&Store::default()).key_field(field));
         for (body, replayed) in [(first, false), (first, true), (other, false)] {
             let answer = send(&app, Request::post("/"), body).await;
-            assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+            assert_eq!(answer.status(), StatusCode::CREATED);
+            assert_eq!(is_replayed(&answer), replayed);
         }
         let optional = work.app(once(&Store::default()).key_field(field).optional());
         for (body, fault) in [
@@ -86,7 +87,8 @@ async fn a_key_may_come_from_a_function_whose_place_the_errors_name() {
     assert_eq!(work.times(), 0);
     for replayed in [false, true] {
         let answer = send(&app, Request::post("/?1"), "ü".repeat(254)).await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
 }
 

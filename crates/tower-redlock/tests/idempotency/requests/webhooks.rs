@@ -35,7 +35,8 @@ async fn an_event_is_handled_once_although_its_deliveries_differ() {
         assert_eq!(text(deliver("/other", "e1", 1).await).await, "3", "another sender");
         let again = deliver("/", "e1", 2).await;
         assert!(is_replayed(&again));
-        assert_eq!((text(again).await, work.times()), ("1".into(), 3));
+        assert_eq!(text(again).await, "1");
+        assert_eq!(work.times(), 3);
     }
 }
 
@@ -71,7 +72,8 @@ async fn a_delivery_is_locked_out_while_another_one_is_handled() {
     assert!(second.headers().contains_key("retry-after"));
     assert_eq!(problem(second).await["status"], 503);
     work.gate.open();
-    assert_eq!((first.await.unwrap().status(), work.times()), (StatusCode::CREATED, 1));
+    assert_eq!(first.await.unwrap().status(), StatusCode::CREATED);
+    assert_eq!(work.times(), 1);
 }
 
 /// A 410 tells many senders to switch the endpoint off.
@@ -93,9 +95,11 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
     assert_eq!(text(send(&app, delivery("too-large"), "").await).await, "3");
     for (event, status) in [("settled", 200), ("refused", 403), ("too-large", 201)] {
         let again = send(&app, delivery(event), "").await;
-        assert!(again.status() == status && is_replayed(&again), "{event}: {again:?}");
+        assert_eq!(again.status(), status, "{event}: {again:?}");
+        assert!(is_replayed(&again), "{event}: {again:?}");
         assert!(!again.headers().contains_key("number"), "it may describe the lost body");
-        assert_eq!((text(again).await, work.times()), (String::new(), 3));
+        assert_eq!(text(again).await, "");
+        assert_eq!(work.times(), 3);
     }
 }
 

@@ -228,7 +228,8 @@ async fn a_request_that_is_left_unfinished_after_a_refused_lock_is_not_handled_a
     });
     let _held = redlock.lock("account").await.unwrap();
     for app in &apps {
-        assert_eq!((pay(app).await.0, pay(app).await.0), (504, 409));
+        assert_eq!(pay(app).await.0, 504);
+        assert_eq!(pay(app).await.0, 409);
     }
     assert_eq!(runs.load(Ordering::SeqCst), apps.len());
 }

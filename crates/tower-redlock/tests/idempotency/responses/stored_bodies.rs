@@ -57,7 +57,8 @@ async fn a_stream_within_the_size_limit_is_stored() {
     let (app, done) = app(3, || stream::iter([data("1"), data(""), data("23")]));
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&answer), replayed);
         assert_eq!(text(answer).await, "123");
     }
     assert_eq!(done.load(Ordering::SeqCst), 1);
@@ -101,8 +102,10 @@ async fn trailers_are_stored_without_credentials() {
         assert!(is_replayed(&answer));
         let (again, replayed) = read(answer).await;
         assert_eq!(sent, replayed);
-        assert_eq!((first["grpc-status"] == "0", again["grpc-status"] == "0"), (true, true));
-        assert!(first.contains_key("x-csrf-token") && !again.contains_key("x-csrf-token"));
+        assert_eq!(first["grpc-status"], "0");
+        assert_eq!(again["grpc-status"], "0");
+        assert!(first.contains_key("x-csrf-token"));
+        assert!(!again.contains_key("x-csrf-token"));
     }
 }
 
@@ -110,7 +113,8 @@ async fn trailers_are_stored_without_credentials() {
 async fn a_response_body_that_fails_is_sent_with_its_error_and_the_request_is_not_repeated() {
     let (app, done) = app(10, || stream::iter([data("1"), Err(io::Error::other("cut"))]));
     let first = send(&app, keyed("k"), "").await;
-    assert_eq!((first.status(), first.body().size_hint().exact()), (StatusCode::CREATED, None));
+    assert_eq!(first.status(), StatusCode::CREATED);
+    assert_eq!(first.body().size_hint().exact(), None);
     let mut body = first.into_body();
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "1");
     assert!(!body.is_end_stream());

@@ -40,7 +40,8 @@ async fn a_timeout_response_below_the_layer_is_stored_with_any_status() {
             Router::new().route("/", any(handler)).layer(timeout).layer(once(&Store::default()));
         for replayed in [false, true, true] {
             let answer = send(&app, keyed("k"), "").await;
-            assert_eq!((answer.status(), is_replayed(&answer)), (status, replayed));
+            assert_eq!(answer.status(), status);
+            assert_eq!(is_replayed(&answer), replayed);
         }
         assert_eq!(charged.load(Ordering::SeqCst), 1, "{status}");
     }
@@ -65,11 +66,13 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored() {
         let held = redlock.lock("account").await.unwrap();
         for _ in 0..2 {
             let answer = send(&app, keyed("k"), "").await;
-            assert_eq!((answer.status(), is_replayed(&answer)), (refused, false));
+            assert_eq!(answer.status(), refused);
+            assert!(!is_replayed(&answer));
         }
         held.release().await;
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, false));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert!(!is_replayed(&answer));
         assert!(is_replayed(&send(&app, keyed("k"), "").await));
     }
 }
@@ -89,12 +92,14 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_lay
     let held = redlock.lock("account").await.unwrap();
     for _ in 0..2 {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::LOCKED, false));
+        assert_eq!(answer.status(), StatusCode::LOCKED);
+        assert!(!is_replayed(&answer));
     }
     held.release().await;
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
     assert_eq!(work.times(), 1);
 }
@@ -115,7 +120,8 @@ async fn the_rejection_of_a_second_lock_in_the_handler_is_stored() {
     let _held = redlock.lock("b").await.unwrap();
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::LOCKED, replayed));
+        assert_eq!(answer.status(), StatusCode::LOCKED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
     assert_eq!(work.times(), 1);
 }
@@ -136,7 +142,8 @@ async fn the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_reje
     let _held = redlock.lock_all(["optional", "ledger"]).await.unwrap();
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::LOCKED, replayed));
+        assert_eq!(answer.status(), StatusCode::LOCKED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
     assert_eq!(work.times(), 1);
 }
@@ -175,7 +182,8 @@ async fn the_rejection_of_a_first_lock_after_work_is_stored() {
     let _held = redlock.lock("ledger").await.unwrap();
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::LOCKED, replayed));
+        assert_eq!(answer.status(), StatusCode::LOCKED);
+        assert_eq!(is_replayed(&answer), replayed);
     }
     assert_eq!(work.times(), 1);
 }
@@ -215,11 +223,13 @@ async fn the_rejection_of_a_locked_argument_is_not_stored() {
     let held = redlock.lock("alice").await.unwrap();
     for (app, refused) in [(app(closed), 503), (app(redlock.clone()), 423)] {
         let answer = send(&app, request(), "").await;
-        assert_eq!((answer.status().as_u16(), is_replayed(&answer)), (refused, false));
+        assert_eq!(answer.status(), refused);
+        assert!(!is_replayed(&answer));
     }
     held.release().await;
     let answer = send(&app(redlock), request(), "").await;
-    assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, false));
+    assert_eq!(answer.status(), StatusCode::CREATED);
+    assert!(!is_replayed(&answer));
 }
 
 #[tokio::test]
@@ -273,7 +283,8 @@ async fn the_rejection_of_another_service_that_a_handler_passes_on_is_stored() {
         let app = Router::new().route("/", any(pay)).layer(once(&Store::default()));
         for replayed in [false, true] {
             let answer = send(&app, keyed("k"), "").await;
-            assert_eq!((answer.status().as_u16(), is_replayed(&answer)), (status, replayed));
+            assert_eq!(answer.status(), status);
+            assert_eq!(is_replayed(&answer), replayed);
         }
         assert_eq!(work.times(), 1, "{status}");
     }
@@ -302,7 +313,8 @@ async fn the_rejection_of_a_lock_of_the_layer_around_the_record_is_not_stored() 
     let held = redlock.lock("account").await.unwrap();
     for _ in 0..2 {
         let locked = send(&app, keyed("k"), "").await;
-        assert_eq!((locked.status(), is_replayed(&locked)), (StatusCode::LOCKED, false));
+        assert_eq!(locked.status(), StatusCode::LOCKED);
+        assert!(!is_replayed(&locked));
     }
     held.release().await;
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::OK);
@@ -387,16 +399,15 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
     });
     first.shutdown_timeout(HANG);
     let stopped = second.block_on(answer).unwrap();
-    assert_eq!(
-        (stopped.status(), is_replayed(&stopped)),
-        (StatusCode::INTERNAL_SERVER_ERROR, false)
-    );
+    assert_eq!(stopped.status(), StatusCode::INTERNAL_SERVER_ERROR);
+    assert!(!is_replayed(&stopped));
     let stopped = second.block_on(problem(stopped));
     assert_eq!(stopped["type"], "https://docs.rs/tower-redlock/#closing");
 
     work.gate.open();
     let again = second.block_on(send(&app, keyed("k"), ""));
-    assert_eq!((again.status(), is_replayed(&again)), (StatusCode::INTERNAL_SERVER_ERROR, true));
+    assert_eq!(again.status(), StatusCode::INTERNAL_SERVER_ERROR);
+    assert!(is_replayed(&again));
     assert_eq!(work.times(), 1);
 }
 
@@ -437,7 +448,8 @@ async fn the_answer_of_an_instance_without_the_route_is_not_stored() {
         let new = new.clone().nest("/v1", new).layer(once(&store));
         for replayed in [false, true] {
             let answer = send(&new, refund(), "").await;
-            assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+            assert_eq!(answer.status(), StatusCode::CREATED);
+            assert_eq!(is_replayed(&answer), replayed);
         }
     }
 }
@@ -458,7 +470,8 @@ async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
         for replayed in [false, true] {
             let request = Request::post(path).header("idempotency-key", "k");
             let answer = send(&app, request, "").await;
-            assert_eq!((answer.status().as_u16(), is_replayed(&answer)), (status, replayed));
+            assert_eq!(answer.status(), status);
+            assert_eq!(is_replayed(&answer), replayed);
         }
     }
     // Around a router, the layer can't see whether a route matches.

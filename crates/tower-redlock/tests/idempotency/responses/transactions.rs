@@ -51,12 +51,11 @@ async fn is_charged_once(app: Router, pool: &AnyPool) {
     let before = charges(pool).await;
     for replayed in [false, true] {
         let response = send(&app, keyed("k"), "").await;
-        assert_eq!((response.status(), is_replayed(&response)), (StatusCode::CREATED, replayed));
+        assert_eq!(response.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&response), replayed);
         assert!(response.headers().contains_key(EXPIRES_IN));
-        assert_eq!(
-            (response.headers()["location"].clone(), text(response).await),
-            ("/7".parse().unwrap(), "paid".into())
-        );
+        assert_eq!(response.headers()["location"], "/7");
+        assert_eq!(text(response).await, "paid");
     }
     assert_eq!(charges(pool).await, before + 1);
 }
@@ -179,7 +178,8 @@ async fn one_of_two_handlers_without_a_common_lock_commits_its_transaction() {
     let (first, second) = tokio::join!(send(&one, keyed("k"), ""), send(&two, keyed("k"), ""));
     let mut statuses = [first.status().as_u16(), second.status().as_u16()];
     statuses.sort_unstable();
-    assert_eq!((statuses, charges(&pool).await), ([201, 503], 1));
+    assert_eq!(statuses, [201, 503]);
+    assert_eq!(charges(&pool).await, 1);
     for app in [one, two] {
         assert!(is_replayed(&send(&app, keyed("k"), "").await));
     }

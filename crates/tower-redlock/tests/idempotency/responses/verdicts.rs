@@ -299,9 +299,11 @@ async fn an_outer_layer_stores_no_unknown_outcome() {
         for decision in ["201", "402"] {
             let (app, outer, inner) = nested(layer(PassToHandler));
             call(&app, steps, answer).await;
-            assert_eq!((unfinished(&outer).await, unfinished(&inner).await), (1, 1), "{steps}");
+            assert_eq!(unfinished(&outer).await, 1, "{steps}");
+            assert_eq!(unfinished(&inner).await, 1, "{steps}");
             assert_eq!(call(&app, "begin finish", decision).await.status().as_str(), decision);
-            assert_eq!((unfinished(&outer).await, unfinished(&inner).await), (0, 0), "{steps}");
+            assert_eq!(unfinished(&outer).await, 0, "{steps}");
+            assert_eq!(unfinished(&inner).await, 0, "{steps}");
         }
     }
 }

@@ -100,10 +100,8 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         assert_eq!(begun, written, "an expired attempt is replaced");
     }
     let oldest_first = [(other, attempt(now - 5)), (id, attempt(now))];
-    assert_eq!(
-        (unfinished(9).await, unfinished(1).await),
-        (oldest_first.into(), vec![oldest_first[0]])
-    );
+    assert_eq!(unfinished(9).await, oldest_first);
+    assert_eq!(unfinished(1).await, vec![oldest_first[0]]);
 
     assert_eq!(saved(record("7", 60), token(7)).await, written);
     assert_eq!(unfinished(9).await, oldest_first[..1]);
@@ -112,7 +110,8 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
         assert_eq!(aborted(later).await, superseded, "a record stays until it expires");
     }
     let Begun::Found(Entry::Finished(found)) = find_or_begin(&id, token(8)).await else { panic!() };
-    assert_eq!((found.body.unwrap(), found.headers), ("7".into(), record("", 60).headers));
+    assert_eq!(found.body.unwrap(), "7");
+    assert_eq!(found.headers, record("", 60).headers);
     assert_eq!(body(&id).await.unwrap(), "7");
 
     assert_eq!(store.abort(&other, None).await.unwrap(), written);
@@ -127,7 +126,8 @@ pub(crate) async fn check_store(store: &impl RecordStore, id: RecordId, other: R
     let saved = store.save(&other, bodiless, None).await.unwrap();
     assert_eq!(saved, written, "an expired record is replaced with any token");
     let Some(Entry::Finished(found)) = store.find(&other).await.unwrap() else { panic!() };
-    assert_eq!((found.body.is_none(), found.status), (true, StatusCode::IM_A_TEAPOT));
+    assert!(found.body.is_none());
+    assert_eq!(found.status, StatusCode::IM_A_TEAPOT);
     assert_eq!(found.fingerprint, fingerprint);
     assert_eq!(found.headers, record("", 60).headers);
     assert_eq!(found.trailers["grpc-status"], "0");
@@ -193,12 +193,14 @@ async fn a_record_that_never_expires_is_stored_in_sqlite_and_replayed() {
     let app = work.app(layer.keep_for(Duration::MAX));
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
-        assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, replayed));
+        assert_eq!(answer.status(), StatusCode::CREATED);
+        assert_eq!(is_replayed(&answer), replayed);
         let left = answer.headers()[EXPIRES_IN].to_str().unwrap().parse::<u64>().unwrap();
         let century = 100 * 365 * 24 * 3_600;
         assert_eq!(left, century);
     }
-    assert_eq!((records.delete_expired().await.unwrap(), work.times()), (0, 1));
+    assert_eq!(records.delete_expired().await.unwrap(), 0);
+    assert_eq!(work.times(), 1);
 }
 
 #[cfg(feature = "sqlite")]

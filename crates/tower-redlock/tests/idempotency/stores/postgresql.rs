@@ -97,7 +97,8 @@ async fn a_read_only_database_replays_responses_and_refuses_new_requests() {
     }
     server.set_read_only(false).await;
     let answer = send(&app, keyed("new"), "").await;
-    assert_eq!((answer.status(), is_replayed(&answer)), (StatusCode::CREATED, false));
+    assert_eq!(answer.status(), StatusCode::CREATED);
+    assert!(!is_replayed(&answer));
     assert_eq!(work.times(), 2);
 }
 
@@ -208,7 +209,8 @@ async fn requests_are_handled_and_replayed_although_deadlocks_end_some_statement
     for key in ["a", "b", "c"] {
         for replayed in [false, true] {
             let answer = send(&app, keyed(key), "").await;
-            assert_eq!((answer.status().as_u16(), is_replayed(&answer)), (201, replayed), "{key}");
+            assert_eq!(answer.status(), 201, "{key}");
+            assert_eq!(is_replayed(&answer), replayed, "{key}");
         }
     }
 }
@@ -296,7 +298,8 @@ async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_o
     for path in ["public", "public,billing", "missing,public", "shop", "shop,public"] {
         records(&url(path)).await;
     }
-    assert_eq!((schemas().as_str(), warnings()), ("public,shop", Vec::new()));
+    assert_eq!(schemas(), "public,shop");
+    assert_eq!(warnings(), Vec::<String>::new());
 
     let shared = records(&url("billing,public")).await;
     assert!(is_replayed(&send(&work.app(once(&shared)), keyed("k"), "").await));
@@ -305,7 +308,8 @@ async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_o
     // A migration of the application may have given the index another name.
     let _ = server.run("ALTER INDEX public.idempotency_records_unfinished RENAME TO unfinished");
     SqlRecords::from_pool(connect(&url("billing,public")).await).create_table().await.unwrap();
-    assert_eq!((schemas().as_str(), warnings().len()), ("public,shop", 2));
+    assert_eq!(schemas(), "public,shop");
+    assert_eq!(warnings().len(), 2);
 
     let _ = server.run(&format!("SET search_path = billing, public; {}", SqlRecords::POSTGRES));
     let own = records(&url("billing,public")).await;

@@ -48,7 +48,8 @@ fn app(work: &Work, redlock: &Redlock, records: impl RecordStore) -> Router {
 
 async fn pay(app: &Router, key: &str, is_replay: bool) {
     let response = send(app, keyed(key), "").await;
-    assert_eq!((response.status().as_u16(), is_replayed(&response)), (201, is_replay), "{key}");
+    assert_eq!(response.status(), 201, "{key}");
+    assert_eq!(is_replayed(&response), is_replay, "{key}");
     assert!(response.headers().contains_key(EXPIRES_IN), "{key} is stored");
 }
 
@@ -116,7 +117,10 @@ async fn check_lost_replies(network: &Network, records: impl RecordStore + Clone
         records.begin(&id, attempt, Existing::Keep, other).await.unwrap();
         network.lose_reply_to(1);
         match records.find_or_begin(&id, attempt, own).await {
-            Ok(begun) => assert!(own.is_some() && matches!(begun, Begun::Found(_)), "{begun:?}"),
+            Ok(begun) => {
+                assert!(own.is_some(), "{begun:?}");
+                assert!(matches!(begun, Begun::Found(_)), "{begun:?}");
+            }
             Err(error) => assert!(own.is_none(), "{error}"),
         }
     }

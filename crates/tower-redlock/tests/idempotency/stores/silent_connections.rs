@@ -94,5 +94,6 @@ async fn a_connection_that_answers_is_reused_and_passes_the_hook_of_its_pool() {
     let _ = server.run("DROP TABLE idempotency_records");
     records.unfinished(1).await.unwrap_err();
     is_idle(&pool).await;
-    assert_eq!((RELEASES.load(SeqCst), backend().await.unwrap()), (3, first));
+    assert_eq!(RELEASES.load(SeqCst), 3);
+    assert_eq!(backend().await.unwrap(), first);
 }

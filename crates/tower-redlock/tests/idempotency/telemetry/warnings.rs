@@ -161,7 +161,8 @@ fn each_event_of_a_renamed_module_has_its_released_target() {
     ] {
         let target = format!("target: \"tower_redlock::idempotency::{module}\",");
         let events = source.matches("tracing::").count();
-        assert!(events > 0 && source.matches(&target).count() == events, "{module}");
+        assert!(events > 0, "{module}");
+        assert_eq!(source.matches(&target).count(), events, "{module}");
     }
 }
 

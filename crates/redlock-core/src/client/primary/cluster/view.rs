@@ -153,8 +153,10 @@ mod tests {
     #[test]
     fn replicas_and_nodes_without_slots_are_no_primaries() {
         let view = parse(NODES, 0).unwrap();
-        assert_eq!((ids(view.primaries()), ids(view.replicas())), (vec!["a", "b", "c"], vec!["d"]));
-        assert_eq!((&*view.myself, view.is_of_primary), ("a", true));
+        assert_eq!(ids(view.primaries()), vec!["a", "b", "c"]);
+        assert_eq!(ids(view.replicas()), vec!["d"]);
+        assert_eq!(&*view.myself, "a");
+        assert!(view.is_of_primary);
         assert_eq!(view.bare_shards(), 2);
     }
 

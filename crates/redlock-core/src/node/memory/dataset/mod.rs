@@ -644,7 +644,8 @@ mod tests {
         server.raised(70);
         server.parameters = parameters(1, 2 * TTL);
         let State::Quarantined(closed) = server.state(Op::ReadState) else { panic!("it is open") };
-        assert_eq!((closed.reason, closed.highest_counter), (Reason::Epoch, Some(70)));
+        assert_eq!(closed.reason, Reason::Epoch);
+        assert_eq!(closed.highest_counter, Some(70));
         assert_eq!(closed.time_left, Duration::from_millis(server.parameters.quarantine_ms));
         server.parameters = parameters(0, TTL);
         let State::Refused(Vote { answer: refused, .. }) = server.state(Op::ReadState) else {

@@ -187,7 +187,8 @@ async fn check_lost_reply(firewall: &Firewall, name: &str, records: impl RecordS
     let began = Instant::now();
     let (status, ()) = tokio::join!(retries, forgets);
     eprintln!("{name} loses its reply to an attempt: {status} after {:.0?}", began.elapsed());
-    assert_eq!((status, work.times()), (201, 1));
+    assert_eq!(status, 201);
+    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]

@@ -135,7 +135,8 @@ async fn a_refused_write_is_logged_and_its_retry_books_once() {
         gate.open();
     };
     assert_eq!(tokio::join!(status(&app, "/7"), overtake).0, 409);
-    assert_eq!((bank.spent().await, log.lines("the write was refused").len()), (1, 1));
+    assert_eq!(bank.spent().await, 1);
+    assert_eq!(log.lines("the write was refused").len(), 1);
     assert_eq!([status(&app, "/7").await, status(&app, "/7").await], [200; 2]);
     assert_eq!(bank.spent().await, 2);
 }
@@ -201,5 +202,7 @@ async fn a_load_whose_commit_fails_overwrites_no_update() {
     };
     let first = tokio::join!(status(&app, "/7"), overtake).0;
     let retry = status(&app, "/7").await;
-    assert_eq!((first.as_u16(), retry.as_u16(), bank.spent().await), (503, 200, 11));
+    assert_eq!(first, 503);
+    assert_eq!(retry, 200);
+    assert_eq!(bank.spent().await, 11);
 }

@@ -235,10 +235,12 @@ async fn a_stored_receipt_reaches_only_its_user_and_only_with_a_valid_token() {
     let Some(bank) = Bank::start().await else { return };
     let service = bank.instance(SERVE).await;
     let receipt = service.send(WITHDRAWAL).await;
-    assert_eq!((receipt.status, receipt.is_replayed), (200, false));
+    assert_eq!(receipt.status, 200);
+    assert!(!receipt.is_replayed);
 
     let of_bob = service.send(Order { token: "bob", ..WITHDRAWAL }).await;
-    assert_eq!((of_bob.is_replayed, of_bob.body["user"].as_i64()), (false, Some(2)));
+    assert!(!of_bob.is_replayed);
+    assert_eq!(of_bob.body["user"].as_i64(), Some(2));
 
     raw_sql("DELETE FROM tokens WHERE token = 'alice'").execute(&bank.pool).await.unwrap();
     let second = Order { key: Some("second"), ..WITHDRAWAL };
@@ -247,9 +249,11 @@ async fn a_stored_receipt_reaches_only_its_user_and_only_with_a_valid_token() {
     }
 
     let replayed = service.send(Order { token: "alice-again", ..WITHDRAWAL }).await;
-    assert_eq!((replayed.is_replayed, replayed.body), (true, receipt.body));
+    assert!(replayed.is_replayed);
+    assert_eq!(replayed.body, receipt.body);
     let handled = service.send(Order { token: "alice-again", ..second }).await;
-    assert_eq!((handled.status, handled.is_replayed), (200, false), "the 401 is not stored");
+    assert_eq!(handled.status, 200, "the 401 is not stored");
+    assert!(!handled.is_replayed, "the 401 is not stored");
     assert_eq!(bank.balances().await, [970, 1000]);
 }
 
@@ -347,7 +351,8 @@ async fn a_shutdown_finishes_the_handler_of_a_client_that_has_disconnected() {
         stall.commit().await.unwrap();
         stopped.assert_ends().await;
         let retry = other.send(order).await;
-        assert_eq!((retry.status, retry.is_replayed), (200, true), "{server}");
+        assert_eq!(retry.status, 200, "{server}");
+        assert!(retry.is_replayed, "{server}");
     }
 
     // The guide replaces `axum::serve` because that server does not wait for the handler.

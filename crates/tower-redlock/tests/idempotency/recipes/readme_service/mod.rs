@@ -180,7 +180,8 @@ fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once(
         assert_eq!(statuses, [201, 201, 402].repeat(PAYMENTS / 3));
         let charges = lines("charges");
         let paid = PAYMENTS / 3 * 2;
-        assert_eq!((charges.len(), BTreeSet::from_iter(&charges).len()), (paid, paid));
+        assert_eq!(charges.len(), paid);
+        assert_eq!(BTreeSet::from_iter(&charges).len(), paid);
         assert_eq!(lines("declines").len(), PAYMENTS / 3);
     });
 }
