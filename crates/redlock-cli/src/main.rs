@@ -293,9 +293,10 @@ impl Cli {
             Command::Doctor { wait: false, format } => {
                 let config = self.config()?;
                 let examination = self.read_only(async |read_only| {
-                    match doctor::may_end_quarantines(read_only).await {
-                        true => self.locking(doctor::examine).await,
-                        false => doctor::examine(read_only).await,
+                    if doctor::may_end_quarantines(read_only).await {
+                        self.locking(doctor::examine).await
+                    } else {
+                        doctor::examine(read_only).await
                     }
                 });
                 let (prefix, store, examination) = tokio::join!(

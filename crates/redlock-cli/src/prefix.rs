@@ -130,9 +130,10 @@ impl Prefix {
 
 /// Describes a prefix in a sentence.
 pub(crate) fn name(prefix: &[u8]) -> String {
-    match prefix.is_empty() {
-        true => "no key prefix".into(),
-        false => format!("key prefix {}", quoted(prefix)),
+    if prefix.is_empty() {
+        "no key prefix".into()
+    } else {
+        format!("key prefix {}", quoted(prefix))
     }
 }
 

@@ -18,9 +18,10 @@ pub(crate) async fn report(redlock: &Redlock, prefix: &Prefix) -> Result<Report,
     }
     let provisioned = retry_until(async || redlock.provision().await, is_decided).await?;
     let is_new = provisioned == Provisioned::New;
-    let text = match is_new {
-        true => "the servers are new, and vote now",
-        false => "the servers were in use already, and nothing was changed",
+    let text = if is_new {
+        "the servers are new, and vote now"
+    } else {
+        "the servers were in use already, and nothing was changed"
     };
     Ok(Report { code: 0, text: text.into(), json: json!({ "provisioned": is_new }) })
 }

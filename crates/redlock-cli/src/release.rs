@@ -141,10 +141,10 @@ impl Release {
             "{holder}.\nThe holder may still be working. After the release, another process can lock the key \
              and work at the same time.\nIs the holder stopped?"
         );
-        match confirm(&question).await {
-            true => Ok(()),
-            false => Err(Failure::new(USAGE, "nothing was released: answer y, or add --yes")),
+        if !confirm(&question).await {
+            return Err(Failure::new(USAGE, "nothing was released: answer y, or add --yes"));
         }
+        Ok(())
     }
 }
 

@@ -37,9 +37,12 @@ async fn refresh(keys: &[String], redlock: &Redlock) -> Result<(), Failure> {
         // Inspecting the key reads all of them, and too many commands at once would be refused.
         let lines = stream::iter(keys).map(|key| line(key, redlock, is_terminal)).buffered(4);
         let lines: Vec<String> = lines.try_collect().await?;
-        print(|out| match is_terminal {
-            true => redraw(out, &lines, &shown),
-            false => print_changes(out, &lines, &shown),
+        print(|out| {
+            if is_terminal {
+                redraw(out, &lines, &shown)
+            } else {
+                print_changes(out, &lines, &shown)
+            }
         })?;
         if is_closed() {
             return Ok(());
@@ -65,9 +68,10 @@ async fn line(key: &str, redlock: &Redlock, with_time: bool) -> Result<String, L
         Ok(inspection) if with_time || !inspection.held => {
             let slots = slots(key, &inspection, redlock).await;
             let is_free = !inspection.held && slots.is_empty();
-            let doubt = match is_free && may_have_forgotten(&inspection, redlock).await {
-                true => ", unless the servers have forgotten its lock: they are in quarantine",
-                false => "",
+            let doubt = if is_free && may_have_forgotten(&inspection, redlock).await {
+                ", unless the servers have forgotten its lock: they are in quarantine"
+            } else {
+                ""
             };
             Ok(describe(key, &inspection, &slots) + doubt)
         }

@@ -157,10 +157,10 @@ impl Key {
 
     /// The key as it is set on the servers.
     pub(crate) fn with_prefix(&self, prefix: &[u8]) -> Self {
-        match prefix.is_empty() {
-            true => self.clone(),
-            false => Self::unchecked([prefix, self.as_bytes()].concat()),
+        if prefix.is_empty() {
+            return self.clone();
         }
+        Self::unchecked([prefix, self.as_bytes()].concat())
     }
 }
 

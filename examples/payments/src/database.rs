@@ -48,10 +48,12 @@ pub(crate) async fn open(url: &str) -> Result<AnyPool, sqlx::Error> {
         let options = options.max_connections(4).after_connect(|connection, _| {
             Box::pin(async move { connection.execute(SET_UP_SQLITE).await.map(drop) })
         });
-        let create = match url.contains('?') {
-            _ if url.contains("mode=") => "",
-            true => "&mode=rwc",
-            false => "?mode=rwc",
+        let create = if url.contains("mode=") {
+            ""
+        } else if url.contains('?') {
+            "&mode=rwc"
+        } else {
+            "?mode=rwc"
         };
         options.connect(&format!("{url}{create}")).await?
     };

@@ -151,9 +151,10 @@ impl Store {
     /// Checks that the database answers. A PostgreSQL server must also accept writes, because a
     /// failover can leave it read-only.
     pub(crate) async fn ready(&self) -> Result<(), sqlx::Error> {
-        let test = match self.is_postgres {
-            true => "UPDATE accounts SET fence = fence WHERE false",
-            false => "SELECT 1",
+        let test = if self.is_postgres {
+            "UPDATE accounts SET fence = fence WHERE false"
+        } else {
+            "SELECT 1"
         };
         query(test).execute(&self.pool).await.map(drop)
     }

@@ -134,9 +134,10 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let provider = provider.filter(|_| options.lock == Switch::On);
     let mut payers = provider.map(|provider| Payers::start(provider, &scene.load.ports, options));
     let resharded = async {
-        match options.reshard {
-            true => Some(resharding::reshard(&scene, options).await.as_secs_f64()),
-            false => None,
+        if options.reshard {
+            Some(resharding::reshard(&scene, options).await.as_secs_f64())
+        } else {
+            None
         }
     };
     let sample = async || Sample::of_servers(&scene.fleet).await;
@@ -187,13 +188,12 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         finished.tally.merge(&settled.tally);
         finished.failed += settled.failed;
     }
-    let immortal = match options.may_leave_locks() {
+    let immortal = if options.may_leave_locks() {
         // A key that was set while the clock of its server was ahead expires later.
-        true => {
-            let keys = async || scene.fleet.total_keys().await;
-            orphans::outlive(keys, options.ttl + injector::MOST_AHEAD).await
-        }
-        false => 0,
+        let keys = async || scene.fleet.total_keys().await;
+        orphans::outlive(keys, options.ttl + injector::MOST_AHEAD).await
+    } else {
+        0
     };
 
     if options.full_cache.is_some() && !options.reshard {
@@ -205,9 +205,10 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let history = History::read_all(&histories).expect("the histories of the clients");
     // After the other faults, whose callers use all processors.
     let overload = Box::pin(Overload::of_all(options)).await;
-    let resets = match options.skew.is_zero() {
-        true => CounterResets::default(),
-        false => scene.counter_losses.resets(keys()),
+    let resets = if options.skew.is_zero() {
+        CounterResets::default()
+    } else {
+        scene.counter_losses.resets(keys())
     };
     let reported = CounterResets::reported_by(&history);
     let effective = injected.iter().filter(|done| done.ineffective.is_none());

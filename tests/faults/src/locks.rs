@@ -181,9 +181,10 @@ impl Holder {
             }
         } else if self.random.bool() {
             let released = join_all(guards.into_iter().map(Guard::release)).await;
-            match released.contains(&Released::Indeterminate) {
-                true => self.tally.count("unconfirmed"),
-                false => self.tally.count("released"),
+            if released.contains(&Released::Indeterminate) {
+                self.tally.count("unconfirmed")
+            } else {
+                self.tally.count("released")
             }
         }
         Ok(())

@@ -251,22 +251,30 @@ impl Options {
     #[must_use]
     pub fn kinds(&self) -> Vec<Kind> {
         let is_steady = self.growth || self.client == Client::Http;
-        let is_chosen = |kind: Kind| match self.only.is_empty() {
-            false => self.only.contains(&kind),
-            true if self.full_cache.is_some() => false,
-            // Latency would grow while a majority is suspended.
-            true if self.growth => kind.ends_soon() && kind != Kind::StopMajority,
-            true if is_steady => kind.ends_soon(),
-            true => kind.is_promised(),
+        let is_chosen = |kind: Kind| {
+            if !self.only.is_empty() {
+                self.only.contains(&kind)
+            } else if self.full_cache.is_some() {
+                false
+            } else if self.growth {
+                // Latency would grow while a majority is suspended.
+                kind.ends_soon() && kind != Kind::StopMajority
+            } else if is_steady {
+                kind.ends_soon()
+            } else {
+                kind.is_promised()
+            }
         };
         let mut kinds = Kind::value_variants().to_vec();
         kinds.retain(|kind| is_chosen(*kind) && *kind != Kind::Overload);
-        match self.cluster {
-            true => kinds.retain(|kind| kind.suits_a_cluster()),
-            false if self.name => kinds.retain(|kind| {
+        if self.cluster {
+            kinds.retain(|kind| kind.suits_a_cluster());
+        } else if self.name {
+            kinds.retain(|kind| {
                 matches!(kind, Kind::Kill | Kind::Crash | Kind::Failover | Kind::Takeover)
-            }),
-            false => kinds.retain(|kind| !kind.needs_a_cluster()),
+            });
+        } else {
+            kinds.retain(|kind| !kind.needs_a_cluster());
         }
         kinds.retain(|kind| self.may_leave_locks() || !kind.requires_a_short_ttl());
         // A resharding has epochs of its own.

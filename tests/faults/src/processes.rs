@@ -164,9 +164,10 @@ impl Processes {
             }
             sleep(DEPLOYED).await;
             self.slots[client].lock().await.job.is_earlier ^= true;
-            match fastrand::bool() {
-                true => self.replace(client).await,
-                false => self.change(client, |_| ()).await,
+            if fastrand::bool() {
+                self.replace(client).await;
+            } else {
+                self.change(client, |_| ()).await;
             }
             self.ended.lock().await.tally.count("deployments");
         }

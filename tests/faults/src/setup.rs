@@ -77,12 +77,12 @@ fn redlock(config: ConfigBuilder, options: &Options, label: &str, ahead: f64) ->
     let config = if options.default_deadline { config } else { config.server_deadline(ttl / 4) };
     let config = if options.cluster { config.key_prefix(cluster::PREFIX) } else { config };
     // By default the plain mode refuses servers that may evict.
-    let config = match options.guard == Switch::Off && options.may_evict() {
-        true => config.check(ServerCheck::Eviction, CheckPolicy::Ignore),
-        false if options.eviction_check == Switch::Off => {
-            config.check(ServerCheck::Eviction, CheckPolicy::Warn)
-        }
-        false => config,
+    let config = if options.guard == Switch::Off && options.may_evict() {
+        config.check(ServerCheck::Eviction, CheckPolicy::Ignore)
+    } else if options.eviction_check == Switch::Off {
+        config.check(ServerCheck::Eviction, CheckPolicy::Warn)
+    } else {
+        config
     };
     let config = match options.max_clock_skew {
         Some(skew) => config.max_clock_skew(skew),

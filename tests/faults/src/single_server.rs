@@ -61,9 +61,10 @@ pub(crate) async fn run<S: Service>(
     let last = Stamp::now();
     let finished = load.finish().await;
     let seconds = began.elapsed().as_secs_f64();
-    let immortal = match options.may_leave_locks() {
-        true => orphans::outlive(async || service.keys().await, options.ttl).await,
-        false => 0,
+    let immortal = if options.may_leave_locks() {
+        orphans::outlive(async || service.keys().await, options.ttl).await
+    } else {
+        0
     };
 
     let history = History::read_all(&histories).expect("the histories of the clients");

@@ -84,10 +84,7 @@ fn main() -> ExitCode {
             failed.len()
         );
     }
-    match wanted.mutant.is_some() == failed.is_empty() {
-        true => ExitCode::FAILURE,
-        false => ExitCode::SUCCESS,
-    }
+    if wanted.mutant.is_some() == failed.is_empty() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 fn check_progress(wanted: &Options) -> ExitCode {

@@ -27,9 +27,10 @@ impl Nginx {
         let directory = tempfile::Builder::new().prefix("redlock-nginx-").tempdir().unwrap();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
         let servers: String = instances.iter().map(|one| format!("server {one}; ")).collect();
-        let (pool, protocol) = match keepalive {
-            true => ("keepalive 16;", "proxy_http_version 1.1; proxy_set_header Connection '';"),
-            false => ("", ""),
+        let (pool, protocol) = if keepalive {
+            ("keepalive 16;", "proxy_http_version 1.1; proxy_set_header Connection '';")
+        } else {
+            ("", "")
         };
         // Only root may write to the default folders.
         let folders = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];

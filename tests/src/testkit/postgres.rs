@@ -143,10 +143,10 @@ impl Postgres {
         let mut psql = clean_command(programs().join("psql"));
         psql.args(["-XAtq", "-U", "redlock", "-h"]).arg(&self.directory);
         let output = psql.args(["-c", statement, "postgres"]).output().unwrap();
-        match output.status.success() {
-            true => Ok(String::from_utf8(output.stdout).unwrap().trim().to_owned()),
-            false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).into_owned());
         }
+        Ok(String::from_utf8(output.stdout).unwrap().trim().to_owned())
     }
 
     /// Turns the read-only mode on or off, also for open connections. Panics if this fails.

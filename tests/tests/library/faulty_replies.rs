@@ -90,10 +90,14 @@ async fn a_job_keeps_waiting_when_an_outage_turns_into_one_that_needs_an_operato
     let began = OnceLock::new();
     let last_errors = [out_of_memory(), Reply::Error("NOPERM no permission".into())];
     let last_errors = Mutex::new(last_errors.into_iter());
-    let failing = FakeServer::in_front_of(&server, move |command| match acquires(command) {
-        true if began.get_or_init(Instant::now).elapsed() < RETRY_PERIOD => Some(out_of_memory()),
-        true => last_errors.lock().next(),
-        false => None,
+    let failing = FakeServer::in_front_of(&server, move |command| {
+        if !acquires(command) {
+            None
+        } else if began.get_or_init(Instant::now).elapsed() < RETRY_PERIOD {
+            Some(out_of_memory())
+        } else {
+            last_errors.lock().next()
+        }
     });
     let redlock = connected(&failing).await;
     assert_eq!(redlock.lock("order").server_wait(HANG).run(async |_| "ran").await.unwrap(), "ran");

@@ -170,12 +170,11 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
         let _held = first.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();
         drop(first);
         let locked = next.block_on(async {
-            match waits {
-                true => redlock.lock("order").wait(HANG).await,
-                false => {
-                    let tried = async || redlock.try_lock("order").await;
-                    Ok(eventually(HANG, "the end of the first lock", tried).await)
-                }
+            if waits {
+                redlock.lock("order").wait(HANG).await
+            } else {
+                let tried = async || redlock.try_lock("order").await;
+                Ok(eventually(HANG, "the end of the first lock", tried).await)
             }
         });
         assert!(locked.is_ok(), "the first lock has expired: {locked:?}");

@@ -13,9 +13,12 @@ async fn a_waiter_that_is_not_polled_blocks_its_key_unless_it_is_spawned() {
     for is_spawned in [false, true] {
         let redlock = Cluster::new(3).redlock();
         let work = || redlock.lock("k").wait(WAIT).run(|_lease| sleep(WAIT / 100));
-        let jobs = stream::iter(0..3).map(|_| match is_spawned {
-            true => tokio::spawn(work()).map(Result::unwrap).left_future(),
-            false => work().right_future(),
+        let jobs = stream::iter(0..3).map(|_| {
+            if is_spawned {
+                tokio::spawn(work()).map(Result::unwrap).left_future()
+            } else {
+                work().right_future()
+            }
         });
         let mut jobs = jobs.buffer_unordered(3);
         jobs.next().await.unwrap().unwrap();

@@ -14,10 +14,13 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
         Some(evicted @ 1..) => format!("{used}, evicted_keys {evicted}"),
         _ => used,
     };
-    let effect = match memory.keeps_entries {
-        false => return used,
-        true if protects_locks(memory) => "They protect locks against evictions",
-        true => "Its `allkeys-*` policy can evict them too",
+    if !memory.keeps_entries {
+        return used;
+    }
+    let effect = if protects_locks(memory) {
+        "They protect locks against evictions"
+    } else {
+        "Its `allkeys-*` policy can evict them too"
     };
     format!(
         "{used}. The server keeps entries, which are copies of its locks in a key without a TTL. \
@@ -71,14 +74,13 @@ pub(super) fn json(memory: MemoryFacts) -> Value {
 
 /// The advice for a server in quarantine, if an eviction is the reason.
 pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
-    let has_evicted = match facts.is_quarantined {
-        true => facts.has_evicted,
+    let has_evicted = if facts.is_quarantined {
+        facts.has_evicted
+    } else {
         // The server record does not show a quarantine yet, because no process with write access
         // has noticed the eviction.
-        false => {
-            let memory = facts.memory?;
-            facts.epoch.is_some() && memory.evicts && memory.evicted_keys > Some(0)
-        }
+        let memory = facts.memory?;
+        facts.epoch.is_some() && memory.evicts && memory.evicted_keys > Some(0)
     };
     if has_evicted && facts.memory.is_some_and(|memory| memory.evicted_keys == Some(0)) {
         return Some(

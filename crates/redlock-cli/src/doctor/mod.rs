@@ -293,9 +293,10 @@ impl<'r> Finding<'r> {
 
     fn text(&self) -> String {
         let Self { server, advice, facts, unfinished } = self;
-        let mut text = match votes(&server.answer) {
-            true => format!("{}: votes\n", server.server),
-            false => format!("{server}\n"),
+        let mut text = if votes(&server.answer) {
+            format!("{}: votes\n", server.server)
+        } else {
+            format!("{server}\n")
         };
         let warnings = facts.warnings.iter().map(|(_, warning)| warning.clone());
         let warnings = warnings.chain(facts.memory.and_then(memory::warning));

@@ -68,9 +68,10 @@ fn of_file(bytes: &[u8], contradictions: Contradictions) -> Result<Vec<Name>, St
         // the provider's own id of the charge.
         let is_another = |word| matches!(word, Name::Id(_)) || matches!(first, Name::Reference(_));
         if words.flatten().any(is_another) {
-            let fix = match line.trim().contains('\r') {
-                true => "separate them by line feeds, and not by carriage returns alone",
-                false => "write one on each line",
+            let fix = if line.trim().contains('\r') {
+                "separate them by line feeds, and not by carriage returns alone"
+            } else {
+                "write one on each line"
             };
             return Err(format!("line {at} has several ids: {fix}"));
         }

@@ -153,9 +153,10 @@ impl Settle {
         servers: &Servers,
     ) -> Result<u8, Failure> {
         let config = servers.config(None)?;
-        let contradictions = match self.done {
-            true => Contradictions::of_done(self.status),
-            false => Contradictions::OF_NOT_DONE,
+        let contradictions = if self.done {
+            Contradictions::of_done(self.status)
+        } else {
+            Contradictions::OF_NOT_DONE
         };
         let names = ids::read(&self.ids, contradictions).await?;
         check_prefix(&config, servers).await?;
@@ -396,12 +397,13 @@ async fn confirm_not_done() -> Result<(), Failure> {
     let question = "The next retry will do the work again. A retry may have called the provider \
                     since your search, and an earlier call may still be on its way.\nHave you \
                     ruled both out?";
-    match confirm(question).await {
-        true => Ok(()),
-        false => {
-            Err(Failure::new(USAGE, "nothing was settled: answer y, or add --older-than or --yes"))
-        }
+    if !confirm(question).await {
+        return Err(Failure::new(
+            USAGE,
+            "nothing was settled: answer y, or add --older-than or --yes",
+        ));
     }
+    Ok(())
 }
 
 fn failure(error: Box<dyn Error + Send + Sync>) -> Failure {

@@ -163,10 +163,10 @@ impl Store {
     /// Returns advice if no process has used the key prefix of this command, and other prefixes are
     /// in use. It scans the keys only if the prefix is unused.
     pub(super) async fn wrong_prefix_advice(&self) -> Option<String> {
-        match Box::pin(Prefix::is_unused(self.locks.as_ref()?)).await {
-            true => self.prefix_advice().await,
-            false => None,
+        if !Box::pin(Prefix::is_unused(self.locks.as_ref()?)).await {
+            return None;
         }
+        self.prefix_advice().await
     }
 
     /// Scans the keys for other prefixes, and names them in a sentence if there are any.
@@ -251,9 +251,12 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
         _ => url.into(),
     };
     let connect = async {
-        SqlRecords::connect(&url).await.map_err(|error| match url.starts_with("sqlite:") {
-            true => error.to_string(),
-            false => without_the_url(&error, &url),
+        SqlRecords::connect(&url).await.map_err(|error| {
+            if url.starts_with("sqlite:") {
+                error.to_string()
+            } else {
+                without_the_url(&error, &url)
+            }
         })
     };
     Ok(Backend::Sql(in_time(database, STORE_WAIT, connect).await?.keep_expired()))

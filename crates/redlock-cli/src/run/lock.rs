@@ -19,10 +19,8 @@ impl Run {
         let request = self.request(redlock);
         let mut locked =
             request.reporting_outages(if self.quiet { |_, _| {} } else { report_outage });
-        let failed_on = async || match self.is_scheduled() {
-            true => failed_on(&self.key, redlock).await,
-            false => None,
-        };
+        let failed_on =
+            async || if self.is_scheduled() { failed_on(&self.key, redlock).await } else { None };
         // Check twice whether an earlier run has left a failure note: while the lock is being
         // requested, and again if the key turns out to be locked. The second check alone could miss
         // the note, because the note may expire right after the lock was denied.

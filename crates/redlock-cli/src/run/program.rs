@@ -36,8 +36,8 @@ fn search(program: &OsStr) -> Result<PathBuf, Errno> {
 
 fn check(path: PathBuf) -> Result<PathBuf, Errno> {
     access(&path, Access::EXEC_OK)?;
-    match path.is_file() {
-        true => Ok(path),
-        false => Err(Errno::ACCESS),
+    if !path.is_file() {
+        return Err(Errno::ACCESS);
     }
+    Ok(path)
 }

@@ -501,9 +501,8 @@ impl ConfigBuilder {
         // is possible only in memory and in the plain mode, which have no quarantine. In the
         // default mode, `check_max_ttl` has already refused it.
         let max_ttl = self.max_ttl.unwrap_or_else(|| DEFAULT_MAX_TTL.max(ttl));
-        let clock = self.clock.clone().unwrap_or_else(|| match memory {
-            true => Arc::new(TokioClock::default()),
-            false => Arc::new(SystemClock::new()),
+        let clock = self.clock.clone().unwrap_or_else(|| {
+            if memory { Arc::new(TokioClock::default()) } else { Arc::new(SystemClock::new()) }
         });
         Config {
             timing: self.timing(),

@@ -65,10 +65,7 @@ impl Config {
                 format!("servers {}", addresses.join(" "))
             }
         };
-        match is_only {
-            true => servers,
-            false => format!("group \"{}\" {servers}", group.name()),
-        }
+        if is_only { servers } else { format!("group \"{}\" {servers}", group.name()) }
     }
 }
 

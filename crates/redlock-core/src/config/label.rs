@@ -10,10 +10,11 @@ pub(crate) fn check_label(label: &str) -> Result<(), ConfigError> {
     }
     let fix = format!("use 1 to {MAX_LABEL_LEN} visible ASCII characters other than a colon");
     let start: String = label.chars().take(MAX_LABEL_LEN).collect();
-    let value = match label.contains('@') {
+    let value = if label.contains('@') {
         // Hide the value: if two settings were mixed up, it may be a URL with a password.
-        true => "***".into(),
-        false => format!("\"{}\" ({} bytes)", start.escape_debug(), label.len()),
+        "***".into()
+    } else {
+        format!("\"{}\" ({} bytes)", start.escape_debug(), label.len())
     };
     Err(ConfigError::new("label", value, fix))
 }

@@ -104,19 +104,17 @@ pub(super) fn is_variable(text: &str) -> bool {
 
 pub(super) fn flag(text: &str) -> Option<bool> {
     let is_in = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(text));
-    match is_in(&TRUE) {
-        true => Some(true),
-        false => is_in(&FALSE).then_some(false),
-    }
+    if is_in(&TRUE) { Some(true) } else { is_in(&FALSE).then_some(false) }
 }
 
 /// Removes the underscores between digits, as in `7_000`, which TOML allows and `parse` does not.
 pub(super) fn number(text: &str) -> Cow<'_, str> {
     let digits = |part: &str| part.starts_with(|c: char| c.is_ascii_digit());
     let has_inner_underscore = text.contains('_') && !text.starts_with('_');
-    match has_inner_underscore && text.split('_').skip(1).all(digits) {
-        true => text.replace('_', "").into(),
-        false => text.into(),
+    if has_inner_underscore && text.split('_').skip(1).all(digits) {
+        text.replace('_', "").into()
+    } else {
+        text.into()
     }
 }
 

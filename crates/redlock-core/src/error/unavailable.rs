@@ -40,21 +40,22 @@ impl LockError {
                  quarantine has ended",
             ),
         };
-        let reason = match votes >= majority(servers.len()) {
-            _ if is_occupied => "another program keeps data of another type under the key".into(),
-            _ if are_quarantined(&servers) && servers.iter().any(is_failing) => {
-                QUARANTINED_AND_FAILING.into()
-            }
-            _ if are_quarantined(&servers) => quarantined.into(),
-            true => none_confirmed.into(),
-            false if servers.iter().all(|server| server.answer == ServerAnswer::TimedOut) => {
-                format!(
-                    "{none_voted} (package `redlock-cli`); if it finds no problem, the network \
+        let reason = if is_occupied {
+            "another program keeps data of another type under the key".into()
+        } else if are_quarantined(&servers) && servers.iter().any(is_failing) {
+            QUARANTINED_AND_FAILING.into()
+        } else if are_quarantined(&servers) {
+            quarantined.into()
+        } else if votes >= majority(servers.len()) {
+            none_confirmed.into()
+        } else if servers.iter().all(|server| server.answer == ServerAnswer::TimedOut) {
+            format!(
+                "{none_voted} (package `redlock-cli`); if it finds no problem, the network \
                      loses packets, or the runtime that first used this `Redlock` is blocked or \
                      idle and it needs `own_thread`"
-                )
-            }
-            false => format!("{none_voted} (package `redlock-cli`)"),
+            )
+        } else {
+            format!("{none_voted} (package `redlock-cli`)")
         };
         Self::new(ErrorKind::Unavailable, reason).with(|inner| {
             inner.retry_after = (!is_occupied).then(|| votes_in(&servers, back_within));

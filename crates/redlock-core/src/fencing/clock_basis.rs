@@ -33,10 +33,7 @@ impl ClockBasis {
         key: &Key,
         counters: impl Iterator<Item = (usize, Counter)>,
     ) -> FenceBasis {
-        match self.record(key, counters) {
-            true => FenceBasis::Clock,
-            false => FenceBasis::Majority,
-        }
+        if self.record(key, counters) { FenceBasis::Clock } else { FenceBasis::Majority }
     }
 
     /// Records the servers that raised their counter to a token of `key`. Returns `true` if a clock

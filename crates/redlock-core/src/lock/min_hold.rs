@@ -63,9 +63,10 @@ impl HeldLock {
     pub(crate) fn begin_min_hold(&self, min_hold: Duration) {
         let mut validity = self.validity.lock();
         let now = self.config.clock.now();
-        match self.config.is_long_hold(min_hold) {
-            true => validity.begin_long_hold(min_hold, now),
-            false => validity.begin_min_hold(min_hold, now),
+        if self.config.is_long_hold(min_hold) {
+            validity.begin_long_hold(min_hold, now);
+        } else {
+            validity.begin_min_hold(min_hold, now);
         }
     }
 }
@@ -80,9 +81,10 @@ mod tests {
         for is_key_gone in [true, false] {
             let guard = Redlock::in_memory().lock("job").await.unwrap();
             let lock = &guard.lease().0;
-            match is_key_gone {
-                true => lock.claim.release().complete().await,
-                false => lock.lose(LostReason::Expired),
+            if is_key_gone {
+                lock.claim.release().complete().await;
+            } else {
+                lock.lose(LostReason::Expired);
             }
             assert!(lock.store_long_hold(Duration::from_secs(300)).await.is_err(), "{is_key_gone}");
         }

@@ -414,13 +414,11 @@ impl Validity {
         let is_renewed = self.state == State::Held
             && self.terms.renew_after.is_some()
             && self.valid_until < self.terms.hold_until;
-        match is_renewed {
-            true => {
-                let overdue_at = self.valid_until.earlier_by(self.overdue_before);
-                self.standby_due.map_or(overdue_at, |due| due.max(overdue_at))
-            }
-            false => Moment::NEVER,
+        if !is_renewed {
+            return Moment::NEVER;
         }
+        let overdue_at = self.valid_until.earlier_by(self.overdue_before);
+        self.standby_due.map_or(overdue_at, |due| due.max(overdue_at))
     }
 
     /// Whether the standby has to connect for this lease: the lease is renewed, and has used a
@@ -1049,9 +1047,10 @@ mod random_orders {
         fn deliver(&mut self, random: &mut Rng) {
             let server = &mut self.servers[random.usize(..3)];
             let is_standby = !server.standby.is_empty() && random.bool();
-            let index = match is_standby {
-                true => Some(server.standby.swap_remove(random.usize(..server.standby.len()))),
-                false => server.ordinary.pop_front(),
+            let index = if is_standby {
+                Some(server.standby.swap_remove(random.usize(..server.standby.len())))
+            } else {
+                server.ordinary.pop_front()
             };
             let Some(index) = index else { return };
             let is_lost = random.u32(..8) == 0;

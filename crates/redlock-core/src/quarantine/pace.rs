@@ -55,12 +55,14 @@ impl ReadPace {
             return None;
         };
         let read_at = newest.observed.latest;
-        let next = match locks_wait {
-            true => self.spent_until.lock().checked_sub(BURST * self.cost())?,
-            false if own.observed.latest == read_at => read_at + self.interval,
+        let next = if locks_wait {
+            self.spent_until.lock().checked_sub(BURST * self.cost())?
+        } else if own.observed.latest == read_at {
+            read_at + self.interval
+        } else {
             // Another connection has read more recently. This connection waits twice as long, so
             // that it reads only if the other connection stops reading.
-            false => read_at + 2 * self.interval,
+            read_at + 2 * self.interval
         };
         Some(next.min(read_at.checked_add(quarantine.shortest_left())?))
     }

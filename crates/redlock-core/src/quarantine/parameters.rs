@@ -104,9 +104,10 @@ impl QuarantineParameters {
             requested_lifetime_ms: Arc::new(AtomicU64::new(millis(
                 config.lifetimes().of(config.ttl),
             ))),
-            leaving_time_ms: match config.lifetimes().leaving.is_zero() {
-                true => 0,
-                false => millis(config.lifetimes().of(Duration::ZERO)),
+            leaving_time_ms: if config.lifetimes().leaving.is_zero() {
+                0
+            } else {
+                millis(config.lifetimes().of(Duration::ZERO))
             },
             promotion: Arc::default(),
             pace: Arc::new(ReadPace::new(config.quarantine())),
@@ -281,11 +282,10 @@ impl QuarantineParameters {
                     still run (`redlock doctor` shows other options)";
         let (theirs, their_readers) = split_max_readers(theirs);
         let (ours, our_readers) = split_max_readers(ours);
-        let readers = match our_readers == their_readers {
-            true => String::new(),
-            false => {
-                format!("`max_readers` is {our_readers} here and {their_readers} on the server; ")
-            }
+        let readers = if our_readers == their_readers {
+            String::new()
+        } else {
+            format!("`max_readers` is {our_readers} here and {their_readers} on the server; ")
         };
         if theirs == ours {
             return format!("the server is used by processes with other settings: {readers}{step}");
@@ -322,9 +322,10 @@ fn without_common_parts(one: &str, other: &str) -> (String, String) {
     };
     let first = parts_of(one, other);
     let second = parts_of(other, one);
-    match first.is_empty() || second.is_empty() {
-        true => (one.to_owned(), other.to_owned()),
-        false => (first, second),
+    if first.is_empty() || second.is_empty() {
+        (one.to_owned(), other.to_owned())
+    } else {
+        (first, second)
     }
 }
 

@@ -95,20 +95,17 @@ impl Promotion {
 
     /// The length of a quarantine in milliseconds, where `usual` is the length without a promotion.
     pub(crate) fn length(&self, usual: u64) -> u64 {
-        match self.0.lock().was_promoted {
-            true => usual.saturating_add(millis(LEAVING_TIME)),
-            false => usual,
-        }
+        if self.0.lock().was_promoted { usual.saturating_add(millis(LEAVING_TIME)) } else { usual }
     }
 
     /// If `op` is a reclaim, returns for how many milliseconds from the start of a quarantine the
     /// server has to refuse it. Returns 0 for other operations.
     pub(crate) fn leaving(&self, usual_length: u64, op: Op) -> u64 {
         let Op::Reclaim { ttl, .. } = op else { return 0 };
-        match self.old_primaries(usual_length).is_empty() {
-            true => 0,
-            false => self.length(usual_length).saturating_sub(millis(ttl)),
+        if self.old_primaries(usual_length).is_empty() {
+            return 0;
         }
+        self.length(usual_length).saturating_sub(millis(ttl))
     }
 }
 

@@ -45,9 +45,10 @@ async fn requests_keep_their_order_while_a_permit_stays_locked_after_its_guard_i
             sleep(SECOND).await;
         }
         for guard in held {
-            match is_handed_off {
-                true => drop(guard.into_token()),
-                false => drop(guard),
+            if is_handed_off {
+                drop(guard.into_token());
+            } else {
+                drop(guard);
             }
         }
         sleep(10 * SECOND).await;

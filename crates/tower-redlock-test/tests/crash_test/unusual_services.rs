@@ -177,9 +177,12 @@ mod long_runs {
     fn the_buyer_outwaits_a_lock_and_then_survives_a_fault() {
         retries(|| {
             let free_at = Instant::now() + Duration::from_secs(8);
-            App(1, move |redlock, records| match Instant::now() < free_at {
-                true => post(async || StatusCode::LOCKED),
-                false => post(right).route_layer(layer(redlock, records)),
+            App(1, move |redlock, records| {
+                if Instant::now() < free_at {
+                    post(async || StatusCode::LOCKED)
+                } else {
+                    post(right).route_layer(layer(redlock, records))
+                }
             })
         });
     }

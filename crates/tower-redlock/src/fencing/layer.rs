@@ -86,10 +86,7 @@ impl FenceLayer {
                 let observed = in_time(store.observe(&resource, token)).await;
                 let is_current = observed.map_err(Rejection::fences_unavailable)?;
                 outage.succeeded();
-                match is_current {
-                    true => Ok(()),
-                    false => Err(Rejection::stale_token().before_the_handler()),
-                }
+                if is_current { Ok(()) } else { Err(Rejection::stale_token().before_the_handler()) }
             })
         });
         let key_fn: KeyFn = Arc::new(move |parts| key_fn(parts).into_resource_key());

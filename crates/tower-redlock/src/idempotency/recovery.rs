@@ -573,9 +573,10 @@ impl<T: RecordStore> LockedAttempt<T> {
     ///
     /// If the future is dropped, the attempt may or may not be removed.
     pub async fn abort(self) -> Result<WriteResult, BoxError> {
-        let written = match self.may_abort {
-            true => in_time(self.store.abort(&self.record.id, self.record.token)).await,
-            false => Ok(WriteResult::Superseded),
+        let written = if self.may_abort {
+            in_time(self.store.abort(&self.record.id, self.record.token)).await
+        } else {
+            Ok(WriteResult::Superseded)
         };
         self.log_and_release(written, "aborted", None).await
     }

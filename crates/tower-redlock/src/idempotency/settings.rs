@@ -284,10 +284,10 @@ impl Settings {
     /// are gRPC statuses.
     pub(super) fn for_request(self: Arc<Self>, request: &Parts) -> Arc<Self> {
         let responder = self.responder.to(request);
-        match responder.is_grpc() {
-            false => self,
-            true => Arc::new(Self { responder, ..Arc::unwrap_or_clone(self) }),
+        if !responder.is_grpc() {
+            return self;
         }
+        Arc::new(Self { responder, ..Arc::unwrap_or_clone(self) })
     }
 
     pub(super) fn reject(&self, rejection: impl Into<Rejection>) -> Response<RejectionBody> {

@@ -155,10 +155,10 @@ impl Settings {
 
     /// The keys that the layer locks for a request, without the tenant.
     pub(super) fn keys(&self, parts: &Parts) -> Result<Vec<Key>, Rejection> {
-        match is_selected(self.methods.as_deref(), &parts.method) {
-            true => Ok(key::in_each_spelling(&self.key_fn, parts)?),
-            false => Ok(Vec::new()),
+        if !is_selected(self.methods.as_deref(), &parts.method) {
+            return Ok(Vec::new());
         }
+        Ok(key::in_each_spelling(&self.key_fn, parts)?)
     }
 
     /// Builds a lock request with the settings of the layer. `ttl` overrides the layer's TTL.

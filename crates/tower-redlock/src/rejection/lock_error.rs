@@ -30,9 +30,10 @@ impl From<LockError> for Rejection {
                 let rejection = Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail);
                 // A holder that uses this library usually releases its lock long before the end of
                 // the lease, so the client may retry earlier.
-                let retry_after = match is_ours(&error) {
-                    true => after.map(|lease| lease.min(DEFAULT_RETRY_AFTER)),
-                    false => after,
+                let retry_after = if is_ours(&error) {
+                    after.map(|lease| lease.min(DEFAULT_RETRY_AFTER))
+                } else {
+                    after
                 };
                 Self { retry_after, lease_remaining: after, ..rejection }
             }

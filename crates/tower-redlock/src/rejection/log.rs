@@ -46,9 +46,10 @@ impl Rejection {
     pub(crate) fn logged_about(self, about: About<'_>, outage: &Outage) -> Self {
         let is_outage = self.kind().is_outage();
         let is_overload = self.source().is_some_and(|source| source.is::<Overloaded>());
-        let begins = match is_overload {
-            true => outage.overload_affects(self.kind(), about.name),
-            false => is_outage && outage.affects(self.kind(), about.name),
+        let begins = if is_overload {
+            outage.overload_affects(self.kind(), about.name)
+        } else {
+            is_outage && outage.affects(self.kind(), about.name)
         };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
         // Match on the `status` field and not on the `status()` method. The method also returns 500

@@ -120,11 +120,12 @@ impl<S: Service<Request>> Service<Request> for TrackRequests<S> {
         let mut request = discard_unread(request);
         let Requests { handlers, late, stops } = &self.requests;
         request.extensions_mut().insert(stops.clone());
-        let request = match request.body().is_end_stream() {
-            true => request,
-            false => request.map(|body| {
+        let request = if request.body().is_end_stream() {
+            request
+        } else {
+            request.map(|body| {
                 Body::new(Arriving { body, late: late.clone().cancelled_owned(), end: None })
-            }),
+            })
         };
         handlers.track_future(self.inner.call(request))
     }

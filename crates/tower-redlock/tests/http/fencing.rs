@@ -162,9 +162,10 @@ async fn a_handler_can_check_the_token_itself() {
     let handler = move |Path(account): Path<String>, headers: HeaderMap| async move {
         let token = fencing::token(&headers)?;
         let account = Key::hashed(account);
-        match fences.observe(&account, token).await.unwrap() {
-            true => Ok(()),
-            false => Err(Rejection::stale_token()),
+        if fences.observe(&account, token).await.unwrap() {
+            Ok(())
+        } else {
+            Err(Rejection::stale_token())
         }
     };
     let app = Router::new().route("/{account}", post(handler));

@@ -300,11 +300,10 @@ async fn a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_41
     let count = Arc::clone(&done);
     let handler = move |request: Request<Body>| async move {
         count.fetch_add(1, Ordering::SeqCst);
-        let body = match request.headers().contains_key("stream") {
-            true => {
-                Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>("12345")]))
-            }
-            false => Body::from("12345"),
+        let body = if request.headers().contains_key("stream") {
+            Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>("12345")]))
+        } else {
+            Body::from("12345")
         };
         (StatusCode::CREATED, body)
     };
@@ -506,9 +505,12 @@ async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() 
     let layer = layer.on_unfinished(Unfinished::Rerun);
     let inside = Arc::clone(&store);
     // The transaction of the first request is committed while its retry runs.
-    let withdraw = async move || match inside.finds_nothing.swap(false, Ordering::SeqCst) {
-        false => StatusCode::CREATED,
-        true => StatusCode::PAYMENT_REQUIRED,
+    let withdraw = async move || {
+        if inside.finds_nothing.swap(false, Ordering::SeqCst) {
+            StatusCode::PAYMENT_REQUIRED
+        } else {
+            StatusCode::CREATED
+        }
     };
     let app = Router::new().route("/", any(withdraw)).layer(layer);
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
@@ -730,9 +732,10 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
             recovery.lock(&id.to_string().parse().unwrap()).await.unwrap()
         })
         .await;
-        let written = match is_done {
-            true => attempt.complete(http::Response::new("recovered")).await,
-            false => attempt.abort().await,
+        let written = if is_done {
+            attempt.complete(http::Response::new("recovered")).await
+        } else {
+            attempt.abort().await
         };
         assert_eq!(written.unwrap(), WriteResult::Stored);
         assert!(recovery.unfinished(10).await.unwrap().is_empty());

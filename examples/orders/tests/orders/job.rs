@@ -187,10 +187,11 @@ async fn a_pass_that_is_canceled_by_close_or_shutdown_is_no_error() {
         let pass = tokio::spawn(async move { job.run_once().await });
         sleep(MINUTE / 2).await;
         assert!(!pass.is_finished());
-        match is_graceful {
-            true => redlock.shutdown(MINUTE).await,
-            false => redlock.close(MINUTE).await,
-        };
+        if is_graceful {
+            redlock.shutdown(MINUTE).await;
+        } else {
+            redlock.close(MINUTE).await;
+        }
         pass.await.unwrap().unwrap();
     }
 }

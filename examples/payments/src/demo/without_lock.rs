@@ -46,10 +46,10 @@ async fn pay(
         in_time(save(&store, &key, &payment)).await?;
     }
     // ANCHOR_END: without_lock
-    match is_charged {
-        true => Ok((StatusCode::CREATED, Json(payment)).into_response()),
-        false => Err(Problem::declined(&payment.account)),
+    if !is_charged {
+        return Err(Problem::declined(&payment.account));
     }
+    Ok((StatusCode::CREATED, Json(payment)).into_response())
 }
 
 fn with_new_id(new: &NewPayment) -> Payment {

@@ -123,9 +123,10 @@ impl Calling {
         let behavior = behavior();
         // No other request locks this account, so a leftover lock can be attributed.
         let is_watched = behavior != Behavior::Plain && fastrand::u8(..4) == 0;
-        let account = match is_watched {
-            true => format!("watched-{number}"),
-            false => fastrand::usize(..self.accounts).to_string(),
+        let account = if is_watched {
+            format!("watched-{number}")
+        } else {
+            fastrand::usize(..self.accounts).to_string()
         };
         let charge = Charge { name: number.to_string(), account };
         if is_watched {

@@ -108,10 +108,7 @@ impl Scene {
         primary: &RedisServer,
         copy: impl Future<Output = RedisResult<()>>,
     ) -> RedisResult<()> {
-        match has_no_backlog(primary).await? {
-            true => self.losing(server, copy).await,
-            false => copy.await,
-        }
+        if has_no_backlog(primary).await? { self.losing(server, copy).await } else { copy.await }
     }
 
     /// A replica attaches for a moment, or a program copies the data, as backups do. Some servers

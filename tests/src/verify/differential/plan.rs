@@ -221,12 +221,11 @@ impl Plan {
 
     /// A token or a proposal: a small number, or one close to the present time.
     fn number(&mut self) -> u64 {
-        let number = match self.rng.bool() {
-            true => self.rng.u64(..1_000),
-            false => {
-                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
-                now.saturating_add_signed(self.rng.i64(-90_000_000..=30_000_000))
-            }
+        let number = if self.rng.bool() {
+            self.rng.u64(..1_000)
+        } else {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
+            now.saturating_add_signed(self.rng.i64(-90_000_000..=30_000_000))
         };
         self.largest = self.largest.max(number);
         number

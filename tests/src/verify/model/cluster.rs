@@ -169,10 +169,12 @@ impl Cluster {
         let Node { key, record, .. } = state.nodes[connection.node];
         record.filter(|record| record.left == 0 && self.fits(*record, connection.epoch))?;
         let target = 1 - connection.node;
-        match state.is_migrating && connection.node == state.owner {
-            _ if key > 0 => None,
-            true => (self.is(Mutant::Asking) && state.nodes[target].key == 0).then_some(target),
-            false => Some(connection.node),
+        if key > 0 {
+            None
+        } else if state.is_migrating && connection.node == state.owner {
+            (self.is(Mutant::Asking) && state.nodes[target].key == 0).then_some(target)
+        } else {
+            Some(connection.node)
         }
     }
 }
@@ -329,9 +331,10 @@ impl Protocol for Cluster {
     fn is_witness(&self, state: &State) -> bool {
         let [first, second] = state.nodes;
         let has_record = |left| first.record == Some(Record { epoch: 1 + CHANGES, left });
-        match self.renews {
-            true => has_record(TTL + LEAVING - 1) && first.key == TTL && !second.is_marked,
-            false => has_record(0) && first.key > 0 && second.serves,
+        if self.renews {
+            has_record(TTL + LEAVING - 1) && first.key == TTL && !second.is_marked
+        } else {
+            has_record(0) && first.key > 0 && second.serves
         }
     }
 

@@ -258,9 +258,10 @@ impl Protocol for Dates {
             Step::Restart { opener } => format!("opener {} begins again", opener + 1),
             Step::Vote { attempt, server } => {
                 let is_new = !holds(before, attempt) && holds(&self.take(before, step), attempt);
-                let held = match is_new {
-                    true => format!(", and {} HOLDS the lock", name(attempt)),
-                    false => String::new(),
+                let held = if is_new {
+                    format!(", and {} HOLDS the lock", name(attempt))
+                } else {
+                    String::new()
                 };
                 format!("server {} sets the key for {}{held}", server + 1, name(attempt))
             }

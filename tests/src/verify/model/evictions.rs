@@ -233,12 +233,11 @@ impl Evictions {
             state.entry = state.key;
         }
         let client = &mut state.clients[client];
-        match client.has_compared {
-            true => {
-                client.lease = TTL;
-                client.has_compared = false;
-            }
-            false => client.vote = Some(TTL),
+        if client.has_compared {
+            client.lease = TTL;
+            client.has_compared = false;
+        } else {
+            client.vote = Some(TTL);
         }
     }
 

@@ -222,9 +222,10 @@ impl Protocol for Order {
                     None => " sets its key and".to_owned(),
                     Some(holder) => format!(" has the key of {} and", name(holder)),
                 };
-                let counter = match here.counter > was.counter {
-                    true => format!("raises its counter to {}", here.counter),
-                    false => format!("has its counter at {} already", here.counter),
+                let counter = if here.counter > was.counter {
+                    format!("raises its counter to {}", here.counter)
+                } else {
+                    format!("has its counter at {} already", here.counter)
                 };
                 let mine = after.attempts[attempt];
                 let outcome = match mine.phase {
@@ -270,9 +271,12 @@ impl Order {
             Some(Mutant::RaisedElsewhere) => link.is_granted || mine.numbers[1] > 0,
             _ => link.is_granted,
         };
-        let counters = links().map(|link| match link.is_raised && counts(link) {
-            true => Counter::Raised { by_clock: 0 },
-            false => Counter::NotRaised,
+        let counters = links().map(|link| {
+            if link.is_raised && counts(link) {
+                Counter::Raised { by_clock: 0 }
+            } else {
+                Counter::NotRaised
+            }
         });
         if mine.phase != Phase::Asking
             || granted < QUORUM as usize

@@ -118,12 +118,11 @@ impl Client {
         self.note(format_args!("leaves {key}, {:?}", guard.state()));
         drop(hold);
         self.maybe_delay_next("releases");
-        match self.rng.bool() {
-            true => drop(guard),
-            false => {
-                let released = guard.release().await;
-                self.note(format_args!("released {key}: {released:?}"));
-            }
+        if self.rng.bool() {
+            drop(guard);
+        } else {
+            let released = guard.release().await;
+            self.note(format_args!("released {key}: {released:?}"));
         }
     }
 

@@ -34,10 +34,7 @@ struct Frozen {
 
 /// The rate error of a clock in millionths: the largest one, or a random one.
 pub(super) fn rate(rng: &mut Rng) -> i64 {
-    match rng.bool() {
-        true => RATE_PPM * [-1, 1][rng.usize(..2)],
-        false => rng.i64(-RATE_PPM..=RATE_PPM),
-    }
+    if rng.bool() { RATE_PPM * [-1, 1][rng.usize(..2)] } else { rng.i64(-RATE_PPM..=RATE_PPM) }
 }
 
 impl SkewedClock {

@@ -165,10 +165,12 @@ impl Simulation {
         }
         // Without CLIENT KILL, a late command leaves a key until it expires.
         let forbids_kill = rng.bool();
-        let one_way = match self.has_bursts() {
-            true if self.seed % 32 < 16 => FAR,
-            true => NEAR,
-            false => Duration::ZERO,
+        let one_way = if !self.has_bursts() {
+            Duration::ZERO
+        } else if self.seed % 32 < 16 {
+            FAR
+        } else {
+            NEAR
         };
         for server in cluster.servers() {
             server.delay(one_way);

@@ -365,9 +365,10 @@ async fn an_idle_connection_counts_no_vote_of_a_server_that_got_a_replica_and_wa
             info.contains(alone) && idle_since.elapsed() > Duration::from_secs(2)
         })
         .await;
-        let is_granted = match extends {
-            true => held.extend(LONG_TTL).await.is_ok(),
-            false => idle.try_lock("seat").await.is_ok(),
+        let is_granted = if extends {
+            held.extend(LONG_TTL).await.is_ok()
+        } else {
+            idle.try_lock("seat").await.is_ok()
         };
         assert!(!is_granted, "two holders at {host}");
     };

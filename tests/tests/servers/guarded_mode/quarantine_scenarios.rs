@@ -193,9 +193,10 @@ impl World {
             Some(start) => script.starts_with(start),
             None => script == expected.trim(),
         };
-        match is_expected && (self.only_script || double == script) {
-            true => Ok(()),
-            false => Err(format!("  the script: {script}\n  its double: {double}")),
+        if is_expected && (self.only_script || double == script) {
+            Ok(())
+        } else {
+            Err(format!("  the script: {script}\n  its double: {double}"))
         }
     }
 
@@ -305,9 +306,10 @@ impl World {
         let key = token.map(|token| (token, left.unsigned_abs()));
         let [own_key, own_entry] =
             self.double.key_and_entry(&Key::new("lock").unwrap(), self.clock() * 1_000);
-        match of_entry {
-            true => (describe(entry), describe(own_entry)),
-            false => (describe(key), describe(own_key)),
+        if of_entry {
+            (describe(entry), describe(own_entry))
+        } else {
+            (describe(key), describe(own_key))
         }
     }
 

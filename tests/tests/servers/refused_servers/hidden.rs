@@ -174,9 +174,12 @@ async fn no_other_client_is_killed_after_a_restart_that_keeps_the_run_id() {
         }
     };
     spares(like_redis_cloud).await;
-    spares(|command| match command.args() == ["INFO"] {
-        true => Some(Reply::Error("NOPERM no permission for client|info".into())),
-        false => like_redis_cloud(command),
+    spares(|command| {
+        if command.args() == ["INFO"] {
+            Some(Reply::Error("NOPERM no permission for client|info".into()))
+        } else {
+            like_redis_cloud(command)
+        }
     })
     .await;
     // Only the run id is constant.

@@ -33,9 +33,10 @@ async fn a_load_balancer_for_two_servers_is_refused() {
                 let redlock = Redlock::new(settings(&balancer, safety).build().unwrap());
                 let error = redlock.try_lock("order").await.err().ok_or("it was locked")?;
                 let reason = error.to_string();
-                match reason.contains("leads to several servers") {
-                    true => Ok((redlock, reason)),
-                    false => Err(reason),
+                if reason.contains("leads to several servers") {
+                    Ok((redlock, reason))
+                } else {
+                    Err(reason)
                 }
             })
             .await;

@@ -122,9 +122,10 @@ async fn a_server_that_lost_its_data_opens_after_the_last_process_with_both_grou
         })
         .await;
         operator.close(HANG).await;
-        match is_finished {
-            false => all_vote(&old).await,
-            true => all_vote(&Redlock::new(settings(2, 1).build().unwrap())).await,
+        if is_finished {
+            all_vote(&Redlock::new(settings(2, 1).build().unwrap())).await;
+        } else {
+            all_vote(&old).await;
         }
     }
 }

@@ -71,9 +71,10 @@ pub(crate) fn slow_resolver() -> Cause {
 /// running.
 pub(crate) fn blame_resolver(server: &CheckedServer, cause: Cause) -> Cause {
     let resolver = slow_resolver();
-    match is_looking_up(server) && cause.kind != resolver.kind {
-        true => resolver.reworded(format!("{cause}: {resolver}")),
-        false => cause,
+    if is_looking_up(server) && cause.kind != resolver.kind {
+        resolver.reworded(format!("{cause}: {resolver}"))
+    } else {
+        cause
     }
 }
 

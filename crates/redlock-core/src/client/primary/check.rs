@@ -187,9 +187,10 @@ impl fmt::Display for Source {
 
 impl fmt::Display for Primary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{} since failover {}", self.host, self.port, self.failover),
-            false => write!(f, "{}:{} since failover {}", self.host, self.port, self.failover),
+        if self.host.contains(':') {
+            write!(f, "[{}]:{} since failover {}", self.host, self.port, self.failover)
+        } else {
+            write!(f, "{}:{} since failover {}", self.host, self.port, self.failover)
         }
     }
 }

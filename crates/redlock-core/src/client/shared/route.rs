@@ -164,9 +164,10 @@ impl ServerPicker {
         let mut client = Client::new(server.clone());
         client.patience = self.client.patience.clone();
         // The futures are boxed, because they would otherwise make the future of each caller large.
-        match server.has_pool() {
-            true => Ok(Box::pin(client.begin(deadline)).await?.without_login()),
-            false => Box::pin(client.connect(deadline)).await,
+        if server.has_pool() {
+            Ok(Box::pin(client.begin(deadline)).await?.without_login())
+        } else {
+            Box::pin(client.connect(deadline)).await
         }
     }
 }

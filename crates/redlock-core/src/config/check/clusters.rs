@@ -11,9 +11,10 @@ impl ConfigBuilder {
     /// servers would have no prefix, and could hold the same lock as this process.
     pub(in crate::config) fn effective_key_prefix(&self) -> &str {
         let has_only_clusters = self.has_cluster() && self.all_servers().all(Server::is_cluster);
-        match self.key_prefix.is_empty() && has_only_clusters {
-            true => DEFAULT_PREFIX,
-            false => &self.key_prefix,
+        if self.key_prefix.is_empty() && has_only_clusters {
+            DEFAULT_PREFIX
+        } else {
+            &self.key_prefix
         }
     }
 

@@ -127,14 +127,17 @@ pub(super) fn usable_ttl(
         // Solve `ttl = drift(ttl) + reserves`, to suggest the shortest usable TTL.
         let fixed = drift.fixed().saturating_add(reserves);
         let least_millis = fixed.as_secs_f64() / (1.0 - drift.factor) * 1000.0;
-        let longer = match least_millis < YEAR.as_secs_f64() * 1000.0 {
-            true => format!("a ttl of at least {}ms, or ", least_millis.floor() + 1.0),
-            false => String::new(),
+        let longer = if least_millis < YEAR.as_secs_f64() * 1000.0 {
+            format!("a ttl of at least {}ms, or ", least_millis.floor() + 1.0)
+        } else {
+            String::new()
         };
-        let or_else = match drift.max_skew.is_zero() {
-            true if drift.factor > 0.5 => "a smaller drift_factor",
-            true => "a shorter server_deadline",
-            false => "a smaller max_clock_skew, which is subtracted four times",
+        let or_else = if !drift.max_skew.is_zero() {
+            "a smaller max_clock_skew, which is subtracted four times"
+        } else if drift.factor > 0.5 {
+            "a smaller drift_factor"
+        } else {
+            "a shorter server_deadline"
         };
         return error(format!(
             "nothing is left of the ttl after the clock drift, {drifted:?}, and two server deadlines of \

@@ -49,9 +49,10 @@ impl CheckedServer {
     /// The name to pass to the resolver. Restores the final dot if the user wrote one, because it
     /// turns the search domains off.
     pub(crate) fn name_to_look_up(&self, host: &str) -> String {
-        match self.absolute_names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
-            true => format!("{host}."),
-            false => host.to_owned(),
+        if self.absolute_names.iter().any(|name| name.eq_ignore_ascii_case(host)) {
+            format!("{host}.")
+        } else {
+            host.to_owned()
         }
     }
 

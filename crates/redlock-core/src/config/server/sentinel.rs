@@ -119,10 +119,7 @@ impl Server {
 
 pub(super) fn checked_name(name: String) -> Result<String, &'static str> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    match !name.is_empty() && name.chars().all(is_name) {
-        true => Ok(name),
-        false => Err(NAME_FIX),
-    }
+    if !name.is_empty() && name.chars().all(is_name) { Ok(name) } else { Err(NAME_FIX) }
 }
 
 #[cfg(test)]

@@ -149,10 +149,7 @@ impl Tls {
                 config.map_err(|error| client.unusable(&error))?
             }
         });
-        Ok(match self.has_files() {
-            true => config,
-            false => self.config.set(config),
-        })
+        Ok(if self.has_files() { config } else { self.config.set(config) })
     }
 }
 
@@ -195,13 +192,12 @@ impl ClientCertificate {
         })?;
         let key = read(&self.key)?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| {
-            let cause = match is_der(&key) {
-                true => {
-                    " (it is binary; if it is in DER, convert it with `openssl pkey -inform der -in FILE -out NEW`, \
+            let cause = if is_der(&key) {
+" (it is binary; if it is in DER, convert it with `openssl pkey -inform der -in FILE -out NEW`, \
                      and if in PKCS #12, with `openssl pkcs12 -nocerts -nodes -in FILE -out NEW`)"
-                }
-                false => "",
-            };
+} else {
+""
+};
             format!("{} has no private key in PEM without a passphrase{cause}", self.key.display())
         })?;
         Ok((chain, key))

@@ -308,12 +308,12 @@ fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
 /// which an error about the file would then show.
 fn parse_path(path: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(path);
-    match path.is_absolute() {
-        true => Ok(path),
-        false => Err("ca, cert, key and password_file need absolute paths, such as \
+    if !path.is_absolute() {
+        return Err("ca, cert, key and password_file need absolute paths, such as \
                       ?password_file=/run/secrets/redis"
-            .into()),
+            .into());
     }
+    Ok(path)
 }
 
 fn decoded(login: &str) -> Result<String, String> {

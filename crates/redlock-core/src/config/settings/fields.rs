@@ -51,10 +51,10 @@ impl Fields {
     /// Takes a user name or a password. Unlike other strings, these may contain any characters.
     pub(super) fn secret(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         let text = self.exact(name)?;
-        match text.as_deref().is_some_and(text::is_variable) {
-            true => Err(self.wrong(name, text::Cause::Variable.fix())),
-            false => Ok(text.map(|text| text::secret(&text).into())),
+        if text.as_deref().is_some_and(text::is_variable) {
+            return Err(self.wrong(name, text::Cause::Variable.fix()));
         }
+        Ok(text.map(|text| text::secret(&text).into()))
     }
 
     pub(super) fn number<N: FromStr>(

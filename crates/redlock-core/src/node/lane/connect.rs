@@ -32,9 +32,10 @@ impl<C: Connector> Lane<C> {
         has_hung: bool,
         late: &mut LateLink<C::Link>,
     ) -> Result<Connected<C::Link>, Failure> {
-        let max_wait = match self.was_connected.load(Ordering::Relaxed) {
-            true => self.deadline.to_connect(has_hung),
-            false => self.connect_deadline,
+        let max_wait = if self.was_connected.load(Ordering::Relaxed) {
+            self.deadline.to_connect(has_hung)
+        } else {
+            self.connect_deadline
         };
         let refuses_at = Instant::now() + max_wait;
         let cause = match self.attempt(late, refuses_at, max_wait).await {

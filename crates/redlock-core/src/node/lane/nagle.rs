@@ -67,10 +67,11 @@ impl NagleDetector {
             return;
         }
         let gap = flight.answered_at - previous;
-        self.evidence = match gap >= min_rtt * 3 / 4 {
+        self.evidence = if gap >= min_rtt * 3 / 4 {
             // Add `min_rtt` and not `gap`, so that one long stall is not enough evidence.
-            true => self.evidence + min_rtt,
-            false => self.evidence.saturating_sub(2 * gap),
+            self.evidence + min_rtt
+        } else {
+            self.evidence.saturating_sub(2 * gap)
         };
         if self.evidence >= min_rtt * ROUND_TRIPS_OF_EVIDENCE {
             self.evidence = Duration::ZERO;

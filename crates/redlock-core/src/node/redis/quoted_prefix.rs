@@ -60,10 +60,8 @@ impl QuotedPrefix {
         let written = config.written_prefix.as_deref()?;
         let [record, counters] =
             ["node", "fence"].map(|name| Key::internal(written.as_bytes(), name));
-        let kept = match written.contains('\'') {
-            true => format!("\"{written}\""),
-            false => format!("'{written}'"),
-        };
+        let kept =
+            if written.contains('\'') { format!("\"{written}\"") } else { format!("'{written}'") };
         let deletion = format!(
             "wait one max_ttl, and delete the keys {} and {} on each server",
             String::from_utf8_lossy(record.as_bytes()),

@@ -76,9 +76,10 @@ impl<'r> Job<'r> {
         // `finish_jobs` yet still runs the job, because other machines may have seen the locked key
         // and skipped the job.
         lock.begin_min_hold(options.min_hold);
-        let is_open = match context.finishing_jobs.initialized() {
-            true => Err(self.leave_to_others()),
-            false => context.check_not_closed(),
+        let is_open = if context.finishing_jobs.initialized() {
+            Err(self.leave_to_others())
+        } else {
+            context.check_not_closed()
         };
         is_open.inspect_err(|_| lock.begin_min_hold(Duration::ZERO))?;
         Ok(guard)

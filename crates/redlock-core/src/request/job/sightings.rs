@@ -32,11 +32,12 @@ pub(super) struct Sighting {
 
 impl From<Sighting> for LockError {
     fn from(Sighting { holder, remaining, is_on_majority }: Sighting) -> Self {
-        match is_on_majority {
-            true => Self::held(Some(holder), Some(remaining)),
-            false => Self::skipped(format_args!(
+        if is_on_majority {
+            Self::held(Some(holder), Some(remaining))
+        } else {
+            Self::skipped(format_args!(
                 "most lock servers may have lost their data, and the remaining servers show the key locked by {holder}"
-            )),
+            ))
         }
     }
 }

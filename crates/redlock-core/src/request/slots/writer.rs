@@ -117,16 +117,17 @@ impl<'a> Turn<'a> {
         let (group, full_key) = reader.context.locate(key);
         let round = group.post(Op::Inspect, &full_key, &Token::none());
         let is_held = round.held().await == Majority::Yes;
-        match is_held {
-            true => self.want(reader, key),
-            false => *self = Self::Open,
+        if is_held {
+            self.want(reader, key);
+        } else {
+            *self = Self::Open;
         }
         let has_writer = is_held && round.inspect(Tally::has_writer);
         waiters.set_writer(&slots.queue, has_writer);
-        match has_writer {
-            true => Err(LockError::behind_writer(Holding::of(&group.report(&round)).free_in)),
-            false => Ok(()),
+        if has_writer {
+            return Err(LockError::behind_writer(Holding::of(&group.report(&round)).free_in));
         }
+        Ok(())
     }
 
     /// Creates the future that locks the writer key `key` for this reader. Nothing is sent until

@@ -29,9 +29,10 @@ pub(crate) enum KeySource {
 impl KeySource {
     /// `field` is the name of a field, or a JSON pointer (RFC 6901).
     pub(crate) fn json(field: &str) -> Self {
-        let pointer = match field.starts_with('/') {
-            true => field.to_owned(),
-            false => format!("/{}", field.replace('~', "~0").replace('/', "~1")),
+        let pointer = if field.starts_with('/') {
+            field.to_owned()
+        } else {
+            format!("/{}", field.replace('~', "~0").replace('/', "~1"))
         };
         let name: Arc<str> = format!("the field `{field}` of the JSON body").into();
         let location = Arc::clone(&name);

@@ -218,9 +218,12 @@ impl LockScope {
                 Err(self.with_responder(Rejection::from(KeyRejection::from(error.to_string()))))
             }
         };
-        locked.map_err(|rejection| match is_first {
-            true => self.refuse(rejection, true),
-            false => self.refuse(rejection, false).after_work(),
+        locked.map_err(|rejection| {
+            if is_first {
+                self.refuse(rejection, true)
+            } else {
+                self.refuse(rejection, false).after_work()
+            }
         })
     }
 

@@ -104,9 +104,10 @@ async fn a_refreshed_token_is_not_handled_again_while_a_caller_is_added() {
         for is_interrupted in [false, true] {
             let work = Work::ungated();
             let apps = stages(waiting(Unfinished::Refuse)).map(|layer| work.app(layer));
-            match is_interrupted {
-                true => interrupt(&apps[first], ann(&token(1))).await,
-                false => drop(send(&apps[first], ann(&token(1)), "").await),
+            if is_interrupted {
+                interrupt(&apps[first], ann(&token(1))).await;
+            } else {
+                drop(send(&apps[first], ann(&token(1)), "").await);
             }
             let status = match (is_interrupted, first.min(second)) {
                 (true, _) => 409,
@@ -150,10 +151,11 @@ async fn a_recovered_request_is_handled_once_while_a_caller_is_added() {
         assert_eq!(send(&apps[1], of("ann"), "").await.status(), 409);
         let (id, _) = recovery.unfinished(9).await.unwrap()[0];
         let attempt = recovery.lock(&id).await.unwrap().unwrap();
-        match was_done {
-            true => attempt.complete(Response::new("paid")).await.unwrap(),
-            false => attempt.abort().await.unwrap(),
-        };
+        if was_done {
+            attempt.complete(Response::new("paid")).await.unwrap();
+        } else {
+            attempt.abort().await.unwrap();
+        }
         assert_eq!(is_replayed(&send(&apps[1], of("ann"), "").await), was_done);
         send(&apps[0], of("ann"), "").await;
         assert_eq!(work.times(), if was_done { 1 } else { 2 });

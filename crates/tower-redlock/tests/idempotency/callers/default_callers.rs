@@ -341,10 +341,11 @@ async fn a_refreshed_token_does_not_repeat_an_interrupted_request_until_it_is_ab
         let unfinished = recovery.unfinished(9).await.unwrap();
         let [(id, _)] = unfinished[..] else { panic!("{unfinished:?}") };
         let attempt = recovery.lock(&id).await.unwrap().unwrap();
-        match was_done {
-            true => attempt.complete(http::Response::new("paid")).await.unwrap(),
-            false => attempt.abort().await.unwrap(),
-        };
+        if was_done {
+            attempt.complete(http::Response::new("paid")).await.unwrap();
+        } else {
+            attempt.abort().await.unwrap();
+        }
         let retry = send(&app, signed_in("ann", 2), "").await;
         assert_eq!(retry.status(), if was_done { 422 } else { 201 });
         assert!(recovery.unfinished(9).await.unwrap().is_empty());

@@ -83,10 +83,11 @@ async fn settle(once: &IdempotencyLayer<SqlRecords>, is_done: bool) {
     let listed = eventually(HANG, "the list", async || recovery.unfinished(2).await).await;
     let [(id, _)] = listed[..] else { panic!("{listed:?}") };
     let request = eventually(HANG, "the lock", async || recovery.lock(&id).await.ok()?).await;
-    match is_done {
-        true => request.complete_with(StatusCode::OK).await.unwrap(),
-        false => request.abort().await.unwrap(),
-    };
+    if is_done {
+        request.complete_with(StatusCode::OK).await.unwrap();
+    } else {
+        request.abort().await.unwrap();
+    }
 }
 
 /// Each of the `outcomes` says whether the commit succeeds despite the fault.

@@ -331,9 +331,10 @@ async fn a_decline_hides_a_new_charge_unless_it_is_settled_as_done() {
         CHARGES.with_borrow_mut(|charges| charges[0].1 = Some(Decision::Declined));
         let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
         let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
-        let written = match is_done {
-            true => request.complete_without_body(StatusCode::PAYMENT_REQUIRED).await,
-            false => request.abort().await,
+        let written = if is_done {
+            request.complete_without_body(StatusCode::PAYMENT_REQUIRED).await
+        } else {
+            request.abort().await
         };
         assert_eq!(written.unwrap(), WriteResult::Stored);
         assert_eq!([shop.pay(PENDING, "").await, shop.pay(PENDING, "").await], statuses);

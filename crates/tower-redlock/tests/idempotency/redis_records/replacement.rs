@@ -30,9 +30,10 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
         let name = Proxy::in_front_of(&old).await;
         let work = Work::ungated();
-        let store = match has_pool {
-            true => RedisRecords::new(pool(&name.url())),
-            false => RedisRecords::connect(&name.url()).await.unwrap(),
+        let store = if has_pool {
+            RedisRecords::new(pool(&name.url()))
+        } else {
+            RedisRecords::connect(&name.url()).await.unwrap()
         };
         assert!(store.find(&id(0)).await.unwrap().is_none());
         name.lead_new_connections_to(&[&new]);

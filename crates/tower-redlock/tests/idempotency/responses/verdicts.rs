@@ -136,9 +136,12 @@ impl Case {
         let store = Store::default();
         let layer = IdempotencyLayer::new(redlock, store.clone());
         let layer = if self.guesses_caller { layer } else { layer.shared_between_callers() };
-        let app = |layer: Layer| match self.is_nested {
-            true => Router::new().fallback_service(routes()).layer(layer),
-            false => routes().layer(layer),
+        let app = |layer: Layer| {
+            if self.is_nested {
+                Router::new().fallback_service(routes()).layer(layer)
+            } else {
+                routes().layer(layer)
+            }
         };
         let passing = layer.clone().on_unfinished(PassToHandler);
         if self.is_retry {

@@ -170,9 +170,12 @@ async fn requests_that_did_nothing_are_handled_again_with_serializable_as_the_de
     let is_down = Arc::new(AtomicBool::new(false));
     let handler = {
         let is_down = Arc::clone(&is_down);
-        async move |record: PendingRecord| match is_down.load(Ordering::SeqCst) {
-            true => record.discard(StatusCode::SERVICE_UNAVAILABLE.into_response()),
-            false => StatusCode::CREATED.into_response(),
+        async move |record: PendingRecord| {
+            if is_down.load(Ordering::SeqCst) {
+                record.discard(StatusCode::SERVICE_UNAVAILABLE.into_response())
+            } else {
+                StatusCode::CREATED.into_response()
+            }
         }
     };
     let app = Router::new().route("/", any(handler)).layer(once(&records(&url).await));

@@ -23,10 +23,7 @@ pub(super) fn describe(lease: &Lease, before: &State, step: &Step) -> String {
                 Phase::Idle | Phase::Asking => "",
                 Phase::Holding | Phase::Ended => ", late",
             };
-            let whose = match before.servers[server].is_open() {
-                true => "",
-                false => ", in its quarantine,",
-            };
+            let whose = if before.servers[server].is_open() { "" } else { ", in its quarantine," };
             format!("server {}{whose} sets the key for {}{late}", server + 1, name(attempt))
         }
         Step::Prove { attempt, server } => {

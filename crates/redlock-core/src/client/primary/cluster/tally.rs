@@ -155,20 +155,20 @@ impl<'a> Tally<'a> {
         reasons.sort_unstable();
         reasons.dedup();
         let more = if reasons.len() > MAX_REASONS { "; and more" } else { "" };
-        let (kind, fact) = match reasons.iter().any(|(has_answered, _)| *has_answered) {
-            false => {
-                (CauseKind::NoClusterMajority, "no node of the cluster names its primaries".into())
-            }
-            true if self.candidates.is_empty() => (
+        let (kind, fact) = if !reasons.iter().any(|(has_answered, _)| *has_answered) {
+            (CauseKind::NoClusterMajority, "no node of the cluster names its primaries".into())
+        } else if self.candidates.is_empty() {
+            (
                 CauseKind::UnassignedSlot,
                 format!("no node of the cluster serves slot {slot}, which has the locks"),
-            ),
-            true => (
+            )
+        } else {
+            (
                 CauseKind::NoClusterMajority,
                 format!(
                     "no majority of the primaries of the cluster names an owner of slot {slot}"
                 ),
-            ),
+            )
         };
         let failures = self.answers.values().filter_map(|answer| answer.view.as_ref().err());
         // Report a permanent failure only if all failures are permanent. A node that is merely down

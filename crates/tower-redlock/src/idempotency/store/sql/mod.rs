@@ -443,9 +443,10 @@ fn with_advice(error: sqlx::Error) -> BoxError {
         error.code().is_some_and(|code| code == "42P01")
             || error.message().contains("no such table")
     });
-    match is_missing {
-        true => format!("{error}; call `SqlRecords::create_table` once").into(),
-        false => error.into(),
+    if is_missing {
+        format!("{error}; call `SqlRecords::create_table` once").into()
+    } else {
+        error.into()
     }
 }
 

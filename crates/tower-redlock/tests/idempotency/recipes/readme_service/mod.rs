@@ -61,9 +61,10 @@ mod program {
                 append(if is_paid { "charges" } else { "declines" }, reference);
             }
             append("calls", reference);
-            match hangs {
-                true => pending().await,
-                false => Ok(if is_paid { Decision::Paid } else { Decision::Declined }),
+            if hangs {
+                pending().await
+            } else {
+                Ok(if is_paid { Decision::Paid } else { Decision::Declined })
             }
         }
 
