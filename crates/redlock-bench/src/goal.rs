@@ -93,9 +93,11 @@ mod tests {
     #[test]
     fn a_goal_fails_if_it_is_missed_by_a_factor_of_two() {
         let rate = |measured| Goal::new("rate", Bound::AtLeast(2.0), measured);
+
         assert!(rate(2.0).is_met());
         assert!(!rate(1.9).is_met() && !rate(1.0).is_failed());
         assert!(rate(0.9).is_failed());
+
         let time = |measured| Goal::new("latency", Bound::AtMost(2.0), measured);
         assert!(time(2.0).is_met());
         assert!(!time(4.0).is_met() && !time(4.0).is_failed());

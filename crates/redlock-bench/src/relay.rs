@@ -144,6 +144,7 @@ mod tests {
             assert_eq!(reply, number);
             assert!(sent_at.elapsed() >= round_trip);
         };
+
         join_all((0..100).map(echo)).await;
     }
 }

@@ -328,10 +328,13 @@ mod tests {
         let start = machine.now();
         let real = machine.real.get();
         let step = Duration::from_secs(60);
+
         machine.real.set(real + step);
         assert_eq!(machine.now().since(start), step);
+
         machine.real.set(real - 500 * step);
         assert_eq!(machine.now().since(start), step);
+
         machine.real.set(real - 499 * step);
         assert_eq!(machine.now().since(start), 2 * step, "a step after the one back");
         assert_eq!(machine.now().since(start), 2 * step);
@@ -341,6 +344,7 @@ mod tests {
     #[test]
     fn a_pause_between_the_reads_of_two_clocks_is_no_forward_step() {
         let machine = Machine::new();
+
         let start = machine.now();
         let began = machine.boot.get();
         for millis in [0, 20, 0, 300, 2, 0] {
@@ -348,6 +352,7 @@ mod tests {
             machine.now();
         }
         let passed = machine.boot.get() - began;
+
         assert_eq!(machine.now().since(start), passed);
     }
 

@@ -337,8 +337,10 @@ mod tests {
     fn a_key_has_one_to_512_bytes() {
         assert!(Key::new([7]).is_ok());
         assert!(Key::new([7; Key::MAX_LEN]).is_ok());
+
         let empty = Key::new("").unwrap_err().to_string();
         assert!(empty.contains("empty") && empty.contains("1 to 512"), "{empty}");
+
         let long = Key::new([7; 513]).unwrap_err().to_string();
         assert!(long.contains("513") && long.contains("1 to 512"), "{long}");
         assert!(long.contains("Key::hashed"), "{long}");
@@ -365,6 +367,7 @@ mod tests {
             Key::try_from(b"abc".to_vec()),
             Ok(Key::from(&key)),
         ];
+
         assert_eq!(ways.into_iter().collect::<Result<HashSet<_>, _>>().unwrap().len(), 1);
     }
 

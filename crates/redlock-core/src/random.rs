@@ -82,8 +82,10 @@ mod tests {
         let start = Instant::now();
         let bytes: HashSet<_> = (0..1_000).map(|_| drawn.next(start).unwrap()).collect();
         assert_eq!(bytes.len(), 1_000);
+
         let unused = drawn.unused.clone();
         assert!(!unused.is_empty());
+
         let later = drawn.next(start + DRAW_LIFETIME).unwrap();
         assert!(!unused.contains(&later));
         assert!(drawn.unused.is_empty());

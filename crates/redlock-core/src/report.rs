@@ -153,6 +153,7 @@ mod tests {
         let silent = || report(ServerAnswer::TimedOut);
         let free = || report(ServerAnswer::NotHeld);
         let free_in = |nodes: [ServerReport; 3]| Holding::of(&nodes).free_in;
+
         assert_eq!(free_in([for_ever(), for_ever(), held("a", 9)]), None);
         assert_eq!(
             free_in([for_ever(), held("a", 7), held("a", 9)]),

@@ -194,11 +194,13 @@ mod tests {
     #[test]
     fn only_the_token_of_a_slot_names_it() {
         let token: Token = "web:00112233445566778899aabbccddeeff".parse().unwrap();
+
         for (key, slot) in [("k#0", "0"), ("k#999", "999"), ("k#1#r12", "r12")] {
             let named = token.clone().naming_slot_of(key.as_bytes());
             assert_eq!(named.label(), "web");
             assert_eq!(named.slot().as_deref(), Some(slot));
         }
+
         for key in ["k", "7", "k#", "k#r", "k#w", "k#1000", "order:r7"] {
             assert_eq!(token.clone().naming_slot_of(key.as_bytes()), token, "{key}");
         }
@@ -237,6 +239,7 @@ mod tests {
     #[test]
     fn values_of_other_programs_have_no_label() {
         let random = "00112233445566778899aabbccddeeff";
+
         assert_eq!(label_of(format!("web:{random}").as_bytes()), Some("web"));
         for foreign in [
             random.to_owned(),

@@ -263,12 +263,14 @@ mod tests {
     #[test]
     fn a_counter_resets_only_while_a_majority_lacks_it() {
         let gap = |server, from, to| Gap { server, counter: 7, from: at(from), to: at(to) };
+
         assert_eq!(at_once(&[gap(0, 10, 20), gap(1, 30, 40)], 2), []);
         assert_eq!(at_once(&[gap(0, 10, 20), gap(1, 15, 40)], 2), [(at(15), at(20))]);
         assert_eq!(
             at_once(&[gap(0, 10, 20), gap(1, 15, 40), gap(2, 12, 18)], 3),
             [(at(15), at(18))]
         );
+
         let twice = [gap(0, 10, 50), gap(1, 15, 20), gap(2, 30, 40)];
         assert_eq!(at_once(&twice, 2), [(at(15), at(20)), (at(30), at(40))]);
     }
@@ -293,17 +295,20 @@ mod tests {
             }
             counter_losses.unexplained(&history, ["a".to_owned()].into_iter()).len()
         };
+
         assert_eq!(unexplained(&|_| ()), 6, "nothing was lost");
         assert_eq!(
             unexplained(&|counter_losses| counter_losses.begins_to_lose(0)),
             6,
             "a majority has the counter"
         );
+
         let majority = |counter_losses: &CounterLosses| {
             (0..2).for_each(|server| counter_losses.begins_to_lose(server));
             (0..2).for_each(|server| counter_losses.has_lost(server));
         };
         assert_eq!(unexplained(&majority), 2, "a process reports it once for each server");
+
         let under_way = |counter_losses: &CounterLosses| {
             (0..2).for_each(|server| counter_losses.begins_to_lose(server))
         };
@@ -329,13 +334,16 @@ mod tests {
         };
         record("another").await;
         assert_eq!(unknown(), 2, "it is a copy");
+
         let info: String = fleet[0].try_run("INFO replication").await.unwrap();
         let own = info.lines().find_map(|line| line.strip_prefix("master_replid:")).unwrap();
         record(own).await;
         assert_eq!(unknown(), 2, "its counters are gone");
+
         fleet[0].run(&["ZADD", "{redlock}:fence", "9", "7f:0"]).await;
         counter_losses.look(&fleet, 0).await.unwrap();
         assert_eq!(unknown(), 0);
+
         counter_losses.begins_to_lose(0);
         assert_eq!(unknown(), 2, "it was lost again");
         assert!(counter_losses.resets(keys()).of_key("a").len() == 2);

@@ -228,6 +228,7 @@ mod tests {
             let exceeded = exceeded_after(change);
             assert!(exceeded.len() == 1 && exceeded[0].contains(what), "{what}: {exceeded:?}");
         };
+
         found(|number, sample| sample.memory += number << 16, "memory");
         found(|number, sample| sample.files += number, "files");
         found(|number, sample| sample.tasks += number, "tasks");
@@ -239,6 +240,7 @@ mod tests {
     #[test]
     fn higher_latency_at_the_end_is_found() {
         let history = History::default();
+
         for number in 0..400 {
             let requested = Stamp::default() + Duration::from_secs(number);
             let at = requested + Duration::from_millis(if number < 300 { 10 } else { 14 });
@@ -248,6 +250,7 @@ mod tests {
             history.record(Event::Acquired { key, client, at, until: at, fence });
         }
         let latencies = latencies(&history);
+
         assert_eq!(latencies.map(|latency| latency.as_millis()), [10, 10, 10, 14]);
         assert!(is_slower(latencies));
         assert!(!is_slower([Duration::from_millis(10); 4]));

@@ -138,7 +138,9 @@ mod tests {
             let found = orphans.into_iter().map(|orphan| (orphan.server, orphan.key, orphan.label));
             found.collect::<Vec<_>>()
         };
+
         assert_eq!(found(&[], &[]).await.len(), 4);
+
         let only = (1, "key-1".to_owned(), "c2.1".to_owned());
         assert_eq!(found(&["c1"], &[0]).await, [only]);
     }
@@ -154,8 +156,10 @@ mod tests {
             let ended = HashMap::from([("c1".to_owned(), ended)]);
             find(&fleet, &Exempt { ended, ttl, ..Exempt::default() }).await.len()
         };
+
         assert_eq!(found(after).await, 1);
         assert_eq!(found(long_before).await, 0);
+
         fleet[0].run(&["PERSIST", &locks::key(0)]).await;
         assert_eq!(found(long_before).await, 1, "a key that never expires");
     }

@@ -386,9 +386,11 @@ mod tests {
     #[test]
     fn every_promised_kind_of_fault_is_planned_at_the_configured_rate() {
         let plan = Plan::of(&options()).0;
+
         let kinds: BTreeSet<Kind> = plan.iter().map(|fault| fault.kind).collect();
         let promised = Kind::value_variants().iter().copied().filter(|kind| kind.is_promised());
         let promised = promised.filter(|kind| *kind != Kind::Overload);
+
         assert_eq!(kinds, promised.filter(|kind| !kind.needs_a_cluster()).collect());
         assert!((270..330).contains(&plan.len()), "{} faults in 300 times 400 ms", plan.len());
         assert!(plan.is_sorted_by_key(|fault| fault.at));
@@ -457,9 +459,11 @@ mod tests {
         };
         let losses: Vec<Fault> =
             Plan::of(&spaced).0.into_iter().filter(|fault| fault.kind.loses_data()).collect();
+
         assert!(losses.len() > 20, "{} losses", losses.len());
         let turns = losses.windows(2).filter(|pair| pair[0].server != pair[1].server).count();
         assert!(turns > 20, "the losing server changed only {turns} times");
+
         for pair in losses.windows(2) {
             let apart = pair[1].at - pair[0].at;
             assert!(pair[0].server == pair[1].server || apart >= Duration::from_millis(700));

@@ -16,9 +16,11 @@ fn locks_work_over_tls_with_an_installed_crypto_provider() {
         .safety(Safety::Plain)
         .ttl(Duration::from_secs(30))
         .server_deadline(Duration::from_secs(14));
+
     let released = block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
         redlock.lock("order").await.unwrap().release().await
     });
+
     assert_eq!(released, Released::Released);
 }

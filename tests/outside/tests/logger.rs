@@ -28,6 +28,7 @@ fn a_tls_handshake_does_not_call_the_logger() {
     log::set_max_level(LevelFilter::Trace);
     let redis = Redis::start();
     let config = Config::servers([redis.tls()]).safety(Safety::Plain).build().unwrap();
+
     block_on(async {
         let redlock = Redlock::new(config);
         let guard = redlock.lock("order").wait(redlock_outside::HANG).await.unwrap();
@@ -35,6 +36,7 @@ fn a_tls_handshake_does_not_call_the_logger() {
     });
     log::info!("the logger works");
     let targets = TARGETS.0.lock().unwrap().clone();
+
     assert!(targets.contains(&module_path!().to_owned()), "{targets:?}");
     assert!(!targets.iter().any(|target| target.starts_with("rustls")), "{targets:?}");
 }

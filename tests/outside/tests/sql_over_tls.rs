@@ -23,6 +23,7 @@ fn idempotency_records_are_stored_in_postgres_over_tls() {
     let folder = tempfile::tempdir().unwrap();
     let certificates = Certificates::create_in(folder.path());
     let postgres = Postgres::start_with_tls(&certificates.certificate(), &certificates.key());
+
     let required = format!("{}?sslmode=require", postgres.tls_url("postgres"));
     let verified = format!(
         "{}?sslmode=verify-full&sslrootcert={}",

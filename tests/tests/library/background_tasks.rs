@@ -68,6 +68,7 @@ async fn a_panic_while_connecting_is_reported_with_its_message_and_not_as_a_time
     poison(address(&server), "server check failed");
     let config = config(&server).check(ServerCheck::Persistence, CheckPolicy::Warn);
     let redlock = Redlock::new(config.build().unwrap());
+
     for _ in 0..3 {
         let error = redlock.try_lock("order").await.unwrap_err().to_string();
         assert!(error.contains("connecting panicked: the log is full"), "{error}");
@@ -82,6 +83,7 @@ async fn a_panic_in_the_connection_task_is_reported_and_the_server_votes_again()
     own_process!();
     let server = RedisServer::start().await;
     let redlock = Redlock::new(config(&server).build().unwrap());
+
     locks(&redlock).await;
     poison(address(&server), "server is unavailable");
     server.kill();
@@ -106,6 +108,7 @@ async fn a_panic_at_the_loss_of_a_lock_neither_hides_the_loss_nor_stops_other_re
     let config = config(&server).ttl(TTL).label("full-log");
     let redlock = Redlock::new(config.build().unwrap());
     let lock = async |key| redlock.lock(key).renew(true).await;
+
     let kept = eventually(HANG, "a lock", async || lock("kept").await).await;
     let lost = lock("lost").await.unwrap();
     poison("full-log", "lock lost");
@@ -118,6 +121,7 @@ async fn a_panic_at_the_loss_of_a_lock_neither_hides_the_loss_nor_stops_other_re
     })
     .await;
     heal("full-log");
+
     assert_eq!(kept.release().await, Released::Released);
 }
 
@@ -127,6 +131,7 @@ fn a_server_that_was_down_when_a_runtime_ended_votes_in_the_next_runtime() {
     let first = Runtime::new().unwrap();
     let server = first.block_on(RedisServer::start());
     let redlock = Redlock::new(config(&server).build().unwrap());
+
     server.kill();
     first.block_on(async {
         eventually(HANG, "the server to be away", async || {
@@ -148,6 +153,7 @@ async fn a_panic_at_a_release_does_not_keep_the_key_locked() {
     let server = RedisServer::start().await;
     let redlock = Redlock::new(config(&server).build().unwrap());
     let lock = async || redlock.try_lock("order").name("poisoned").await;
+
     let guard = eventually(HANG, "a lock", lock).await;
     poison("poisoned", "lock released");
     drop(guard);

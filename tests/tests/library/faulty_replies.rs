@@ -47,7 +47,9 @@ async fn a_release_is_sent_on_new_connections_until_one_reaches_the_primary() {
         on_replica.contains(&connection).then(|| Reply::Error("READONLY it is a replica".into()))
     });
     let redlock = connected(&balancer).await;
+
     redlock.lock("order").wait(HANG).await.unwrap().release().await;
+
     eventually(HANG, "the release", async || server.get("order").await.is_none()).await;
 }
 
@@ -66,7 +68,9 @@ async fn a_connection_is_replaced_after_a_reply_without_a_request() {
         acquires(command).then(|| Reply::Raw(b"+OK\r\n+OK\r\n".into()))
     });
     let redlock = connected(&proxy).await;
+
     let _guard = redlock.lock("order").wait(HANG).await.unwrap();
+
     eventually(HANG, "the end of the connection", async || is_killed.load(Ordering::SeqCst)).await;
 }
 
@@ -100,5 +104,6 @@ async fn a_job_keeps_waiting_when_an_outage_turns_into_one_that_needs_an_operato
         }
     });
     let redlock = connected(&failing).await;
+
     assert_eq!(redlock.lock("order").server_wait(HANG).run(async |_| "ran").await.unwrap(), "ran");
 }

@@ -15,6 +15,7 @@ async fn the_url_of_one_cluster_node_is_refused_unless_that_node_has_all_lock_ke
         }
         _ => None,
     });
+
     let refused = Err(Some(CauseKind::WrongUrl));
     for (prefix, expected) in [("{here}:", Ok(())), ("{elsewhere}:", refused), ("app:", refused)] {
         let config = plain_config([node.url()]).key_prefix(prefix).build().unwrap();

@@ -126,6 +126,7 @@ async fn the_address_of_a_name_that_does_not_exist_any_more_is_forgotten() {
 async fn a_late_answer_of_the_resolver_replaces_the_last_known_address() {
     let service = Service::start("moved.test", Safety::Guarded).await;
     let new_address = Ipv4Addr::new(127, 0, 0, 2);
+
     let moved = TcpListener::bind((new_address, service.proxy.port())).await.unwrap();
     service.resolve(Reply::Hang);
     service.outlives_the_last_answer().await;
@@ -146,6 +147,7 @@ async fn another_server_at_the_last_known_address_grants_no_lock() {
     // No quarantine hides a mistake in the plain mode.
     let service = Service::start("reused.test", Safety::Plain).await;
     let other = RedisServer::start().await;
+
     service.resolve(Reply::Hang);
     service.outlives_the_last_answer().await;
     service.proxy.lead_to(&[&other]).await;
@@ -154,6 +156,7 @@ async fn another_server_at_the_last_known_address_grants_no_lock() {
         if shown.contains("may be a different server") { Ok(()) } else { Err(shown) }
     })
     .await;
+
     // The resolver confirms the address, as after a restart.
     service.resolve(HERE);
     service.redlock.lock("job").wait(HANG).await.unwrap().release().await;

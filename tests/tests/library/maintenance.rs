@@ -125,11 +125,13 @@ async fn a_rolling_restart_of_three_servers_interrupts_no_lock() {
     let fleet = start(3).await;
     let redlock = provisioned(settings(&fleet.urls())).await;
     let load = Load::start(&redlock);
+
     for server in 0..3 {
         fleet.restart(server).await;
         pass_one_quarantine(&redlock, &[(server, &fleet[server])]).await;
         sleep(PAUSE).await;
     }
+
     assert_eq!(load.longest_gap().await, Duration::ZERO);
 }
 
@@ -141,6 +143,7 @@ async fn a_rolling_upgrade_from_redis_to_valkey_interrupts_no_lock() {
     let redlock = provisioned(settings(&fleet.urls())).await;
     let load = Load::start(&redlock);
     let mut upgraded = Vec::new();
+
     for (place, old) in fleet.iter().enumerate() {
         old.kill();
         let new = RedisServer::options().binary("valkey-server").port(old.port());
@@ -148,6 +151,7 @@ async fn a_rolling_upgrade_from_redis_to_valkey_interrupts_no_lock() {
         pass_one_quarantine(&redlock, &[(place, &upgraded[place])]).await;
         sleep(PAUSE).await;
     }
+
     assert_eq!(load.longest_gap().await, Duration::ZERO);
 }
 
@@ -163,7 +167,9 @@ async fn replacing_one_of_three_servers_interrupts_no_lock() {
     let new = Redlock::new(settings(&urls).build().unwrap());
     eventually(HANG, "the two servers that stay", async || new.ready().await).await;
     let new_load = Load::start(&new);
+
     pass_one_quarantine(&new, &[(2, &replacement)]).await;
+
     assert_eq!(old_load.longest_gap().await, Duration::ZERO);
     assert_eq!(new_load.longest_gap().await, Duration::ZERO);
 }
@@ -203,6 +209,7 @@ async fn a_restart_of_one_durable_server_interrupts_locks_only_while_it_is_down(
     let load = Load::start(&redlock);
     fleet.restart(0).await;
     all_vote(&redlock).await;
+
     // The load ends with a lock, long before a quarantine would.
     timeout(HANG, load.longest_gap()).await.unwrap();
 }
@@ -216,6 +223,7 @@ async fn a_failover_of_one_server_interrupts_locks_for_one_quarantine() {
     let address = Proxy::in_front_of(&fleet[0]).await;
     let redlock = provisioned(settings(&[address.url()])).await;
     let load = Load::start(&redlock);
+
     fleet.kill(0);
     fleet[1].promote().await;
     address.lead_to(&[&fleet[1]]).await;

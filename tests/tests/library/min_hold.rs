@@ -85,8 +85,10 @@ async fn a_closed_service_keeps_the_key_locked_for_min_hold() {
     for safety in [Safety::Plain, Safety::Guarded] {
         let closes = redlock(&fleet, safety, SHORT).await;
         let other = redlock(&fleet, safety, SHORT).await;
+
         let requested = Instant::now();
         let guard = closes.lock("job").min_hold(BEYOND_SHORT).await.unwrap();
+
         assert_eq!(closes.close(HANG).await.unreleased, 0);
         assert_eq!(guard.release().await, Released::Deferred);
         locks_after_min_hold(&other, BEYOND_SHORT, requested).await;
@@ -101,12 +103,15 @@ async fn a_closed_service_keeps_the_key_for_the_rest_of_min_hold_and_no_longer()
         let redlock = redlock(&fleet, safety, LONG_TTL).await;
         let requested = Instant::now();
         let lock = |key| redlock.lock(key).min_hold(min_hold);
+
         assert_eq!(lock("released").await.unwrap().release().await, Released::Deferred);
+
         drop(lock("permit").permits(1).await.unwrap());
         drop(redlock.lock_all(["a", "b"]).min_hold(min_hold).await.unwrap());
         let held = lock("held").await.unwrap();
         held.extend(LONG_TTL).await.unwrap();
         assert_eq!(redlock.close(HANG).await.unreleased, 0);
+
         for server in &fleet {
             for key in ["released", "permit#0", "a", "b", "held"] {
                 let left = server.pttl(key).await.unwrap();
@@ -151,6 +156,7 @@ async fn an_extension_does_not_end_a_key_before_min_hold() {
     let guard = redlock.lock("job").min_hold(LONG_TTL).await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == 3).await;
     let validity = guard.extend(LONG_TTL / 4).await.unwrap();
+
     assert!(validity > LONG_TTL / 2, "{validity:?}");
     for server in &fleet {
         assert!(server.pttl("job").await.unwrap() > LONG_TTL / 2);
@@ -170,8 +176,10 @@ async fn a_token_releases_a_key_before_min_hold() {
 async fn a_failed_lock_all_releases_its_keys_before_min_hold() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet, Safety::Plain, LONG_TTL).await;
+
     let held = redlock.lock("b").await.unwrap();
     let all = redlock.lock_all(["a", "b"]).min_hold(LONG_TTL).wait(Duration::ZERO);
+
     assert!(all.await.unwrap_err().is_contended());
     assert_eq!(held.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
@@ -215,7 +223,9 @@ async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension
             }
             copies > servers / 2
         };
+
         let guard = redlock.lock("job").min_hold(12 * LONG_TTL).await.unwrap();
+
         assert!(is_stored().await);
         assert!(guard.extend(LONG_TTL).await.unwrap() <= LONG_TTL);
         assert_eq!(guard.release().await, Released::Deferred);
@@ -230,9 +240,11 @@ async fn a_job_that_a_stopping_process_refuses_is_logged_by_its_name_and_a_taken
     let log = Log::listen(Level::INFO);
     let redlock = Redlock::in_memory();
     let job = |key| redlock.lock(key).name("report").min_hold(MIN_HOLD).server_wait(LONG_TTL);
+
     job("monday").run(async |_| ()).await.unwrap();
     assert!(job("monday").await.unwrap_err().is_contended());
     assert_eq!(log.lines("job"), [""; 0]);
+
     redlock.finish_jobs().await;
     assert!(job("tuesday").await.unwrap_err().is_closed());
     let lines = log.lines("scheduled job");

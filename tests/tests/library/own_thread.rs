@@ -107,6 +107,7 @@ fn an_overdue_renewal_that_arrives_after_the_release_leaves_no_key() {
             proxy.hold_open_connections();
             eventually(HANG, "a held renewal", async || proxy.held_requests() > 0).await;
         };
+
         runtime(0).block_on(async {
             let redlock = Redlock::new(config);
             let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
@@ -138,6 +139,7 @@ fn a_lock_is_acquired_while_a_handler_blocks_the_runtime_for_longer_than_the_ser
     let servers = Runtime::new().unwrap();
     let fleet = servers.block_on(Fleet::start(3));
     let runtime = runtime(0);
+
     runtime.block_on(async {
         let redlock = redlock(&fleet, ttl, true);
         all_answer(&redlock).await;
@@ -168,6 +170,7 @@ fn the_threads_end_with_the_last_handle() {
             tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("comm")).ok());
         names.filter(|name| name.trim() == thread).count()
     };
+
     servers.block_on(async {
         for (own_thread, name) in [(true, "redlock"), (false, "redlock-standby")] {
             let redlock = redlock(&fleet, 4 * SERVER_DEADLINE, own_thread);

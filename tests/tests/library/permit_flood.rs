@@ -21,16 +21,20 @@ async fn two_thousand_requests_for_a_thousand_permits_take_less_than_32_mebibyte
     let redlock = Redlock::new(config.build().unwrap());
     let permit = || redlock.lock("provider").permits(PERMITS).wait(LONG_TTL);
     let mut held = Vec::new();
+
     for _ in 0..PERMITS {
         held.push(permit().await.unwrap());
     }
     let before = resident();
     let mut waiting: Vec<_> = (0..REQUESTS).map(|_| permit().into_future()).collect();
+
     for request in &mut waiting {
         assert!(request.now_or_never().is_none(), "it waits");
     }
+
     let grown = resident().saturating_sub(before);
     assert!(grown < 32, "{grown} MiB");
+
     drop(held);
     for request in waiting {
         drop(request.await.unwrap());

@@ -102,7 +102,9 @@ fn a_writer_waits_only_for_the_reads_that_have_begun() {
             ..Request::new(1 + reader % processes, Read, Some(5_000), 1_000)
         });
         let writer = Request::new(0, Write, Some(5_000), 10).at([1_050]);
+
         let calls = checked(&workload(&[wake_up; 9], readers.chain(writer)), 0..3);
+
         // A process that has not met the writer yet may hit its free slot once more.
         assert_granted_within(2_200, Write, &calls);
         assert_granted_within(2_500, Read, &calls);
@@ -182,6 +184,7 @@ async fn a_reader_that_has_died_with_the_writer_key_delays_no_reader() {
     let theirs = process();
     let _left_behind = theirs.lock("catalog#w").await.unwrap().into_token();
     let mut held = Vec::new();
+
     for _ in 0..4 {
         held.push(theirs.try_lock("catalog").read().await.unwrap());
     }
@@ -190,6 +193,7 @@ async fn a_reader_that_has_died_with_the_writer_key_delays_no_reader() {
     held.pop();
     sleep(Duration::from_millis(110)).await;
     assert!(waiting.is_finished());
+
     waiting.await.unwrap().unwrap().release().await;
     for _ in 0..20 {
         ours.try_lock("catalog").read().await.unwrap().release().await;
@@ -202,14 +206,17 @@ async fn a_writer_that_has_died_delays_readers_for_its_ttl() {
     let ttl = Duration::from_secs(2);
     let ours = cluster.redlock();
     let theirs = cluster.redlock();
+
     let mut guards = Vec::from_iter(theirs.lock("catalog").write().ttl(ttl).await.unwrap());
     let died = Instant::now();
     assert!(ours.try_lock("catalog").read().await.is_err());
+
     // Its slots are free, like those whose readers a writer has still waited for.
     let _left_behind = guards.remove(0).into_token();
     drop(guards);
     let denied = ours.try_lock("catalog").read().await.unwrap_err();
     assert!(denied.is_contended() && denied.retry_after() == Some(ttl), "{denied:?}");
+
     ours.lock("catalog").read().wait(2 * ttl).await.unwrap().release().await;
     assert_eq!(died.elapsed().as_millis() / 100, ttl.as_millis() / 100);
 }
@@ -231,8 +238,10 @@ async fn a_burst_of_readers_needs_no_queue_a_second_after_a_write() {
     let cluster = Cluster::new(1);
     let readers = cluster.redlock_with(|config| config.max_waiters(4)).unwrap();
     let read = || readers.try_lock("catalog").read().into_future();
+
     let writer = cluster.redlock().lock("catalog").write().await.unwrap();
     assert!(read().await.is_err());
+
     writer.release().await;
     sleep(Duration::from_secs(1)).await;
     try_join_all((0..20).map(|_| read())).await.unwrap();
@@ -242,11 +251,13 @@ async fn a_burst_of_readers_needs_no_queue_a_second_after_a_write() {
 async fn a_permit_is_granted_soon_after_an_outage() {
     let cluster = Cluster::new(1);
     let redlock = cluster.redlock_at(Duration::ZERO, |config| config).unwrap();
+
     redlock.health().await.unwrap();
     cluster.server(0).pause();
     let permit = tokio::spawn(redlock.lock("api").permits(2).wait(Duration::MAX).into_future());
     let denied = redlock.try_lock("api").permits(2).await.unwrap_err();
     assert!(denied.is_unavailable(), "{denied}");
+
     cluster.heal();
     redlock.lock("other").wait(Duration::MAX).await.unwrap().release().await;
     timeout(Duration::from_millis(200), permit).await.unwrap().unwrap().unwrap().release().await;

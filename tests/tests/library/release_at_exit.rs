@@ -126,9 +126,11 @@ async fn silent_servers_delay_the_end_of_the_process_only_briefly() {
     for flavor in ["multi_thread", "current_thread", "none"] {
         let fleet = Fleet::start(3).await;
         let main = Waiting::start(clean_command(PROGRAM), flavor, &fleet);
+
         (0..3).for_each(|server| fleet.pause(server));
         let returns = Instant::now();
         main.returns();
+
         // This deadline is the claim: the process waits a quarter of a second, and not for the
         // server deadline of 20 s.
         assert!(returns.elapsed() < Duration::from_secs(5), "{flavor}: {:?}", returns.elapsed());

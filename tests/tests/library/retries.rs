@@ -37,6 +37,7 @@ async fn no_lock_fails_if_all_servers_stall_longer_than_the_deadline() {
         redlock.lock("order").await.unwrap().release().await;
         // A busy machine can only prolong the stall, so the best of several rounds counts.
         let mut failures = Vec::new();
+
         for _ in 0..5 {
             failures = failures_during_a_stall(&fleet, &redlock).await;
             if failures.is_empty() {
@@ -46,6 +47,7 @@ async fn no_lock_fails_if_all_servers_stall_longer_than_the_deadline() {
             // A server that hangs twice within a second is treated as down.
             sleep(Duration::from_secs(1)).await;
         }
+
         assert_eq!(failures, [""; 0], "{safety:?}");
     }
 }
@@ -59,6 +61,7 @@ async fn answers_count_that_arrived_while_this_process_was_paused() {
     all_answer(&redlock).await;
     // A busy machine can only prolong a pause, so the best of several rounds counts.
     let mut errors = Vec::new();
+
     for _ in 0..10 {
         all_answer(&redlock).await;
         let pauses = tokio::spawn(async {
@@ -118,12 +121,14 @@ async fn a_lock_retries_until_unavailable_servers_are_back() {
         let config =
             usable(&proxies, safety).await.max_retry(u32::MAX).retry_interval(pause, pause);
         let redlock = Redlock::new(config.build().unwrap());
+
         for proxy in &proxies {
             proxy.refuse().await;
         }
         let mut lock = Box::pin(redlock.lock("order").into_future());
         let at_once = timeout(Duration::from_millis(300), &mut lock).await;
         assert!(at_once.is_err(), "{safety:?}: {at_once:?}");
+
         for proxy in &proxies {
             proxy.accept().await;
         }
@@ -148,15 +153,19 @@ async fn a_timeout_reconnects_immediately_unless_no_batch_was_answered_since_the
         }
         Err(error) => error.servers()[0].answer.clone(),
     };
+
     assert_eq!(lock("first").await, ServerAnswer::Granted);
+
     for _ in 0..2 {
         cluster.server(0).deliver_late(never);
         assert_eq!(lock("hangs").await, ServerAnswer::TimedOut);
         assert_eq!(lock("on a new connection").await, ServerAnswer::Granted);
     }
+
     cluster.server(0).delay(Duration::from_millis(400));
     assert_eq!(lock("too late").await, ServerAnswer::TimedOut);
     assert_eq!(lock("too late again").await, ServerAnswer::TimedOut);
+
     match lock("next").await {
         ServerAnswer::Refused(reason) if reason.contains("no answer within 700ms") => {}
         answer => panic!("{answer:?}"),
@@ -169,6 +178,7 @@ async fn all_requests_for_a_key_report_unavailable_servers() {
         let fleet = Fleet::start(3).await;
         let proxies = proxies(&fleet).await;
         let redlock = Redlock::new(usable(&proxies, safety).await.build().unwrap());
+
         redlock.lock("order").await.unwrap().release().await;
         for proxy in &proxies {
             proxy.refuse().await;
@@ -202,12 +212,14 @@ async fn the_first_lock_waits_for_the_connections_to_distant_servers() {
         let redlock =
             cluster.redlock_with(|config| config.safety(safety).server_deadline(3 * one_way));
         let redlock = redlock.unwrap();
+
         // The pause stands for TCP, TLS and the login, which a simulated connection lacks.
         let handshake = async {
             sleep(14 * one_way).await;
             cluster.servers().for_each(|server| server.resume());
         };
         let (locked, ()) = tokio::join!(redlock.try_lock("order").into_future(), handshake);
+
         assert!(locked.is_ok(), "{safety:?}: {locked:?}");
     }
 }
@@ -221,12 +233,14 @@ async fn a_distant_server_in_quarantine_has_time_to_answer() {
     let lasting = |config: ConfigBuilder| {
         Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap())
     };
+
     let first = lasting(usable(&proxies, Safety::Guarded).await);
     let token = first.lock("order").wait(HANG).await.unwrap().into_token();
     first.close(HANG).await;
     for server in &fleet {
         server.run(&["FLUSHALL"]).await;
     }
+
     // Just above the 50 ms that a near server gets, because each millisecond of `in_step_with`
     // costs real round trips.
     for proxy in &proxies {

@@ -46,10 +46,12 @@ fn a_runtime_that_ends_while_connecting_does_not_affect_the_next_one() {
                 let _locked = timeout(cut_short, redlock.try_lock("order").into_future()).await;
             });
             let next = runtime(number as usize % 2);
+
             let released = next.block_on(async {
                 let guard = redlock.lock("order").wait(HANG).await.unwrap();
                 guard.release().await
             });
+
             assert_eq!(released, Released::Released, "{safety:?}, after {cut_short:?}");
         }
         servers.block_on(fleet.eventually_empty(HANG));
@@ -82,6 +84,7 @@ fn a_lease_is_renewed_after_the_end_of_the_runtime_that_renewed_it() {
     let redlock = Redlock::new(config.server_deadline(SERVER_DEADLINE).build().unwrap());
     let first = runtime(1);
     let second = runtime(1);
+
     first.block_on(async {
         let guard = redlock.lock("first").wait(HANG).await.unwrap();
         assert_eq!(guard.release().await, Released::Released);
@@ -90,6 +93,7 @@ fn a_lease_is_renewed_after_the_end_of_the_runtime_that_renewed_it() {
         second.block_on(redlock.lock("order").wait(HANG).renew(true).into_future()).unwrap();
     drop(first);
     let lost = second.block_on(async { timeout(2 * TTL, guard.lost()).await });
+
     assert!(lost.is_err(), "{lost:?}");
 }
 
@@ -103,6 +107,7 @@ fn a_lock_fails_while_the_runtime_of_its_connections_is_idle() {
     let _guard = idle.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap();
     let attempt = redlock.try_lock("order").into_future();
     let error = runtime(0).block_on(async { timeout(HANG, attempt).await }).unwrap().unwrap_err();
+
     assert!(error.is_unavailable(), "{error}");
 }
 
@@ -118,6 +123,7 @@ fn a_release_after_close_ends_while_the_runtime_of_its_connections_is_idle() {
         redlock.close(Duration::from_millis(100)).await;
         timeout(HANG, guard.release()).await
     });
+
     assert_eq!(released.unwrap(), Released::Indeterminate);
 }
 
@@ -135,7 +141,9 @@ fn a_lease_is_renewed_while_its_runtime_is_idle() {
         let guard = lock(true).unwrap();
         runtime(0).block_on(async { timeout(2 * TTL, guard.lost()).await }).is_ok()
     };
+
     assert!((0..3).any(|_| !is_lost()));
+
     let guard = lock(false).unwrap();
     let lost = runtime(0).block_on(async { timeout(HANG, guard.lost()).await });
     assert!(lost.is_ok(), "a lock without renewal");
@@ -150,6 +158,7 @@ fn a_release_that_min_hold_delays_is_sent_after_the_end_of_the_runtime_of_the_ti
     let redlock = Redlock::new(config.build().unwrap());
     let first = runtime(1);
     let second = runtime(1);
+
     drop(first.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap());
     let delayed = redlock.lock("order").min_hold(Duration::from_secs(3)).wait(HANG);
     drop(second.block_on(delayed.into_future()).unwrap());
@@ -164,9 +173,11 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(Duration::from_secs(6));
     let config = config.server_deadline(SERVER_DEADLINE).build().unwrap();
     let redlock = Redlock::new(config);
+
     for waits in [true, false] {
         let first = runtime(1);
         let next = runtime(1);
+
         let _held = first.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();
         drop(first);
         let locked = next.block_on(async {
@@ -177,6 +188,7 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
                 Ok(eventually(HANG, "the end of the first lock", tried).await)
             }
         });
+
         assert!(locked.is_ok(), "the first lock has expired: {locked:?}");
         next.block_on(locked.unwrap().release());
     }
@@ -192,6 +204,7 @@ fn close_sends_the_releases_that_another_runtime_has_left() {
     let first = runtime(1);
     let guard = first.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();
     let is_set = async || fleet.total_keys().await == 3;
+
     servers.block_on(eventually(HANG, "the key on all servers", is_set));
     fleet.pause(0);
     drop(guard);
@@ -204,6 +217,7 @@ fn close_sends_the_releases_that_another_runtime_has_left() {
         };
         tokio::join!(redlock.close(HANG), resume).0
     });
+
     assert_eq!(closed.unreleased, 0);
     servers.block_on(fleet.eventually_empty(HANG));
 }

@@ -47,6 +47,7 @@ async fn begin_stall(server: &SimulatedServer, redlock: &Redlock) {
 #[tokio::test(start_paused = true)]
 async fn locks_work_right_after_each_stall_of_a_server_at_maxclients() {
     let (cluster, server, redlock) = connected(60 * SECOND).await;
+
     server.refuse_connections(true);
     for further in [MOMENT, MOMENT, SECOND, KEPT_FOR - MOMENT] {
         begin_stall(&server, &redlock).await;
@@ -56,12 +57,14 @@ async fn locks_work_right_after_each_stall_of_a_server_at_maxclients() {
         assert_eq!(server.holder("order"), None, "the late acquisition is released");
         assert!(can_lock(&redlock).await, "after {further:?}");
     }
+
     assert_eq!(cluster.catch_ups().all, 4);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_waits_for_the_late_connection_although_a_new_one_was_refused() {
     let (_cluster, server, redlock) = connected(SECOND).await;
+
     server.refuse_connections(true);
     begin_stall(&server, &redlock).await;
     let resuming = async {
@@ -69,6 +72,7 @@ async fn a_request_waits_for_the_late_connection_although_a_new_one_was_refused(
         server.resume();
     };
     let (is_locked, ()) = tokio::join!(can_lock(&redlock), resuming);
+
     assert!(is_locked);
 }
 
@@ -129,11 +133,13 @@ async fn a_lane_connects_as_soon_as_it_has_closed_its_late_connection() {
 #[tokio::test(start_paused = true)]
 async fn a_late_reply_that_shows_a_failover_ends_its_connection() {
     let (cluster, server, redlock) = connected(SECOND).await;
+
     server.refuse_connections(true);
     begin_stall(&server, &redlock).await;
     server.fail_back();
     server.resume();
     sleep(SECOND).await;
+
     assert!(!can_lock(&redlock).await);
     assert_eq!(cluster.catch_ups().all, 0);
 }
@@ -141,20 +147,24 @@ async fn a_late_reply_that_shows_a_failover_ends_its_connection() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_was_flushed_during_a_stall_grants_no_lock() {
     let (_cluster, server, redlock) = connected(SECOND).await;
+
     server.refuse_connections(true);
     begin_stall(&server, &redlock).await;
     server.flush();
     server.resume();
     sleep(SECOND).await;
+
     assert!(!can_lock(&redlock).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_connection_that_works_first_kills_the_late_one() {
     let (cluster, server, redlock) = connected(SECOND).await;
+
     server.deliver_late(2 * SECOND);
     assert!(!can_lock(&redlock).await);
     assert!(can_lock(&redlock).await);
+
     sleep(3 * SECOND).await;
     assert_eq!(server.holder("order"), None);
     assert_eq!(cluster.catch_ups().all, 0);
@@ -164,6 +174,7 @@ async fn a_new_connection_that_works_first_kills_the_late_one() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_always_too_late_gets_no_connection_that_is_not_used() {
     let (cluster, server, redlock) = connected(MOMENT).await;
+
     let round_trip = DEADLINE + 10 * MOMENT;
     server.delay(round_trip / 2);
     let began = Instant::now();
@@ -171,6 +182,7 @@ async fn a_server_that_is_always_too_late_gets_no_connection_that_is_not_used() 
         assert!(!can_lock(&redlock).await);
         sleep(MOMENT).await;
     }
+
     assert_eq!(cluster.catch_ups().all, 1);
     // Each connection needs a round trip for its handshake, its kill and the pending releases.
     let most = began.elapsed().div_duration_f64(3 * round_trip + DEADLINE) as i64 + 3;

@@ -95,8 +95,10 @@ fn a_handler_that_blocks_keeps_its_lock_while_the_log_is_stalled() {
         }
         Arc::clone(&file)
     };
+
     tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_writer(writer).init();
     let stall = STALL.lock();
+
     // The standby logs its first renewal at the latest, so only the second one shows that it goes
     // on.
     blocks(
@@ -152,6 +154,7 @@ fn a_key_is_renewed_after_a_shutdown_and_the_end_of_the_runtime_while_its_guard_
     let servers = Runtime::new().unwrap();
     let server = servers.block_on(RedisServer::start());
     let config = Config::servers([server.url()]).ttl(TTL).server_deadline(Duration::from_secs(3));
+
     let guard = Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
@@ -160,6 +163,7 @@ fn a_key_is_renewed_after_a_shutdown_and_the_end_of_the_runtime_while_its_guard_
         guard
     });
     assert!(guard.is_lost());
+
     let mut left = Duration::MAX;
     servers.block_on(eventually(HANG, "a renewal", async || {
         let now = server.pttl("order").await.expect("the key does not expire");

@@ -47,6 +47,7 @@ async fn a_fleet_with_a_paused_server_ends_when_its_test_panics() {
         sender.send(pids(&fleet)).unwrap();
         panic!("this panic is part of the test");
     });
+
     assert!(panics.await.unwrap_err().is_panic());
     all_end(&receiver.await.unwrap()).await;
 }
@@ -128,8 +129,10 @@ async fn the_error_for_a_missing_binary_names_the_package() {
 async fn a_restarted_server_keeps_its_port_and_loses_its_data() {
     let fleet = Fleet::start(1).await;
     let port = fleet[0].port();
+
     fleet[0].set_foreign("k", "v", HANG).await;
     assert_eq!(fleet.total_keys().await, 1);
+
     fleet.kill(0);
     fleet.restart(0).await;
     assert_eq!(fleet[0].port(), port);
@@ -144,18 +147,21 @@ async fn a_monitor_counts_commands_from_the_network_but_not_from_scripts() {
     // Connections send additional commands when they are opened, so that has to be over.
     all_answer(&redlock).await;
     let monitor = Monitor::start(&fleet).await;
+
     redlock.lock("order").await.unwrap().release().await;
     redlock.close(HANG).await;
     fleet[0].run(&["EVAL", "return redis.call('GET', 'order')", "0"]).await;
     let commands = monitor.commands(&fleet).await;
     let release = fleet[0].release_command().await;
     let sent = [("set", 3), (release, 3), ("eval", 1)];
+
     assert_eq!(commands, sent.map(|(name, calls)| (name.to_owned(), calls)).into());
 }
 
 #[tokio::test]
 async fn the_checker_finds_a_single_overlap_among_many_holds() {
     let directory = TempDir::new().unwrap();
+
     let path = directory.path().join("history");
     let one = History::to_file(&path).unwrap();
     let two = History::to_file(&path).unwrap();

@@ -13,6 +13,7 @@ async fn a_waiter_that_is_not_polled_blocks_its_key_unless_it_is_spawned() {
     for is_spawned in [false, true] {
         let redlock = Cluster::new(3).redlock();
         let work = || redlock.lock("k").wait(WAIT).run(|_lease| sleep(WAIT / 100));
+
         let jobs = stream::iter(0..3).map(|_| {
             if is_spawned {
                 tokio::spawn(work()).map(Result::unwrap).left_future()
@@ -24,6 +25,7 @@ async fn a_waiter_that_is_not_polled_blocks_its_key_unless_it_is_spawned() {
         jobs.next().await.unwrap().unwrap();
         // The body of a loop over the stream runs here, for longer than any wait or TTL.
         sleep(10 * WAIT).await;
+
         assert_eq!(work().await.is_ok(), is_spawned);
         drop(jobs);
         work().await.unwrap();

@@ -87,10 +87,12 @@ async fn an_empty_server_and_its_service_need_one_short_max_ttl() {
     let cluster = Cluster::new(1);
     let max_ttl = Duration::from_secs(2);
     let service = || cluster.redlock_with(|config| config.max_ttl(max_ttl)).unwrap();
+
     // The first client of a cluster opens its servers.
     service().close(HANG).await;
     cluster.server(0).restart_empty();
     let time = time_without_locks(&service()).await;
+
     assert!(time >= max_ttl && time < max_ttl + MOMENT, "{time:?}");
 }
 
@@ -109,7 +111,9 @@ async fn a_loss_is_reported_when_the_validity_ends_and_before_the_keys_expire() 
         sleep(MAX_TTL * 3 / 4).await;
         let began = Instant::now();
         let validity = guard.remaining();
+
         cluster.servers().for_each(|server| silence(&server));
+
         assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::Expired);
         // Timers count whole milliseconds.
         let elapsed = began.elapsed();

@@ -42,6 +42,7 @@ async fn waiters_acquire_the_lock_in_the_order_of_their_requests() {
     let first = redlock.lock("order").await.unwrap();
     let served = Arc::new(Mutex::new(Vec::new()));
     let waiters: Vec<_> = (0..50).map(|number| (number, waiter(&redlock, HANG))).collect();
+
     // The runtime polls them in another order.
     let tasks = waiters.into_iter().rev().map(|(number, waiter)| {
         let served = Arc::clone(&served);
@@ -55,6 +56,7 @@ async fn waiters_acquire_the_lock_in_the_order_of_their_requests() {
     });
     let tasks = join_all(tasks.collect::<Vec<_>>());
     assert_eq!(first.release().await, Released::Released);
+
     for task in timeout(HANG, tasks).await.expect("all waiters acquire the lock") {
         task.unwrap();
     }
@@ -93,6 +95,7 @@ async fn a_hand_off_is_one_message_to_each_server() {
     let first = lock_everywhere(&redlock, &fleet).await;
     let mut waiters: Vec<_> = (0..100).map(|_| waiter(&redlock, HANG)).collect();
     let mut before = Vec::new();
+
     for server in &fleet {
         before.push(server.reads_processed().await);
     }
@@ -106,6 +109,7 @@ async fn a_hand_off_is_one_message_to_each_server() {
         guard
     })
     .await;
+
     // The last votes may still be in flight.
     eventually(HANG, "every vote", async || fleet.total_keys().await == 3).await;
     for (server, before) in fleet.iter().zip(before) {
@@ -113,6 +117,7 @@ async fn a_hand_off_is_one_message_to_each_server() {
         assert!(reads < 150, "{reads} messages for 100 handovers");
     }
     drop(guard);
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -120,6 +125,7 @@ async fn a_hand_off_is_one_message_to_each_server() {
 async fn a_cancelled_waiter_is_skipped() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet);
+
     let first = lock_everywhere(&redlock, &fleet).await;
     let left = waiter(&redlock, HANG);
     let aborted = tokio::spawn(waiter(&redlock, HANG));
@@ -128,12 +134,14 @@ async fn a_cancelled_waiter_is_skipped() {
     drop(left);
     aborted.abort();
     assert!(aborted.await.unwrap_err().is_cancelled());
+
     fleet.reset_stats().await;
     first.release().await;
     let guard = timeout(HANG, next).await.expect("the waiter acquires the lock").unwrap();
     drop(last);
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
+
     let set = fleet.commands().await["set"];
     assert!(set <= 3, "{set} SET commands instead of 3");
     redlock.try_lock("order").await.unwrap().release().await;
@@ -143,6 +151,7 @@ async fn a_cancelled_waiter_is_skipped() {
 async fn an_acquisition_cancelled_during_an_attempt_leaves_no_key_and_does_not_block_the_queue() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet);
+
     redlock.ready().await.unwrap();
     for _ in 0..50 {
         let mut asking = redlock.lock("order").into_future();
@@ -152,6 +161,7 @@ async fn an_acquisition_cancelled_during_an_attempt_leaves_no_key_and_does_not_b
         let guard = timeout(HANG, behind).await.expect("the waiter acquires the lock").unwrap();
         assert_eq!(guard.release().await, Released::Released);
     }
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -163,7 +173,9 @@ async fn a_full_wait_queue_refuses_requests_with_an_error_that_names_max_waiters
     let second = waiter(&redlock, HANG);
     let third = waiter(&redlock, HANG);
     fleet.reset_stats().await;
+
     let error = redlock.lock("order").wait(HANG).await.unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Contended);
     assert_eq!(error.holder(), Some("queue"));
     assert!(
@@ -196,6 +208,7 @@ async fn a_task_can_relock_a_key_immediately_after_dropping_the_guard() {
 async fn tasks_can_relock_their_keys_immediately_with_several_connections() {
     let fleet = Fleet::start(3).await;
     let redlock = Redlock::new(settings(&fleet).pool_size(4).build().unwrap());
+
     let tasks = (0..8).map(|task| {
         let redlock = redlock.clone();
         tokio::spawn(async move {
@@ -209,6 +222,7 @@ async fn tasks_can_relock_their_keys_immediately_with_several_connections() {
     for task in join_all(tasks.collect::<Vec<_>>()).await {
         task.unwrap();
     }
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -240,9 +254,11 @@ async fn wait_limits_the_time_for_a_lock_of_another_process() {
     let guard = there.lock("order").label("there").await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == 3).await;
     let budget = Duration::from_millis(300);
+
     let began = Instant::now();
     let asks = here.lock("order").wait(budget);
     let error = timeout(HANG, asks.into_future()).await.expect("an end").unwrap_err();
+
     assert!(began.elapsed() >= budget);
     assert_eq!(error.kind(), ErrorKind::Contended);
     assert_eq!(error.holder(), Some("there"));

@@ -67,7 +67,9 @@ fn binstall_finds_the_program_in_the_archive_of_each_released_target() {
         );
         let archive = folder.path().join("dist").join(archive);
         let files = output(Command::new("tar").arg("-tzf").arg(archive));
+
         let program = expand("bin-dir");
+
         assert!(files.lines().any(|file| file == program), "{program} is not among\n{files}");
         assert!(files.lines().any(|file| file.ends_with("/notices/crates.txt")), "{files}");
     }

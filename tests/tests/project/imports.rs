@@ -115,6 +115,7 @@ fn modules_import_only_what_the_architecture_allows() {
     let architecture = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let sources = files("rs");
     let mut faults = Vec::new();
+
     for (library, room, modules) in [
         ("redlock-core", "", table(&architecture, "redlock-core").as_slice()),
         ("redlock-core", "node", NODE),
@@ -127,6 +128,7 @@ fn modules_import_only_what_the_architecture_allows() {
         let floor = |name: &str| modules.iter().position(|(module, _)| *module == name);
         let folder = root().join("crates").join(library).join("src").join(room);
         let mut checked = 0;
+
         for (path, source) in &sources {
             let Ok(file) = path.strip_prefix(&folder) else { continue };
             let module = file.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
@@ -161,8 +163,10 @@ fn modules_import_only_what_the_architecture_allows() {
                 checked += 1;
             }
         }
+
         assert!(checked > 20, "only {checked} imports were found for {heading}");
     }
+
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
@@ -174,12 +178,14 @@ fn only_code_that_the_application_calls_logs_directly() {
         ["config", "protocol", "redlock", "request", "telemetry/mod.rs", "tasks/reporter.rs"];
     let macros = ["event", "error", "warn", "info", "debug", "trace"]
         .map(|name| format!("tracing::{name}!"));
+
     let mut direct = files("rs");
     direct.retain(|(path, source)| {
         path.strip_prefix(&core)
             .is_ok_and(|file| !of_callers.iter().any(|part| file.starts_with(part)))
             && macros.iter().any(|name| source.contains(name))
     });
+
     let direct: Vec<_> = direct.iter().map(|(path, _)| path).collect();
     assert!(direct.is_empty(), "use the macros of `tasks::reporter` in {direct:?}");
 }

@@ -147,6 +147,7 @@ fn the_tests_that_the_cases_name_exist() {
     let functions = sources.iter().flat_map(|(_, text)| text.split("fn ").skip(1));
     let names: HashSet<_> = functions.filter_map(|rest| rest.split(['(', '<']).next()).collect();
     let cases = fs::read_to_string(root().join("docs/cases.md")).unwrap();
+
     let tables = cases.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit(" | ").next());
     let tests: Vec<_> = tables.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
     assert!(!tests.is_empty(), "docs/cases.md names no test");
@@ -188,6 +189,7 @@ fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
             }
         }
     }
+
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
@@ -205,6 +207,7 @@ fn links_from_the_libraries_to_guides_lead_to_headings() {
     let tower = root().join("crates/tower-redlock");
     let mut checked = 0_usize;
     let mut faults = Vec::new();
+
     for (file, text) in files("rs") {
         if !file.starts_with(&core) && !file.starts_with(&tower) {
             continue;
@@ -224,6 +227,7 @@ fn links_from_the_libraries_to_guides_lead_to_headings() {
             checked += 1;
         }
     }
+
     assert!(checked > 0, "no link to a heading of a guide was found");
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }

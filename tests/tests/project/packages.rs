@@ -33,6 +33,7 @@ fn under_systemd_an_installation_says_how_to_turn_off_only_the_servers_that_it_h
         ("", None, "redis-server", None, 0),
     ] {
         let folder = tempfile::tempdir().unwrap();
+
         if let Some(name) = enabled {
             fs::write(folder.path().join(format!("{name}.service")), "").unwrap();
         }
@@ -41,6 +42,7 @@ fn under_systemd_an_installation_says_how_to_turn_off_only_the_servers_that_it_h
         let output = bash.env("STATE", state).current_dir(&folder).output().unwrap();
         let advice = String::from_utf8(output.stderr).unwrap();
         let command = named.map(|named| format!("  sudo systemctl disable --now {named}"));
+
         assert_eq!(advice.lines().last(), command.as_deref(), "{state}: {packages}");
         assert_eq!(output.status.code(), Some(code), "{state}: {packages}");
     }

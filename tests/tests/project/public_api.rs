@@ -58,6 +58,7 @@ fn the_public_api_of_tower_redlock_test_matches_its_listing() {
 #[test]
 fn public_types_can_be_shared_between_threads() {
     fn is_shared<T: Send + Sync>() {}
+
     is_shared::<Redlock>();
     is_shared::<Guard>();
     is_shared::<Lease>();

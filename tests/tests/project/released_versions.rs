@@ -199,6 +199,7 @@ async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
     }
     let reader = Peer::start("--read", &released(version_0_2_7::COMMIT), &fleet, &histories);
     let has_its_turn = async || fleet[0].get("catalog#w").await.is_some();
+
     eventually(HANG, "the reader to lock the writer key", has_its_turn).await;
     // It is killed, so it keeps that key and takes no slot.
     drop(reader);
@@ -206,6 +207,7 @@ async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
     for _ in 0..20 {
         ours.try_lock("catalog").read().await.unwrap().release().await;
     }
+
     assert!(has_its_turn().await);
 }
 

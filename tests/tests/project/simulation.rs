@@ -16,12 +16,14 @@ fn run(seed: u64, mistake: Option<Mistake>) -> Outcome {
 fn simulated_runs_violate_no_guarantee() {
     let mut holds = 0;
     let mut faults = 0;
+
     for seed in 0..40 {
         let outcome = run(seed, None);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);
         holds += outcome.holds;
         faults += outcome.faults;
     }
+
     assert!(holds > 500, "{holds} locks, {faults} faults");
     assert!(faults > 3_000, "{holds} locks, {faults} faults");
 }
@@ -31,11 +33,13 @@ fn simulated_runs_end_quarantines_early_and_violate_no_guarantee() {
     let runs =
         (0..).map(|seed| Simulation { seed, servers: Simulation::servers_of(seed), mistake: None });
     let mut early_openings = 0;
+
     for simulation in runs.filter(Simulation::has_outages).take(20) {
         let outcome = simulation.run();
         assert!(outcome.violations.is_empty(), "{simulation:?}: {:#?}", outcome.violations);
         early_openings += outcome.early_openings;
     }
+
     assert!(early_openings >= 10, "{early_openings} quarantines ended early");
 }
 
@@ -44,11 +48,13 @@ fn simulated_bursts_fill_the_window_and_violate_no_guarantee() {
     let runs =
         (0..).map(|seed| Simulation { seed, servers: Simulation::servers_of(seed), mistake: None });
     let mut widest = 0;
+
     for simulation in runs.filter(Simulation::has_bursts).take(8) {
         let outcome = simulation.run();
         assert!(outcome.violations.is_empty(), "{simulation:?}: {:#?}", outcome.violations);
         widest = widest.max(outcome.widest_window);
     }
+
     assert!(widest >= 12, "at most {widest} batches were in flight together");
 }
 
@@ -71,11 +77,13 @@ fn simulated_connections_catch_up_across_losses_of_data_and_violate_no_guarantee
     let runs =
         (0..).map(|seed| Simulation { seed, servers: Simulation::servers_of(seed), mistake: None });
     let mut catch_ups = CatchUps::default();
+
     for simulation in runs.filter(Simulation::has_stalls).take(20) {
         let outcome = simulation.run();
         assert!(outcome.violations.is_empty(), "{simulation:?}: {:#?}", outcome.violations);
         catch_ups += outcome.catch_ups;
     }
+
     println!("{catch_ups:?}");
     let across = [catch_ups.across_flush, catch_ups.across_restart, catch_ups.across_failover];
     assert!(catch_ups.all > 200, "{catch_ups:?}");
@@ -131,7 +139,9 @@ fn the_same_seed_gives_the_same_simulated_run() {
     for seed in [1, 7, 42] {
         let first = run(seed, None);
         let lines = |outcome: &Outcome| outcome.lines.join("\n");
+
         assert!(first.lines.len() > 100, "{}", lines(&first));
+
         let again = run(seed, None);
         assert_eq!(lines(&again), lines(&first), "seed {seed}");
         assert_eq!(again.trace, first.trace);

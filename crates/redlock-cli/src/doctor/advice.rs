@@ -162,7 +162,9 @@ mod tests {
             Err(io::ErrorKind::NotFound.into())
         });
         let config = Config::servers(["redis://slow.test"]).safety(Safety::Plain).build().unwrap();
+
         let error = Redlock::new(config).try_lock("k").await.unwrap_err();
+
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         let advice = advice(&error.servers()[0], false).unwrap();
         assert!(advice.starts_with("Check the name servers"), "{error}: {advice}");

@@ -143,7 +143,9 @@ mod tests {
     #[test]
     fn a_line_has_one_id_in_any_usual_spelling() {
         let id = "0a".repeat(32);
+
         let text = format!("{id}\r\n\n  \"{id}\"\n{}\t2026-01-01T00:00:00Z  5m", id.to_uppercase());
+
         assert_eq!(
             of_file(text.as_bytes(), Contradictions::OF_NOT_DONE).unwrap(),
             [Name::Id(id.parse().unwrap()); 3]

@@ -184,7 +184,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_of_three_machines_runs_the_job_although_the_servers_come_back_late_and_empty() {
         let cluster = Cluster::new(3);
+
         assert_eq!(run(&cluster, &[]).await, Ok(()));
+
         cluster.servers().for_each(|server| server.pause());
         let (night, ()) = tokio::join!(night(&cluster, Duration::from_secs(1)), async {
             sleep(Duration::from_secs(10)).await;
@@ -200,8 +202,10 @@ mod tests {
             for (away, result) in [(10, Ok(())), (20, Err(UNAVAILABLE))] {
                 for is_empty in [false, true] {
                     let cluster = Cluster::new(3);
+
                     // The servers vote once there is a client.
                     assert_eq!(run(&cluster, permits).await, Ok(()));
+
                     cluster.servers().for_each(|server| server.pause());
                     let job = [&JOB, permits].concat();
                     let (late, ()) = tokio::join!(run(&cluster, &job), async {
@@ -211,8 +215,10 @@ mod tests {
                         }
                         cluster.heal();
                     });
+
                     let case = format!("{away} s, {permits:?}, {is_empty}");
                     assert_eq!(late, result, "{case}");
+
                     let other = [&["-E", "0"], permits].concat();
                     let keeps_the_key = run(&cluster, &other).await == Err(0);
                     assert_eq!(keeps_the_key, result.is_ok(), "{case}");
@@ -289,7 +295,9 @@ mod tests {
     async fn a_failure_is_reported_until_the_job_can_run_again() {
         for restarts in [false, true] {
             let cluster = Cluster::new(3);
+
             assert_eq!(run(&cluster, &JOB).await, Ok(()));
+
             note_failure("report", Duration::from_secs(30), &cluster.redlock()).await;
             if restarts {
                 cluster.servers().for_each(|server| server.restart());
@@ -312,10 +320,12 @@ mod tests {
             (1, &["-E", "0", "--permits", "1"], 1_900..2_060),
         ] {
             let cluster = Cluster::new(servers);
+
             let request = cluster.redlock().lock("report").wait(Duration::MAX).renew(true);
             let request = if options.contains(&"--permits") { request.permits(1) } else { request };
             let _held = request.await.unwrap();
             cluster.servers().for_each(|server| server.delay(millis(10)));
+
             for late_from in late_from.step_by(7) {
                 let (code, ()) = tokio::join!(run(&cluster, options), async {
                     sleep(millis(late_from)).await;
@@ -334,10 +344,12 @@ mod tests {
         let other = cluster.redlock();
         let permit = other.lock("report").permits(1).await.unwrap();
         let job = ["--permits", "1", "--min-hold", "2s"];
+
         let (waited, _released) = tokio::join!(run(&cluster, &job), async {
             sleep(Duration::from_millis(1500)).await;
             permit.release().await
         });
+
         assert_eq!(waited, Ok(()));
     }
 
@@ -351,9 +363,11 @@ mod tests {
             (&["--server-wait", "0s"], 0),
         ] {
             let cluster = Cluster::new(3);
+
             cluster.servers().for_each(|server| server.pause());
             let began = Instant::now();
             assert_eq!(run(&cluster, options).await, Err(UNAVAILABLE));
+
             let most = Duration::from_secs(limit + 4);
             let waited = began.elapsed();
             assert!(

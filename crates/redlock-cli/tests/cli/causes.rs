@@ -58,9 +58,11 @@ async fn doctor_tells_sentinels_that_need_a_password_from_sentinels_that_are_dow
     // The login comes before the first command that only a Sentinel has.
     let sentinel = RedisServer::options().password(SECRET).start().await;
     let url = format!("redis+sentinel://127.0.0.1:{}/main", sentinel.port());
+
     advises(&url, "shop", "Set sentinel_password").await;
     let wrong = format!("{url}?sentinel_password=wrong");
     let text = says(&wrong, &["doctor"], 69, "it rejects the user or the password").await;
+
     assert!(!text.contains("Add") && !text.contains("colon"), "{text}");
     sentinel.kill();
     advises(&url, "shop", "Check that the Sentinels run").await;
@@ -83,6 +85,7 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
         RedisServer::options().password(SECRET).start()
     );
     let address = format!("127.0.0.1:{}", server.port());
+
     let web = FakeServer::http();
     for (url, reason) in [
         (cluster.node_url(0), "use redis+cluster://"),
@@ -101,10 +104,12 @@ async fn run_does_not_wait_for_a_server_that_no_retry_can_reach() {
 #[tokio::test]
 async fn run_names_a_cause_that_an_operator_can_repair_and_waits_for_the_repair() {
     let server = RedisServer::options().password(SECRET).start().await;
+
     server.run(&["ACL", "SETUSER", "limited", "on", ">pw", "~other", "+@all"]).await;
     server.run(&["ACL", "SETUSER", "bare", "on", ">pw"]).await;
     server.run(&["RPUSH", "list", "item"]).await;
     let admin = format!(":{SECRET}@");
+
     for (login, key, cause, repair) in [
         ("late:pw@", "a", "WRONGPASS", "ACL SETUSER late on >pw ~* +@all"),
         ("limited:pw@", "b", "NOPERM", "ACL SETUSER limited ~*"),
@@ -116,10 +121,12 @@ async fn run_names_a_cause_that_an_operator_can_repair_and_waits_for_the_repair(
         let arguments = ["--safety", "plain", "run", "--server-wait", "1h", key, "--", "true"];
         let mut run = redlock(&url, "shop", &arguments).spawn().unwrap();
         let mut lines = BufReader::new(run.stderr.take().unwrap()).lines();
+
         let named =
             async { while !lines.next_line().await.unwrap().expect(cause).contains(cause) {} };
         timeout(HANG, named).await.expect(cause);
         server.run(&repair.split(' ').collect::<Vec<_>>()).await;
+
         assert_eq!(timeout(HANG, run.wait()).await.unwrap().unwrap().code(), Some(0), "{cause}");
     }
 }
@@ -163,6 +170,7 @@ async fn doctor_is_never_green_for_an_address_of_a_primary_and_its_replica() {
     replica.follow(primary.port()).await;
     let balancer = Proxy::in_front_of(&primary).await;
     let mut servers = vec![&primary; 7];
+
     servers.push(&replica);
     balancer.lead_new_connections_to(&servers);
     for _ in 0..3 {
@@ -170,18 +178,21 @@ async fn doctor_is_never_green_for_an_address_of_a_primary_and_its_replica() {
             ended(redlock(&balancer.url(), "shop", &["doctor", "--safety", "plain"])).await;
         assert_eq!(report.code, Some(69), "{report:?}");
     }
+
     says(&balancer.url(), &["doctor"], 69, "leads only to the primary").await;
 }
 
 #[tokio::test]
 async fn doctor_names_a_server_that_refuses_writes_before_any_service_has_used_it() {
     let server = RedisServer::start().await;
+
     server.config_set("min-replicas-to-write", "1").await;
     advises(&server.url(), "shop", "Start the server's replicas").await;
     server.config_set("min-replicas-to-write", "0").await;
     server.config_set("maxmemory", "1").await;
     advises(&server.url(), "shop", "Free memory").await;
     server.config_set("maxmemory", "0").await;
+
     assert_eq!(server.try_run("DBSIZE").await, Ok(0));
 }
 
@@ -201,8 +212,10 @@ async fn doctor_names_announced_addresses_that_it_can_not_reach() {
     let cluster = RedisCluster::options().shards(1).replicas(0).password(SECRET).start().await;
     let url = cluster.url();
     let closed = free_port().unwrap().to_string();
+
     let text = says(&url.replace(SECRET, "wrong"), &["doctor"], 69, "WRONGPASS").await;
     assert!(!text.contains("list several nodes"), "{text}");
+
     for node in cluster.iter() {
         node.config_set("cluster-announce-ip", "127.0.0.1").await;
         node.config_set("cluster-announce-port", &closed).await;
@@ -229,14 +242,18 @@ async fn store_attempt(server: &RedisServer, number: u8, started_at: u64) {
 #[tokio::test]
 async fn doctor_has_a_line_for_unfinished_requests_and_counts_no_alias() {
     let server = RedisServer::options().acl("user locks on >word ~* +@all -hgetall").start().await;
+
     says(&server.url(), &["provision"], 0, "the servers").await;
+
     store_attempt(&server, 1, 253_402_300_799).await;
     let text = says(&server.url(), &["doctor"], 0, "idempotency records 1").await;
     assert!(!text.to_lowercase().contains("unfinished"), "{text}");
+
     store_attempt(&server, 2, 1).await;
     store_attempt(&server, 3, UNIX_EPOCH.elapsed().unwrap().as_secs()).await;
     let line = "\n  Unfinished requests: 2, of which 1 began more than 15 minutes ago. `redlock records list`";
     says(&server.url(), &["doctor"], 0, line).await;
+
     let restricted = server.url().replace("://", "://locks:word@");
     says(&restricted, &["doctor"], 0, "\n  Unfinished requests: at most 3.").await;
 }
@@ -245,11 +262,15 @@ async fn doctor_has_a_line_for_unfinished_requests_and_counts_no_alias() {
 async fn doctor_warns_of_a_missing_append_only_file_only_if_the_server_has_records() {
     needs(Optional::Redis7); // Redis 6.2 can't tell CONFIG SET from CONFIG RESETSTAT
     let server = RedisServer::start().await;
+
     says(&server.url(), &["provision"], 0, "the servers").await;
+
     let text = says(&server.url(), &["doctor"], 0, "votes").await;
     assert!(!text.contains("Warning"), "{text}");
+
     store_attempt(&server, 1, 1).await;
     says(&server.url(), &["doctor"], 0, "reports no append-only file").await;
+
     server.config_set("appendonly", "yes").await;
     let text = says(&server.url(), &["doctor"], 0, "Unfinished requests: 1").await;
     assert!(!text.contains("Warning"), "{text}");

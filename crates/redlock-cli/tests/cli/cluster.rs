@@ -27,8 +27,10 @@ async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
     let url = cluster.url();
     let owner = cluster.owner("{locks}:").await;
     let output = async |arguments: &[&str]| succeeds(|| redlock(&url, arguments)).await.stdout;
+
     output(&["provision"]).await;
     let doctor = output(&["doctor"]).await;
+
     assert!(doctor.contains(&format!("owner {}", cluster.address(owner))), "{doctor}");
     let warnings: Vec<_> = doctor.lines().filter(|line| line.contains("Warning")).collect();
     let is_warned = matches!(&*warnings, [one] if one.contains("Shards without a replica: 3."));
@@ -59,6 +61,7 @@ async fn locks_on_a_cluster_are_run_listed_inspected_watched_and_released() {
         .await;
     }
     let untagged = ended(redlock(&url, &["ls", "--key-prefix", "app:"])).await;
+
     assert_eq!(untagged.code, Some(64), "{untagged:?}");
     assert!(untagged.stderr.contains("write \"{app}:\""), "{untagged:?}");
 }
@@ -76,8 +79,10 @@ async fn keys_move_from_one_cluster_to_a_ring_of_two() {
         command.env("REDLOCK_PREVIOUS", previous);
         command
     };
+
     succeeds(|| with(&old, "0", "", &["provision"])).await;
     let doctor = succeeds(|| with(&old, "0", "", &["doctor"])).await.stdout;
+
     assert_eq!(doctor.matches("Warning: The cluster has one shard").count(), 1, "{doctor}");
     assert_eq!(succeeds(|| redlock(&ring, &["ring", "order:44"])).await.stdout, "order:44: us\n");
 

@@ -65,6 +65,7 @@ async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
     let provision = &services["provision"];
     let mut urls = provision["environment"]["REDLOCK_SERVERS"].as_str().unwrap().to_owned();
     let mut servers = Vec::new();
+
     for (name, service) in services.iter().filter(|(name, _)| name.starts_with("locks-")) {
         assert_eq!(service["working_dir"], data_dir());
         assert!(words(&service["volumes"]).contains(&&*format!("{name}:{}", data_dir())), "{name}");
@@ -73,6 +74,7 @@ async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
         urls = urls.replace(&format!("@{name}"), &format!("@127.0.0.1:{}", server.port()));
         servers.push(server);
     }
+
     assert_eq!(servers.len(), 3);
 
     let redlock = async |arguments: &[&str]| {
@@ -90,6 +92,7 @@ async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
         .await
     };
     let answer = redlock(&words(&provision["command"])).await;
+
     assert!(answer.contains("the servers are new, and vote now"), "{answer}");
     redlock(&["run", "order:42", "--", "true"]).await;
 }
@@ -105,8 +108,10 @@ fn the_docker_image_is_built_from_this_checkout() {
     let compose: Value = serde_saphyr::from_str(COMPOSE).unwrap();
     let build = &compose["services"]["provision"]["build"];
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+
     let context = package.join("../../deploy/docker").join(build["context"].as_str().unwrap());
     let dockerfile = context.join(build["dockerfile"].as_str().unwrap());
+
     assert_eq!(std::fs::read_to_string(dockerfile).unwrap(), DOCKERFILE);
     let (_, arguments) = DOCKERFILE.split_once("cargo install --path ").unwrap();
     let installed = context.join(arguments.split(' ').next().unwrap());
@@ -150,11 +155,13 @@ impl<'c> Probe<'c> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_update_of_the_kubernetes_manifest_interrupts_no_lock() {
     needs(Optional::Valkey);
+
     let documents: Vec<Value> = serde_saphyr::from_multiple(KUBERNETES).unwrap();
     let set = &find(&documents, "StatefulSet")["spec"];
     let container = &set["template"]["spec"]["containers"][0];
     let mounts = container["volumeMounts"].as_array().unwrap();
     assert!(mounts.iter().any(|mount| mount["mountPath"] == data_dir()), "{mounts:?}");
+
     let mut servers = Vec::new();
     for _ in 0..set["replicas"].as_u64().unwrap() {
         servers.push(start(&words(&container["command"])).await);
@@ -164,12 +171,14 @@ async fn a_rolling_update_of_the_kubernetes_manifest_interrupts_no_lock() {
 
     let redlock = Redlock::new(settings(&servers));
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     let began = Instant::now();
     assert_eq!(join_all(probes.iter().map(Probe::is_ready)).await, [true; 3]);
     assert!(
         began.elapsed() >= Duration::from_secs(2),
         "leases need time to reach a server that votes again"
     );
+
     let (over, is_over) = watch::channel(false);
     let load = tokio::spawn(async move {
         let mut is_late = false;
@@ -184,6 +193,7 @@ async fn a_rolling_update_of_the_kubernetes_manifest_interrupts_no_lock() {
             sleep(Duration::from_millis(2)).await;
         }
     });
+
     for (server, probe) in servers.iter().zip(&probes).rev() {
         let began = Instant::now();
         server.restart().await;
@@ -200,7 +210,9 @@ fn the_service_and_the_disruption_budget_select_the_pods_of_the_kubernetes_manif
     let documents: Vec<Value> = serde_saphyr::from_multiple(KUBERNETES).unwrap();
     let [service, budget, set] =
         ["Service", "PodDisruptionBudget", "StatefulSet"].map(|kind| find(&documents, kind));
+
     let labels = &set["spec"]["template"]["metadata"]["labels"];
+
     assert_eq!(&service["spec"]["selector"], labels);
     assert_eq!(&budget["spec"]["selector"]["matchLabels"], labels);
     assert_eq!(&set["spec"]["selector"]["matchLabels"], labels);

@@ -50,10 +50,12 @@ async fn commands_that_wait_for_one_key_run_one_after_the_other() {
     let log = folder.path().join("log");
     let script = format!("echo begin >>{0}; sleep 0.1; echo end >>{0}", log.display());
     let mut runs = JoinSet::new();
+
     for _ in 0..5 {
         let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", &script];
         runs.spawn(ended(redlock(&fleet, &arguments)));
     }
+
     for run in runs.join_all().await {
         assert_eq!(run.code, Some(0), "{run:?}");
     }
@@ -65,7 +67,9 @@ async fn a_job_with_min_hold_runs_once_although_three_machines_start_it() {
     let fleet = Fleet::start(3).await;
     let options = ["run", "--quiet", "--min-hold", "1h", "--wait", "10m"];
     let arguments = [&options[..], &["report", "--", "echo", "ran"]].concat();
+
     assert_eq!(ended(redlock(&fleet, &arguments)).await, ran());
+
     for _ in 0..2 {
         let late = ended(redlock(&fleet, &arguments)).await;
         assert_eq!(late.code, Some(75), "{late:?}");
@@ -78,7 +82,9 @@ async fn the_lock_is_renewed_while_the_command_runs() {
     let fleet = Fleet::start(3).await;
     let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo $$; sleep 900"];
     let mut running = Running::start(redlock(&fleet, &arguments));
+
     assert!(!running.line().await.is_empty());
+
     let mut left = fleet[0].pttl("job").await;
     eventually(HANG, "a longer time to live", async || {
         let before = replace(&mut left, fleet[0].pttl("job").await);

@@ -64,9 +64,11 @@ async fn an_invalid_argument_ends_with_64_and_is_named_without_passwords() {
 #[tokio::test]
 async fn no_error_repeats_a_part_of_a_url() {
     let fleet = Fleet::start(1).await;
+
     let part = format!("{SECRET}@127.0.0.1");
     let option = format!("--{part}");
     let short = format!("-{part}");
+
     for (arguments, hint) in [
         (&["doctor", "--servers", "redis://u:my", &part][..], "without spaces"),
         (&["--servers", "redis://u:my", &part, "doctor"], "without spaces"),
@@ -84,6 +86,7 @@ async fn no_error_repeats_a_part_of_a_url() {
         assert_eq!(refused.code, Some(64), "{arguments:?}: {refused:?}");
         assert!(refused.stderr.contains(hint), "{arguments:?}: {refused:?}");
     }
+
     let misplaced = ended(redlock(&fleet, &["run", "job", "--", &format!("redis://:{part}")]));
     assert_eq!(misplaced.await.code, Some(127));
 }
@@ -118,8 +121,10 @@ async fn options_replace_the_variables_of_the_services() {
         fleet[0].keys().await
     };
     let run = ["run", "--wait", WAIT, "--min-hold", "1h", "job", "--", "true"];
+
     assert_eq!(key(&run).await, ["app:job"]);
     assert_eq!(key(&[&["--key-prefix", ""], &run[..]].concat()).await, ["app:job", "job"]);
+
     let mut misspelled = redlock(&fleet, &["doctor"]);
     misspelled.env("REDLOCK_KEYPREFIX", "app:");
     let refused = ended(misspelled).await;
@@ -207,6 +212,7 @@ async fn a_script_without_an_interpreter_line_runs_in_a_shell_as_under_cron() {
     let fleet = Fleet::start(3).await;
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("script");
+
     fs::write(&script, "echo \"$REDLOCK_KEY $*\"; exit 7\n").unwrap();
     fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
     for program in ["script", script.to_str().unwrap()] {
@@ -224,7 +230,9 @@ async fn a_command_runs_after_the_quarantine_of_restarted_servers() {
     let fleet = Fleet::start(3).await;
     let redlock =
         |arguments: &[&str]| with_servers(&fleet, &[&["--max-ttl", "10s"], arguments].concat());
+
     assert_eq!(answered(|| redlock(&["provision"])).await.code, Some(0));
+
     for wait in [&[][..], &["--wait", "0s"]] {
         fleet.restart(0).await;
         fleet.restart(1).await;
@@ -243,9 +251,11 @@ async fn a_locked_key_ends_with_the_conflict_exit_code_if_it_is_set() {
         assert_eq!(run.stdout, "", "{run:?}");
         (run.code.unwrap(), run.stderr)
     };
+
     for server in &fleet {
         server.set_foreign("job", "of another program", Duration::from_secs(600)).await;
     }
+
     for (options, code) in
         [(&[][..], 75), (&["-E", "0"], 0), (&["--conflict-exit-code", "9", "--min-hold", "9s"], 9)]
     {
@@ -253,6 +263,7 @@ async fn a_locked_key_ends_with_the_conflict_exit_code_if_it_is_set() {
         assert_eq!(ended, code, "{options:?}: {stderr}");
         assert!(stderr.contains("job: locked by another holder"), "{stderr}");
     }
+
     assert_eq!(run(&["-E", "0", "--quiet"]).await, (0, String::new()));
     assert_eq!(run(&["-E", "256"]).await.0, 64);
 

@@ -19,7 +19,9 @@ async fn processes_whose_parents_have_ended_do_not_stay_in_the_list_of_processes
     let script =
         format!("orphan=$({orphan}); while [ -e /proc/$orphan ]; do sleep 0.05; done; echo gone");
     let arguments = ["--safety", "plain", "run", "job", "--", "sh", "-c", &script];
+
     let run = ended(started_by(&starter, &fleet, &arguments)).await;
+
     assert_eq!(run.code, Some(0), "{run:?}");
     assert!(run.stdout.ends_with("gone\n"), "{run:?}");
 }

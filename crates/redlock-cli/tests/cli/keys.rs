@@ -33,8 +33,10 @@ fn keys(list: &Ended) -> Vec<String> {
 #[tokio::test]
 async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let fleet = Fleet::start_with(3, RedisServer::options().password(SECRET)).await;
+
     let empty = list(&fleet, &[]).await.stdout;
     assert_eq!(empty, "no key is locked (key prefix \"app:\")\n");
+
     let redlock = holder(&fleet).await;
     let locks = redlock.lock_all(["job", "order:1", "order:2"]).ttl(LONG_TTL).wait(HANG);
     let locks = locks.await.unwrap();
@@ -50,6 +52,7 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     fleet.reset_stats().await;
     let listed = list(&fleet, &["--json"]).await;
     let commands = fleet.commands().await;
+
     assert!(commands.keys().eq(["getrange", "hmget", "pttl", "time", "zrevrange"]), "{commands:?}");
     let locks_in_json = listed.json();
     assert_eq!(keys(&listed), ["job", "order:1", "order:2"], "{listed:?}");
@@ -110,7 +113,9 @@ async fn ls_names_a_missing_right() {
         let holder = holder(&fleet).await;
         let guard = holder.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
         let servers = format!("redis://locker:{SECRET}@127.0.0.1:{}", fleet[0].port());
+
         let refused = list(&fleet, &["--servers", &servers]).await;
+
         assert_eq!(refused.code, Some(69), "{refused:?}");
         assert!(refused.stderr.to_lowercase().contains(missing), "{missing}: {refused:?}");
         guard.release().await;
@@ -123,6 +128,7 @@ async fn control_characters_in_keys_do_not_reach_the_terminal() {
     let service = holder(&fleet).await;
     let key = "job\n\u{1b}[31m\u{9b}1m\u{202e}";
     let shown = "job\\u000a\\u001b[31m\\u009b1m\\u202e";
+
     let guard = service.lock(key).ttl(LONG_TTL).wait(HANG).await.unwrap();
     for arguments in [
         &["ls"][..],
@@ -134,16 +140,20 @@ async fn control_characters_in_keys_do_not_reach_the_terminal() {
         &["release", key, "--token", "of-another-lock"],
     ] {
         let arguments = [&["--key-prefix", "app:"], arguments].concat();
+
         let Ended { stdout, stderr, .. } = ended(redlock(&fleet, &arguments)).await;
         let printed = stdout + &stderr;
         assert!(!printed.contains(key) && !printed.contains('\u{1b}'), "{printed:?}");
         assert!(!printed.contains(['\u{9b}', '\u{202e}']), "{printed:?}");
+
         // JSON has a short form of the line break.
         let printed = printed.replace("job\\n", "job\\u000a");
         assert!(printed.contains(shown), "{printed:?}");
     }
+
     let mut watch = Running::start(redlock(&fleet, &["watch", "--key-prefix", "app:", key]));
     assert_eq!(watch.line().await, format!("{shown} is locked by web-1"));
+
     guard.release().await;
     assert_eq!(watch.line().await, format!("{shown} is free"));
 }
@@ -154,9 +164,12 @@ async fn watch_prints_a_line_for_each_change_until_it_is_interrupted() {
     let service = holder(&fleet).await;
     let mut watch =
         Running::start(redlock(&fleet, &["watch", "--key-prefix", "app:", "job", "other"]));
+
     assert_eq!([watch.line().await, watch.line().await], ["job is free", "other is free"]);
+
     let guard = service.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
     assert_eq!(watch.line().await, "job is locked by web-1");
+
     fleet.reset_stats().await;
     // Each refresh sends at most three commands for a key to a server, and one for each of the 1033
     // slots of a free key.
@@ -166,9 +179,11 @@ async fn watch_prints_a_line_for_each_change_until_it_is_interrupted() {
     .await;
     guard.release().await;
     assert_eq!(watch.line().await, "job is free");
+
     fleet.kill(1);
     fleet.kill(2);
     assert_eq!(watch.line().await, "job: no majority of the lock servers answers");
+
     watch.send(Signal::INT);
     let end = watch.ended().await;
     assert_eq!(end.code, Some(0), "{end:?}");
@@ -196,8 +211,10 @@ async fn held_permits_and_readers_are_not_reported_as_free() {
         assert_eq!(told.code, Some(code), "{command:?}: {told:?}");
         assert!(is_named(&told.stdout), "{command:?}: {told:?}");
     }
+
     let inspection = answered(|| redlock(&["inspect", "pool", "--json"])).await.json();
     assert_eq!(inspection["slots"], json!(slots), "{inspection}");
+
     let mut watch = Running::start(redlock(&["watch", "pool"]));
     let line = watch.line().await;
     assert!(is_named(&line), "{line}");
@@ -214,11 +231,13 @@ async fn inspect_and_release_name_a_held_hashed_key_and_leave_it_alone() {
         answered(|| redlock(&fleet, &[&["--key-prefix", "app:"], arguments].concat())).await
     };
     let release = async |key: &str| run(&["release", key, "--force", "--yes"]).await;
+
     for name in ["room:Blue Room", "room:Zürich", &"x".repeat(129)] {
         let hashed = String::from_utf8(Key::hashed(name).as_bytes().into()).unwrap();
         let held = format!("{hashed} is locked by web-1");
         let _of_layer = lock(Key::hashed(name)).await.unwrap();
         let _unchanged = lock(Key::new(name).unwrap()).await.unwrap();
+
         for (told, state) in [
             (release(name).await, "is released"),
             (release(name).await, "was free already"),
@@ -227,6 +246,7 @@ async fn inspect_and_release_name_a_held_hashed_key_and_leave_it_alone() {
             assert_eq!(told.code, Some(0), "{told:?}");
             assert!(told.stdout.contains(state) && told.stdout.contains(&held), "{told:?}");
         }
+
         let json = run(&["inspect", name, "--json"]).await.json();
         assert_eq!(json["locked"], false);
         assert_eq!(json["hashed_key"], hashed);
@@ -236,6 +256,7 @@ async fn inspect_and_release_name_a_held_hashed_key_and_leave_it_alone() {
         let _reader = lock(Key::hashed(name)).read().await.unwrap();
         assert!(run(&["inspect", name]).await.stdout.contains(&format!("{hashed}#r")));
     }
+
     let _plain = lock(Key::hashed("room:Atrium")).await.unwrap();
     assert!(!run(&["inspect", "room:Atrium"]).await.stdout.contains("hash"));
 }

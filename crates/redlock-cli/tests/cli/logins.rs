@@ -49,6 +49,7 @@ async fn ls_and_release_use_the_login_and_the_certificates_of_a_url() {
     let files = tls_fleet[0].certificates();
     let [ca, cert, key] =
         [files.ca_path(), files.cert_path(), files.key_path()].map(|path| path.display());
+
     for (fleet, url) in [
         (&fleet, format!("redis://{address}?password_file={password}")),
         (&fleet, format!("redis://guest@{address}")),
@@ -77,7 +78,9 @@ async fn release_by_force_names_the_reason_why_no_token_was_read() {
         let is_read = ["GET", "GETRANGE"].contains(&command.name().as_str());
         is_read.then(|| Reply::Error("NOPERM no right to read".into()))
     });
+
     let refused = ended(with_url(&fleet, &refusing.url(), &RELEASE)).await;
+
     assert_eq!(refused.code, Some(69), "{refused:?}");
     assert!(refused.stderr.contains("NOPERM no right to read"), "{refused:?}");
 }

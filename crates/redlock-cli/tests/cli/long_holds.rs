@@ -28,7 +28,9 @@ async fn a_quiet_job_reports_a_hold_that_its_own_line_cannot_have_left() {
     let fleet = Fleet::start(1).await;
     let start =
         async |options, key| answered(|| redlock(&fleet, &job(options, key, "echo ran"))).await;
+
     assert_eq!(start("--min-hold 23h", "report").await.stdout, "ran\n");
+
     let skipped = start("--min-hold 4m", "report").await;
     assert_eq!(skipped.code, Some(0), "{skipped:?}");
     assert_eq!(skipped.stdout, "", "{skipped:?}");
@@ -48,6 +50,7 @@ async fn a_quiet_job_does_not_report_the_long_ttl_of_a_run_of_its_own_line() {
     let fleet = Fleet::start(1).await;
     let line = job("--min-hold 5s --ttl 1h", "report", "echo ready; exec sleep 900");
     let mut running = Running::start(redlock(&fleet, &line));
+
     assert_eq!(running.line().await, "ready");
     assert_eq!(answered(|| redlock(&fleet, &line)).await, silent());
     running.send(Signal::TERM);
@@ -105,10 +108,12 @@ async fn a_vote_that_has_become_a_lock_during_the_question_is_not_released() {
     let shell = "exec \"$PROGRAM\" --safety plain --server-deadline 4s release report --force";
     let mut asked = in_terminal(&fleet, shell).spawn().unwrap();
     let mut lines = BufReader::new(asked.stdout.take().unwrap()).lines();
+
     while !timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap().contains("[y/N]") {}
     fleet[1].set_foreign("report", TOKEN, HOUR).await;
     let mut keyboard = asked.stdin.take().unwrap();
     keyboard.write_all(b"y\n").await.unwrap();
+
     assert_eq!(code(timeout(HANG, asked.wait()).await.unwrap().unwrap()), Some(75));
     assert_eq!(fleet[0].get("report").await.as_deref(), Some(TOKEN));
 }
@@ -120,12 +125,15 @@ async fn the_release_of_a_free_key_leaves_short_votes_foreign_values_and_other_g
     let groups = format!("eu={};us={}", urls[..3].join(","), urls[3..].join(","));
     // The first three servers own this key.
     let key = "order:1001";
+
     for (server, value, ttl) in
         [(0, TOKEN, HOUR / 6), (1, "no token", 23 * HOUR), (3, TOKEN, 23 * HOUR)]
     {
         fleet[server].set_foreign(key, value, ttl).await;
         let arguments = ["--servers", &groups, "--max-ttl", "10m", "release", key, "--force"];
+
         let released = answered(|| redlock(&fleet, &arguments)).await;
+
         assert_eq!(released.code, Some(0), "{server}: {released:?}");
         assert!(released.stdout.starts_with("order:1001 was free already"), "{released:?}");
         assert_eq!(fleet[server].get(key).await.as_deref(), Some(value));
@@ -136,6 +144,7 @@ async fn the_release_of_a_free_key_leaves_short_votes_foreign_values_and_other_g
 #[tokio::test]
 async fn ls_prints_long_times_in_hours_or_days_and_its_json_in_milliseconds() {
     let fleet = Fleet::start(1).await;
+
     for (key, ttl) in [("a", HOUR * 59 / 60), ("b", 2 * HOUR), ("c", 23 * HOUR), ("d", 60 * HOUR)] {
         fleet[0].set_foreign(key, TOKEN, ttl).await;
     }
@@ -143,6 +152,7 @@ async fn ls_prints_long_times_in_hours_or_days_and_its_json_in_milliseconds() {
     let times = listed.lines().filter_map(|line| line.strip_suffix(" left")?.rsplit(' ').next());
     let times: Vec<_> = times.collect();
     assert!(matches!(*times, [short, "2.0h", "23.0h", "2.5d"] if short.ends_with('s')), "{listed}");
+
     let json = answered(|| redlock(&fleet, &["ls", "--json"])).await.json();
     assert!(json["locks"][1]["free_in_ms"].as_u64() > Some(3_600_000), "{json}");
 }

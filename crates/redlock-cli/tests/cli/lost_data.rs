@@ -87,6 +87,7 @@ async fn a_key_that_may_be_forgotten_is_not_called_free_without_a_warning() {
         .await;
     }
     let mut watch = Running::start(loss.redlock(&["watch", "job"]));
+
     while !watch.line().await.starts_with("job is free, unless the servers have forgotten") {
         assert!(watch.child.try_wait().unwrap().is_none());
     }
@@ -106,11 +107,13 @@ async fn provision_opens_new_servers_beside_a_service_that_waits_for_them() {
     let fleet = Fleet::start(1).await;
     let config = Config::servers(fleet.urls()).max_ttl(LONG_TTL).server_deadline(DEADLINE);
     let service = Redlock::new(config.build().unwrap());
+
     eventually(HANG, "the service's record", async || {
         let _quarantined = service.ready().await;
         fleet[0].try_run("EXISTS {redlock}:node").await == Ok(1)
     })
     .await;
     let answer = answered(|| with_servers(&fleet, &["provision", "--json"])).await;
+
     assert_eq!(answer.json()["provisioned"], true, "{answer:?}");
 }

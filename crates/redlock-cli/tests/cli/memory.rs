@@ -10,7 +10,9 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
     let options = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
     let fleet = Fleet::start_with(1, options).await;
     let server = &fleet[0];
+
     assert_eq!(answered(|| with_servers(&fleet, &["provision"])).await.code, Some(0));
+
     let doctor = async |code: i32, expected: &str| {
         eventually(HANG, expected, async || {
             let report = ended(with_servers(&fleet, &["doctor"])).await;
@@ -31,6 +33,7 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
     doctor(0, "Warning: Its memory is ").await;
     let json = answered(|| with_servers(&fleet, &["doctor", "--json"])).await.json();
     let memory = &json["servers"][0]["memory"];
+
     assert_eq!(memory["limit_bytes"], 32 << 20, "{json}");
     assert_eq!(memory["evicted_keys"], 0, "{json}");
     assert!(memory["used_percent"].as_u64() >= Some(80) && memory["warning"].is_string(), "{json}");
@@ -39,6 +42,7 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
     let report = doctor(69, "It has evicted keys").await;
     assert!(report.contains("protected against evictions afterwards"), "{report}");
     assert!(report.contains("begins again, replace an `allkeys-*` policy"), "{report}");
+
     // A process that uses locks records the quarantine.
     server.config_set("maxmemory", "0").await;
     let _waiting = Running::start(with_servers(&fleet, &["run", "job", "--", "true"]));
@@ -64,8 +68,10 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
         fleet[0].evict_all().await;
         answered(|| with_servers(&fleet, &[arguments, &["--json"]].concat())).await.json()
     };
+
     assert_eq!(after_eviction(&["doctor"]).await["servers"][0]["memory"]["locks_protected"], true);
     assert_eq!(after_eviction(&["inspect", "job"]).await["holder"], "web-1");
+
     let listed = after_eviction(&["ls", "order:*", "--timeout", WAIT]).await;
     let keys: Vec<_> =
         listed["locks"].as_array().unwrap().iter().map(|lock| &lock["key"]).collect();
@@ -90,9 +96,12 @@ async fn doctor_says_that_a_server_keeps_entries_how_to_end_that_and_whether_the
         (says.map(|part| text.contains(part)), flag("keeps_entries"), flag("locks_protected"))
     };
     provision(&redlock).await;
+
     assert_eq!(doctor().await, ([false; 2], false, false));
+
     keep_entries(&fleet, &redlock).await;
     assert_eq!(doctor().await, ([true; 2], true, true));
+
     fleet[0].config_set("maxmemory-policy", "allkeys-lru").await;
     assert_eq!(doctor().await, ([true; 2], true, false));
 }
@@ -102,7 +111,9 @@ async fn a_job_whose_key_may_be_evicted_is_skipped_in_one_line() {
     let options = RedisServer::options().maxmemory(32 << 20, "allkeys-lru");
     for evicts_record in [false, true] {
         let fleet = Fleet::start_with(1, options.clone()).await;
+
         assert_eq!(answered(|| with_servers(&fleet, &["provision"])).await.code, Some(0));
+
         let job = || {
             with_servers(
                 &fleet,
@@ -110,11 +121,13 @@ async fn a_job_whose_key_may_be_evicted_is_skipped_in_one_line() {
             )
         };
         assert_eq!(answered(job).await.stdout, "ran\n");
+
         fleet[0].evict_all().await;
         if evicts_record {
             fleet[0].delete("{redlock}:node").await;
         }
         let second = ended(job()).await;
+
         assert_eq!(second.code, Some(69), "{second:?}");
         assert_eq!(second.stdout, "", "{second:?}");
         let is_explained = second.stderr.contains("may have evicted the key of the job");

@@ -18,6 +18,7 @@ async fn a_command_with_an_unused_prefix_names_the_others_on_standard_error() {
     let _service = service(&fleet[0].url(), "depot:").await;
     let notice = "redlock: this command has no key prefix, but the servers know of no process that runs without one. \
                   Other processes have used \"depot:\"\n";
+
     for command in [&["inspect", "job"][..], &["ls"], &["doctor"]] {
         eventually(HANG, "the notice", async || {
             let told = ended(with_servers(&fleet, command)).await;
@@ -26,10 +27,13 @@ async fn a_command_with_an_unused_prefix_names_the_others_on_standard_error() {
         })
         .await;
         let arguments = [command, &["--key-prefix", "depot:"]].concat();
+
         let told = answered(|| with_servers(&fleet, &arguments)).await;
+
         assert!(told.stdout.contains(" (key prefix \"depot:\")\n"), "{told:?}");
         assert_eq!(told.stderr, "");
     }
+
     let json = answered(|| with_servers(&fleet, &["ls", "--json"])).await.json();
     assert!(json["key_prefix"] == "" && json["key_prefix_used"] == false, "{json}");
     assert_eq!(json["other_key_prefixes"][0], "depot:");
@@ -68,6 +72,7 @@ async fn prefixes_are_found_on_other_shards() {
     // In the first, the second and the last third of the slots.
     let _services =
         [service(&url, "{b}:").await, service(&url, "{c}:").await, service(&url, "{a}:").await];
+
     eventually(HANG, "all prefixes", async || {
         let text = ended(with_servers(&fleet, &["doctor", "--servers", &url])).await.stderr;
         if text.contains("have used \"{a}:\", \"{b}:\", \"{c}:\"") { Ok(()) } else { Err(text) }
@@ -80,6 +85,7 @@ async fn a_command_with_a_wrong_prefix_does_not_silence_the_notice() {
     let fleet = Fleet::start(1).await;
     let _service = service(&fleet[0].url(), "depot:").await;
     let release = ["release", "job", "--force", "--yes"];
+
     for (prefix, command) in [("depot", &release[..]), ("", &release), ("", &["provision"])] {
         let redlock =
             |command: &[&str]| with_servers(&fleet, &[command, &["--key-prefix", prefix]].concat());
@@ -96,9 +102,11 @@ async fn a_command_with_a_wrong_prefix_does_not_silence_the_notice() {
 #[tokio::test]
 async fn the_output_has_only_the_answer_if_another_application_shares_the_server() {
     let fleet = Fleet::start(1).await;
+
     let _other = service(&fleet[0].url(), "depot:").await;
     let jobs = service(&fleet[0].url(), "").await;
     let _held = jobs.lock("report").renew(true).wait(HANG).await.unwrap();
+
     for command in [&["ls"][..], &["inspect", "report"]] {
         let told = eventually(HANG, "the other prefix", async || {
             let told = answered(|| with_servers(&fleet, command)).await;
@@ -119,6 +127,7 @@ async fn the_output_has_only_the_answer_if_another_application_shares_the_server
 async fn doctor_advises_neither_another_prefix_nor_provision_on_a_server_that_is_in_use() {
     let fleet = Fleet::start(1).await;
     let _service = service(&fleet[0].url(), "depot:").await;
+
     let told = eventually(HANG, "the other prefix", async || {
         let told =
             ended(with_servers(&fleet, &["doctor", "--key-prefix", "jobs:", "--max-ttl", "1h"]))
@@ -127,6 +136,7 @@ async fn doctor_advises_neither_another_prefix_nor_provision_on_a_server_that_is
         if text.contains("depot:") && text.contains("quarantine") { Ok(text) } else { Err(text) }
     })
     .await;
+
     assert!(
         told.contains("run `redlock doctor --wait`. Each key prefix has a quarantine"),
         "{told}"

@@ -40,7 +40,9 @@ async fn inspect_shows_the_holder_and_the_answer_of_each_server() {
         })
         .await
     };
+
     let free = inspect(&["--json"]).await.json();
+
     assert_eq!(free["locked"], false);
     assert_eq!(free["servers"][2]["answer"], "not held");
 
@@ -52,6 +54,7 @@ async fn inspect_shows_the_holder_and_the_answer_of_each_server() {
         locked["free_in_ms"].as_u64().is_some_and(|left| Duration::from_millis(left) <= LONG_TTL),
         "{locked}"
     );
+
     let text = inspect(&[]).await.stdout;
     assert!(text.starts_with("job is locked by web-1 for another "), "{text}");
     assert_eq!(
@@ -69,10 +72,12 @@ async fn release_takes_the_token_of_the_lock_or_force() {
     let release = async |arguments: &[&str]| {
         answered(|| redlock(&fleet, &[&["release", "job"], arguments].concat())).await
     };
+
     for force in [false, true] {
         let guard = redlock_of_holder.lock("job").ttl(LONG_TTL).wait(HANG).await.unwrap();
         let other = release(&["--token", "of-an-earlier-lock"]).await;
         assert_eq!(other.code, Some(75), "{other:?}");
+
         let token = guard.into_token();
         let arguments = if force { ["--force", "--yes"] } else { ["--token", token.as_str()] };
         if force {
@@ -83,11 +88,13 @@ async fn release_takes_the_token_of_the_lock_or_force() {
                 "{unconfirmed:?}"
             );
         }
+
         let released = release(&arguments).await;
         assert_eq!(released.code, Some(0));
         assert_eq!(released.stdout, "job is released (no key prefix)\n");
         eventually_released(&fleet).await;
     }
+
     let free = release(&["--force", "--yes", "--json"]).await;
     assert_eq!(free.code, Some(0), "{free:?}");
     assert_eq!(free.json()["released"].as_bool(), Some(false), "{free:?}");
@@ -124,7 +131,9 @@ async fn a_release_by_force_stops_the_command_of_the_holder_also_over_tls() {
     // On a busy machine the first TLS connections may take too long.
     let holder = ["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo locked; sleep 900"];
     let mut holder = Running::start(with_authority(&holder));
+
     assert_eq!(holder.line().await, "locked");
+
     let released = answered(|| with_authority(&["release", "job", "--force", "--yes"])).await;
     assert_eq!(released.code, Some(0), "{released:?}");
     assert_eq!(holder.ended().await.code, Some(70));
@@ -159,6 +168,7 @@ async fn locks_move_from_one_server_to_three() {
         command
     };
     let job = ["run", "--wait", WAIT, "job", "--", "true"];
+
     for service in [redlock(&old, "0", &job), during(&job)] {
         let ended = ended(service).await;
         assert_eq!(ended.code, Some(0), "{ended:?}");
@@ -171,6 +181,7 @@ async fn locks_move_from_one_server_to_three() {
     .await;
     let after = ended(redlock(&new, "1", &job)).await;
     assert_eq!(after.code, Some(0), "{after:?}");
+
     let late = ended(redlock(&old, "0", &["run", "job", "--", "true"])).await;
     assert_eq!(late.code, Some(69), "{late:?}");
     assert!(late.stderr.contains("out of date"), "{late:?}");
@@ -179,6 +190,7 @@ async fn locks_move_from_one_server_to_three() {
 #[tokio::test]
 async fn doctor_lists_servers_that_do_not_vote_first_and_ends_with_the_state_of_the_majority() {
     let fleet = fleet().await;
+
     for (running, code, available) in [(3, 0, true), (2, 1, true), (1, 69, false)] {
         if running < 3 {
             fleet.kill(running);
@@ -189,6 +201,7 @@ async fn doctor_lists_servers_that_do_not_vote_first_and_ends_with_the_state_of_
             if report.json()["voting"] == running { Ok(report) } else { Err(report.stdout) }
         })
         .await;
+
         assert_eq!(report.code, Some(code), "{report:?}");
         let report = report.json();
         assert_eq!(report["available"], available, "{report}");
@@ -199,6 +212,7 @@ async fn doctor_lists_servers_that_do_not_vote_first_and_ends_with_the_state_of_
             assert_eq!(report["servers"][0]["advice"], "Start the server, or correct its address.");
         }
     }
+
     let text = ended(redlock(&fleet, &["doctor"])).await.stdout;
     assert!(text.contains("role master, "), "{text}");
     assert!(
@@ -212,7 +226,9 @@ async fn doctor_lists_servers_that_do_not_vote_first_and_ends_with_the_state_of_
 #[tokio::test]
 async fn doctor_warns_of_backups_after_a_reset_of_the_statistics_and_succeeds() {
     let fleet = Fleet::start(1).await;
+
     assert_eq!(answered(|| with_servers(&fleet, &["provision"])).await.code, Some(0));
+
     fleet.reset_stats().await;
     eventually(HANG, "the warning", async || {
         let report = ended(with_servers(&fleet, &["doctor"])).await;
@@ -237,7 +253,9 @@ async fn doctor_names_the_groups_without_a_majority() {
     let fleets = [Fleet::start(1).await, Fleet::start(1).await, Fleet::start(1).await];
     let [eu, us, ap] = fleets.each_ref().map(|fleet| fleet[0].url());
     let servers = format!("eu={eu};us={us};ap={ap}");
+
     fleets[1].kill(0);
+
     eventually(HANG, "the votes of the others", async || {
         let report = ended(redlock(&fleets[0], &["doctor", "--servers", &servers])).await;
         assert_eq!(report.code, Some(69), "{report:?}");
@@ -265,14 +283,17 @@ async fn doctor_tells_why_servers_are_in_quarantine_and_which_configuration_they
         Redlock::new(config.server_deadline(DEADLINE).build().unwrap())
     };
     let _first = service(1);
+
     let new = report("1", "quarantine it was never used").await;
     assert!(new.contains("run `redlock doctor --wait`"), "{new}");
+
     let _later = service(2);
     report("2", "epoch 2").await;
     report("7", "This command has epoch 7. Set --epoch to 2, the epoch that your services use.")
         .await;
     let refused = report("1", "Set --epoch to the epoch that your services use.").await;
     assert!(refused.contains("epoch 2"), "{refused}");
+
     let mut doctor = with_servers(&fleet, &["doctor", "--json"]);
     let json = ended({
         doctor.env("REDLOCK_EPOCH", "1");
@@ -305,6 +326,7 @@ async fn doctor_compares_the_distance_of_a_server_with_its_deadline() {
         })
         .await;
     };
+
     doctor("50ms", "has 50 ms to answer").await;
     doctor("150ms", "1 of 1 servers vote").await;
 }
@@ -313,7 +335,9 @@ async fn doctor_compares_the_distance_of_a_server_with_its_deadline() {
 async fn watch_ends_with_the_reader_of_its_output() {
     let fleet = fleet().await;
     let mut watch = Running::start(redlock(&fleet, &["watch", "job"]));
+
     assert_eq!(watch.line().await, "job is free");
+
     let Running { mut child, stdout } = watch;
     drop(stdout);
     let ended = tokio::time::timeout(HANG, child.wait()).await;
@@ -333,6 +357,7 @@ async fn watch_replaces_all_rows_of_a_line_that_is_longer_than_the_terminal_is_w
 #[tokio::test]
 async fn completions_and_manual_pages_list_the_commands_and_options() {
     let fleet = Fleet::start(1).await;
+
     for (arguments, part) in [
         (&["completions", "bash"][..], "--min-hold"),
         (&["completions", "zsh"], "#compdef redlock"),
@@ -347,6 +372,7 @@ async fn completions_and_manual_pages_list_the_commands_and_options() {
         assert_eq!(printed.code, Some(0), "{arguments:?}: {printed:?}");
         assert!(printed.stdout.contains(part), "{arguments:?}: {printed:?}");
     }
+
     let unknown = ended(redlock(&fleet, &["man", "lock"])).await;
     assert_eq!(unknown.code, Some(64), "{unknown:?}");
 }
@@ -354,6 +380,7 @@ async fn completions_and_manual_pages_list_the_commands_and_options() {
 #[tokio::test]
 async fn a_release_by_force_keeps_the_values_of_other_programs() {
     let fleet = Fleet::start(3).await;
+
     for server in &fleet {
         server.set_foreign("job", "a-value", LONG_TTL).await;
     }
@@ -361,6 +388,7 @@ async fn a_release_by_force_keeps_the_values_of_other_programs() {
     assert_eq!(refused.code, Some(69), "{refused:?}");
     assert!(refused.stderr.contains("--token"), "{refused:?}");
     assert_eq!(fleet.total_keys().await, 3);
+
     let released = ended(redlock(&fleet, &["release", "job", "--token", "a-value"])).await;
     assert_eq!(released.code, Some(0), "{released:?}");
 }
@@ -369,12 +397,15 @@ async fn a_release_by_force_keeps_the_values_of_other_programs() {
 #[tokio::test]
 async fn commands_that_look_leave_no_trace_on_a_server() {
     let fleet = Fleet::start(1).await;
+
     for command in [&["doctor"][..], &["ls"], &["inspect", "job"], &["ring", "job"]] {
         let arguments = [&["--key-prefix", "other:"], command].concat();
         let looked = ended(with_servers(&fleet, &arguments)).await;
         assert!(looked.code.is_some_and(|code| code != 64), "{command:?}: {looked:?}");
     }
+
     assert_eq!(fleet.total_keys().await, 0);
+
     let mut connection = fleet[0].connection().await;
     let keys: Vec<String> = redis::cmd("KEYS").arg("*").query_async(&mut connection).await.unwrap();
     assert!(keys.is_empty(), "{keys:?}");

@@ -140,6 +140,7 @@ async fn a_job_that_failed_is_no_success_when_it_is_started_again() {
         assert_eq!(second.stderr.contains("has failed on"), second.code != Some(0), "{second:?}");
         (first.code.unwrap(), second.code.unwrap())
     };
+
     assert_eq!(twice("succeeds", &[], "echo ran").await, (0, 0));
     assert_eq!(twice("fails", &[], "echo ran; exit 3").await, (3, 75));
     assert_eq!(twice("is killed", &[], "echo ran; kill -9 $$").await, (137, 75));
@@ -153,10 +154,13 @@ async fn a_job_that_succeeds_after_its_key_was_released_by_hand_does_not_count_a
     let fleet = Fleet::start(1).await;
     let job =
         |program| redlock(&fleet, &["run", "-E", "0", "--min-hold", "5m", "job", "--", program]);
+
     assert_eq!(answered(|| job("false")).await.code, Some(1));
     assert_eq!(answered(|| job("true")).await.code, Some(75));
+
     let release = || redlock(&fleet, &["release", "job", "--force", "--yes"]);
     assert_eq!(answered(release).await.code, Some(0));
+
     for _ in 0..2 {
         let ended = answered(|| job("true")).await;
         assert_eq!(ended.code, Some(0), "{ended:?}");
@@ -168,7 +172,9 @@ async fn a_job_keeps_its_keys_for_the_rest_of_min_hold_and_no_longer() {
     let fleet = Fleet::start(1).await;
     let redlock =
         |arguments: &[&str]| with_servers(&fleet, &[&["--max-ttl", "10m"], arguments].concat());
+
     assert_eq!(answered(|| redlock(&["provision"])).await.code, Some(0));
+
     for (key, program) in [("succeeds", "true"), ("fails", "false")] {
         ended(redlock(&["run", "--ttl", "10m", "--min-hold", "5m", key, "--", program])).await;
     }
@@ -186,6 +192,7 @@ async fn all_files_start_the_job_at_the_same_time_in_any_time_zone() {
     assert_eq!(setting(TIMER, "OnCalendar"), Some("*-*-* 03:00:00 UTC"));
     assert_eq!(cron_job()["spec"]["schedule"], "0 3 * * *");
     assert_eq!(cron_job()["spec"]["timeZone"], "Etc/UTC");
+
     // Each quarter of an hour of one day, in seconds since 1970, on a machine that is 5:45 ahead.
     let (condition, _) = cron_line();
     let day = format!(
@@ -213,9 +220,11 @@ fn schedulers_start_the_job_within_two_fifths_of_min_hold() {
         parse_duration(options.split(' ').next().unwrap()).unwrap()
     };
     let [_, service, in_cluster] = &commands();
+
     let accuracy = parse_duration(setting(TIMER, "AccuracySec").unwrap()).unwrap();
     assert!(accuracy <= min_hold(service) / 5 * 2);
     assert_eq!(setting(TIMER, "Persistent"), Some("false"));
+
     let cron_job = cron_job();
     let deadline = cron_job["spec"]["startingDeadlineSeconds"].as_u64().unwrap();
     assert!(Duration::from_secs(deadline) <= min_hold(in_cluster) / 5 * 2);

@@ -23,7 +23,9 @@ async fn signals_are_passed_on_and_the_command_decides_about_its_end() {
     let fleet = Fleet::start(3).await;
     let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", PRINTS_SIGNALS];
     let mut running = Running::start(redlock(&fleet, &arguments));
+
     assert_eq!(running.line().await, "ready");
+
     for (signal, name) in [(Signal::INT, "INT"), (Signal::HUP, "HUP"), (Signal::TERM, "TERM")] {
         running.send(signal);
         assert_eq!(running.line().await, name);
@@ -98,8 +100,10 @@ async fn in_a_terminal_term_ends_the_program_of_a_script_but_no_other_child() {
     let mut terminal = in_terminal(&fleet, &job);
     terminal.env("SCRIPT", "sleep 900 & echo $$ $PPID; wait");
     let mut running = Running::start(terminal);
+
     let ids = running.line().await;
     send(ids.split_once(' ').unwrap().1, Signal::TERM);
+
     assert_eq!(running.ended().await.code, Some(143));
 }
 
@@ -132,6 +136,7 @@ async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
             let mut running = with_worker(&fleet, &["job"], starter, worker);
             let ids = running.line().await;
             let (script, worker) = ids.split_once(' ').unwrap();
+
             if is_killed {
                 send(script, Signal::KILL)
             } else {
@@ -139,6 +144,7 @@ async fn the_programs_of_an_interrupted_script_get_term_in_any_process_group() {
             }
             timeout(HANG, running.child.wait()).await.expect("redlock ends").unwrap();
             assert!(!exists(worker), "`{starter}`, {is_killed}: the worker has outlived the lock");
+
             let ended = running.ended().await;
             let code = if is_killed { 137 } else { 143 };
             assert_eq!(ended.code, Some(code), "{ended:?}");
@@ -156,9 +162,11 @@ async fn a_program_that_ignores_term_is_named_in_one_line_and_then_killed() {
     let mut running = with_worker(&fleet, &["--kill-after", "2s", "job"], "setsid", STUBBORN);
     let ids = running.line().await;
     let (script, worker) = ids.split_once(' ').unwrap();
+
     send(script, Signal::KILL);
     // This deadline is the claim: sooner than the default of `--kill-after`.
     let ended = timeout(std::time::Duration::from_secs(60), running.ended()).await.unwrap();
+
     assert_eq!(ended.code, Some(137), "{ended:?}");
     assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
     assert!(ended.stderr.contains(&format!("(sleep {worker})")), "{ended:?}");
@@ -170,8 +178,10 @@ async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
     let fleet = Fleet::start(1).await;
     let mut running =
         with_worker(&fleet, &["--max-hold", "5s", "--kill-after", "1h", "job"], "setsid", STUBBORN);
+
     let ids = running.line().await;
     let ended = running.ended().await;
+
     let worker = ids.split_once(' ').unwrap().1;
     assert_eq!(ended.code, Some(70), "{ended:?}");
     assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
@@ -189,8 +199,10 @@ async fn a_command_that_ends_by_itself_leaves_its_background_programs_running() 
     let daemon = running.line().await;
     let is_started =
         async || fs::read_to_string(format!("/proc/{daemon}/comm")).unwrap() == "sleep\n";
+
     eventually(HANG, "the daemon", is_started).await;
     running.send(Signal::USR1);
+
     assert_eq!(running.ended().await.code, Some(0));
     assert!(!fs::read_to_string(format!("/proc/{daemon}/stat")).unwrap().contains(") Z "));
     send(&daemon, Signal::KILL);
@@ -213,6 +225,7 @@ async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term(
         let ids = running.line().await;
         let (daemon, worker) = ids.split_once(' ').unwrap();
         let is_started = |pid| fs::read(format!("/proc/{pid}/comm")).unwrap() == b"sleep\n";
+
         eventually(HANG, "both programs", async || is_started(daemon) && is_started(worker)).await;
         running.send(signal);
         let ended = running.ended().await;
@@ -225,9 +238,11 @@ async fn a_daemon_outlives_a_command_that_ends_with_0_after_any_signal_but_term(
             lines.any(|line| line.contains(&format!("sleep {pid}")) && line.contains(what))
         };
         let of_daemon = (runs, is_named(daemon, "without the lock"), is_named(daemon, "TERM"));
+
         assert_eq!(of_daemon, (is_kept, is_kept, !is_kept), "{signal:?}: {ended:?}");
         assert!(!exists(worker), "{signal:?}: {ended:?}");
         assert!(is_named(worker, "TERM"), "{signal:?}: {ended:?}");
+
         let lines = 1 + usize::from(is_kept);
         assert_eq!(ended.code, code.parse().ok());
         assert_eq!(ended.stderr.lines().count(), lines);
@@ -241,11 +256,14 @@ async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named
                   i=0; while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done 2>/dev/null";
     let mut running =
         Running::start(redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]));
+
     assert_eq!(running.line().await, "ready");
+
     running.send(Signal::HUP);
     let daemon = running.line().await;
     let ended = running.ended().await;
     assert!(exists(&daemon), "{ended:?}");
+
     send(&daemon, Signal::KILL);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert_eq!(ended.stderr.lines().count(), 1, "{ended:?}");
@@ -256,9 +274,11 @@ async fn a_daemon_that_is_still_starting_when_its_command_ends_is_kept_and_named
 async fn a_daemon_of_a_command_that_got_no_signal_is_kept_in_silence() {
     let fleet = Fleet::start(1).await;
     let script = "setsid sleep 900 >/dev/null 2>&1 & echo $!";
+
     let ended = answered(|| redlock(&fleet, &["run", "job", "--", "sh", "-c", script])).await;
     let daemon = ended.stdout.trim();
     assert!(exists(daemon), "{ended:?}");
+
     send(daemon, Signal::KILL);
     assert_eq!(ended.code, Some(0));
     assert_eq!(ended.stderr, "");
@@ -273,7 +293,9 @@ async fn ctrl_c_ends_the_command_and_the_script_that_called_redlock() {
     let mut terminal = in_terminal(&fleet, &script);
     terminal.env("SCRIPT", "echo ready; exec sleep 900");
     let mut running = Running::start(terminal);
+
     assert_eq!(running.line().await, "ready");
+
     let mut keyboard = running.child.stdin.take().unwrap();
     keyboard.write_all(b"\x03").await.unwrap();
     let ended = running.ended().await;
@@ -288,7 +310,9 @@ async fn a_signal_that_is_ignored_as_by_nohup_is_not_passed_on() {
     let run = ["--safety", "plain", "run", "--wait", WAIT, "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let mut running = Running::start(started_by(&starter, &fleet, &arguments));
+
     assert_eq!(running.line().await, "ready");
+
     running.send(Signal::HUP);
     for (signal, name) in [(Signal::INT, "INT"), (Signal::TERM, "TERM")] {
         running.send(signal);
@@ -305,11 +329,13 @@ async fn a_signal_ends_redlock_while_it_waits_for_the_key() {
     }
     let arguments = ["run", "--wait", "600s", "job", "--", "true"];
     let running = Running::start(redlock(&fleet, &arguments));
+
     eventually(HANG, "an attempt", async || {
         fleet.commands().await.get("set").is_some_and(|calls| *calls >= 6)
     })
     .await;
     running.send(Signal::INT);
+
     assert_eq!(running.ended().await.code, Some(128 + Signal::INT.as_raw()));
 }
 
@@ -319,12 +345,14 @@ async fn a_command_whose_lock_is_lost_gets_term_and_at_the_end_of_the_lease_kill
     // The background process has the output, so `ended` also waits for its end.
     let ignores_term = "trap '' TERM; sleep 900 & echo ready; sleep 900";
     let mut runs = Vec::new();
+
     for (key, script) in [("a", PRINTS_SIGNALS), ("b", ignores_term)] {
         let arguments = ["run", "--wait", WAIT, key, "--", "sh", "-c", script];
         let mut run = Running::start(redlock(&fleet, &arguments));
         assert_eq!(run.line().await, "ready");
         runs.push(run);
     }
+
     (0..3).for_each(|server| fleet.kill(server));
     for (run, stdout) in runs.into_iter().zip(["TERM\n", ""]) {
         let lost = run.ended().await;
@@ -377,6 +405,7 @@ async fn a_command_whose_lock_is_lost_is_stopped_although_standard_error_is_full
     let run = ["--safety", "plain", "run", "--wait", WAIT, "--max-hold", "12s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", PRINTS_SIGNALS]].concat();
     let lost = Running::start(started_by(&starter, &fleet, &arguments)).ended().await;
+
     assert_eq!(lost.code, Some(70), "{lost:?}");
     assert_eq!(lost.stdout, "ready\nTERM\n", "{lost:?}");
 }
@@ -387,7 +416,9 @@ async fn signals_without_a_fixed_meaning_are_passed_on() {
     let script = format!("trap 'echo USR1' USR1; trap 'echo USR2' USR2; {PRINTS_SIGNALS}");
     let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", &script];
     let mut running = Running::start(redlock(&fleet, &arguments));
+
     assert_eq!(running.line().await, "ready");
+
     for (signal, name) in [(Signal::USR1, "USR1"), (Signal::USR2, "USR2"), (Signal::TERM, "TERM")] {
         running.send(signal);
         assert_eq!(running.line().await, name);
@@ -401,12 +432,14 @@ async fn a_signal_ends_a_command_that_the_system_has_stopped() {
     // A command that reads from a terminal in the background gets TTIN instead of STOP.
     let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", "echo $$; kill -STOP $$"];
     let mut running = Running::start(redlock(&fleet, &arguments));
+
     let stat = format!("/proc/{}/stat", running.line().await);
     eventually(HANG, "the command is stopped", async || {
         fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(") T "))
     })
     .await;
     running.send(Signal::TERM);
+
     assert_eq!(running.ended().await.code, Some(143));
 }
 
@@ -451,8 +484,10 @@ async fn a_command_that_reads_from_a_terminal_in_the_background_goes_on_after_fg
     let ids = running.line().await;
     let (command, parent) = ids.split_once(' ').unwrap();
     let stat = |pid: &str| fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+
     eventually(HANG, "the command is stopped", async || stat(command).contains(") T ")).await;
     assert!(!stat(parent).contains(") T "), "{}", stat(parent));
+
     let mut keyboard = running.child.stdin.take().unwrap();
     keyboard.write_all(b"fg\ndone\n").await.unwrap();
     let ended = running.ended().await;
@@ -468,7 +503,9 @@ async fn a_command_of_another_user_is_reported_when_its_lock_is_lost() {
     let script = "exec setpriv --reuid=65534 --clear-groups sleep 30 >/dev/null 2>&1";
     let run = ["--safety", "plain", "run", "--wait", WAIT, "--max-hold", "2s", "job"];
     let arguments = [&run[..], &["--", "sh", "-c", script]].concat();
+
     let lost = ended(started_by(&starter, &fleet, &arguments)).await;
+
     assert_eq!(lost.code, Some(70), "{lost:?}");
     assert!(lost.stderr.contains("The command may still run"), "{lost:?}");
 }

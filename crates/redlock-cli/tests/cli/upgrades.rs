@@ -81,6 +81,7 @@ async fn doctor_fails_before_a_group_is_removed_until_the_other_one_knows_of_it(
     used_with(Config::cluster([eu.urls(), us.urls()]).max_ttl(MAX_TTL)).await;
     let previous = format!("{};{}", eu[0].url(), us[0].url());
     let moving = [("REDLOCK_EPOCH", "1"), ("REDLOCK_PREVIOUS", &previous)];
+
     doctor_fails(&eu, &moving, STEP).await;
     first_contact(&eu, &moving).await;
 }
@@ -93,6 +94,7 @@ async fn doctor_fails_if_a_process_without_previous_has_reached_the_new_servers_
     used_with(settings(&new).epoch(1)).await;
     let previous = old[0].url();
     let moving = |epoch| [("REDLOCK_EPOCH", epoch), ("REDLOCK_PREVIOUS", &*previous)];
+
     doctor_fails(&new, &moving("1"), "Then raise the epoch").await;
     first_contact(&new, &moving("2")).await;
 }

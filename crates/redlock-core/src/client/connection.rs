@@ -367,10 +367,12 @@ mod tests {
         // Like rustls, the writer accepts bytes that it can't send yet.
         let (client, mut server) = duplex(64);
         let mut connection = Connection::over(BufWriter::with_capacity(4096, client));
+
         let value = vec![b'x'; 1000];
         connection.requests().command(2).arg("ECHO").arg(&value);
         let mut waits = Box::pin(connection.reply());
         assert!((&mut waits).now_or_never().is_none());
+
         let reads = async {
             let mut request = Vec::new();
             while !request.ends_with(b"xx\r\n") {
@@ -381,6 +383,7 @@ mod tests {
         };
         let both = async { tokio::join!(waits, reads) };
         let (reply, sent) = timeout(Duration::from_secs(5), both).await.unwrap();
+
         assert_eq!(reply.unwrap(), Frame::Simple(b"done"));
         assert!(sent > value.len());
     }
@@ -391,6 +394,7 @@ mod tests {
         let address = Server::new("h").credentials(provider).check().unwrap();
         let (client, mut server) = duplex(4096);
         let mut connection = Connection::over(client);
+
         let renewal = RenewalTime { at: Instant::now(), retry: Duration::from_secs(1) };
         connection.renewal = Some(LoginRenewal::new(&address, renewal));
         let serves = tokio::spawn(async move {
@@ -408,8 +412,10 @@ mod tests {
         });
         connection.requests().command(1).arg("FIRST");
         assert_eq!(connection.reply().await.unwrap(), Frame::Simple(b"first"));
+
         connection.requests().command(1).arg("SECOND");
         assert_eq!(connection.reply().await.unwrap(), Frame::Simple(b"second"));
+
         let seen = serves.await.unwrap();
         let words: Vec<&str> =
             seen.split_terminator("\r\n").filter(|word| !word.starts_with(['*', '$'])).collect();

@@ -267,7 +267,9 @@ mod tests {
         requests.command(2).arg("GET").arg("a\r\nb");
         requests.command(1).arg("PING");
         let mut pipeline = Pipeline::new();
+
         add_commands(&mut pipeline, requests.unsent()).unwrap();
+
         assert_eq!(pipeline.len(), 2);
         assert_eq!(pipeline.get_packed_pipeline(), requests.unsent());
         assert!(add_commands(&mut pipeline, b"*1\r\n$4\r\nPI").is_none());
@@ -280,7 +282,9 @@ mod tests {
             write_value(&value, &mut bytes).unwrap();
             String::from_utf8(bytes).unwrap()
         };
+
         assert_eq!(written(Value::Double(1_764_000_007_368_308.0)), ",1764000007368308\r\n");
+
         let nested = Value::Array(vec![Value::Nil, Value::BulkString(b"a".to_vec())]);
         assert_eq!(written(nested), "*2\r\n_\r\n$1\r\na\r\n");
         assert_eq!(written(Value::Map(vec![(Value::Okay, Value::Int(1))])), "%1\r\n+OK\r\n:1\r\n");

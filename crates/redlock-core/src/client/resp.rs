@@ -434,6 +434,7 @@ mod tests {
         let [Frame::Array(first), Frame::Map(second), last] = elements.exactly().unwrap() else {
             panic!("{elements:?}")
         };
+
         assert_eq!(first.exactly(), Some([Frame::Bulk(b"a"), Frame::Integer(1)]));
         assert_eq!(second.exactly(), Some([Frame::Simple(b"k"), Frame::Nil]));
         assert_eq!(last, Frame::Integer(2));
@@ -483,8 +484,10 @@ mod tests {
             requests.unsent(),
             b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*2\r\n$2\r\nPX\r\n$4\r\n1000\r\n"
         );
+
         requests.advance(4);
         assert!(requests.unsent().starts_with(b"$3\r\nGET"));
+
         requests.advance(requests.unsent().len());
         assert!(requests.unsent().is_empty());
     }

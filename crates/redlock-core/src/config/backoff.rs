@@ -57,8 +57,10 @@ mod tests {
             Duration::from_millis(50 + 100 + 200 + 400 + 800 + 1600 + 6000)
         );
         assert_eq!(backoff(1, 1).longest(u32::MAX), Duration::from_millis(u32::MAX.into()));
+
         let slow = Backoff { base: Duration::from_nanos(1), cap: Duration::from_secs(3600) };
         assert!(slow.longest(u32::MAX) > Duration::from_secs(3600) * (u32::MAX - 100));
+
         let endless = Backoff { base: Duration::MAX, cap: Duration::MAX };
         assert_eq!(endless.longest(2), Duration::MAX);
     }

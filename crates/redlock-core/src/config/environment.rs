@@ -272,9 +272,12 @@ pub(super) mod tests {
             build(&[servers, (PREVIOUS_VARIABLE, previous), ("REDLOCK_EPOCH", "1")])
         };
         let config = variables("eu=redis://a").unwrap();
+
         assert_eq!(config.previous().collect::<Vec<_>>(), [("eu", vec!["a:6379/0"])]);
+
         let error = variables("eu=redis://a,redis://c").unwrap_err();
         assert_eq!(error.field(), "REDLOCK_PREVIOUS[0]");
+
         let error = variables("eu=redis://a,x,redis://c").unwrap_err();
         assert_eq!(error.field(), "REDLOCK_PREVIOUS[0][1]");
         let error = variables("us=redis://b;eu=redis://a").unwrap_err().to_string();
@@ -298,6 +301,7 @@ pub(super) mod tests {
         existing.extend([SERVERS_VARIABLE.into(), PREVIOUS_VARIABLE.into()]);
         documented.sort_unstable();
         existing.sort_unstable();
+
         assert_eq!(documented, existing);
     }
 
@@ -411,6 +415,7 @@ pub(super) mod tests {
         let default = shown("OTHER", "");
         for (name, value) in VALUES {
             let expected = shown(name, value);
+
             assert_ne!(expected, default, "{name}");
             for spelling in [
                 format!(" {value} "),
@@ -494,8 +499,10 @@ pub(super) mod tests {
     #[test]
     fn a_short_max_ttl_needs_no_other_variable() {
         let config = with_servers(&[("REDLOCK_MAX_TTL", "2s")]).unwrap();
+
         assert_eq!(config.ttl(), Duration::from_secs(2));
         assert_eq!(config.max_ttl(), config.ttl());
+
         let both = [("REDLOCK_MAX_TTL", "2s"), ("REDLOCK_TTL", "3s")];
         let error = with_servers(&both).unwrap_err().to_string();
         let start = "REDLOCK_MAX_TTL = 2s: it is shorter than the ttl, 3s: ";
@@ -527,8 +534,10 @@ pub(super) mod tests {
     fn a_method_of_the_builder_replaces_the_value_of_a_variable() {
         let variables = [(SERVERS_VARIABLE, "redis://a"), ("REDLOCK_TTL", "60s")];
         let builder = Config::from_vars(variables).unwrap();
+
         let shorter = builder.clone().ttl(Duration::from_secs(1)).build().unwrap();
         assert_eq!(shorter.ttl(), Duration::from_secs(1));
+
         let error = builder.clone().ttl(Duration::from_millis(1)).build().unwrap_err();
         assert_eq!(error.field(), "ttl");
         assert_eq!(builder.clone().build().unwrap_err().field(), "REDLOCK_TTL");

@@ -106,15 +106,21 @@ mod tests {
     fn fingerprints_never_change() {
         let one = Config::servers(["redis://B:7/1", "redis://localhost", "redis://a"]);
         let text = "ring xxh3, servers 127.0.0.1:6379/0 a:6379/0 b:7/1";
+
         assert_eq!(fingerprint(one.clone()), text);
+
         let text = "ring ketama, 3 servers of fleet \"eu\"";
         assert_eq!(fingerprint(one.fleet("eu").ring(RingScheme::Ketama)), text);
+
         let text = "ring xxh3, servers a:6379/0, 8 readers";
         assert_eq!(fingerprint(Config::servers(["redis://a"]).max_readers(8)), text);
+
         let text = "ring xxh3, servers mymaster/1";
         assert_eq!(fingerprint(Config::servers(["redis+sentinel://s1,s2/mymaster/1"])), text);
+
         let text = "ring xxh3, group \"eu\" servers b:6379/0, group \"us\" servers c:6379/0";
         assert_eq!(fingerprint(Config::cluster(two_groups())), text);
+
         let grown = Config::cluster(two_groups()).previous([Group::named("eu", ["redis://b"])]);
         let text = format!("{text}; before: ring xxh3, servers b:6379/0");
         assert_eq!(fingerprint(grown.epoch(1)), text);
@@ -127,7 +133,9 @@ mod tests {
             config.fingerprint(config.groups[0].servers().first())
         };
         let one = Config::servers(["redis+cluster://a,b"]);
+
         assert_eq!(at_first(one), "ring xxh3, servers this:cluster/0");
+
         let ring = [("us", "redis+cluster://a"), ("eu", "redis+cluster://b")];
         let ring = Config::cluster(ring.map(|(name, url)| Group::named(name, [url])));
         let text = "ring xxh3, group \"eu\" servers another:cluster/0, group \"us\" servers this:cluster/0";

@@ -33,10 +33,13 @@ mod tests {
     fn commas_separate_servers_and_semicolons_separate_groups() {
         let groups = |list| build(&[(SERVERS_VARIABLE, list)]).unwrap();
         let config = groups(" redis://a, redis://b/1 ,rediss://u:p%2C%3B@c:7000");
+
         assert_eq!(addresses(&config), [["a:6379/0", "b:6379/1", "c:7000/0"]]);
+
         let config = groups("redis://a;redis://b");
         assert_eq!(addresses(&config), [["a:6379/0"], ["b:6379/0"]]);
         assert_eq!(config.groups[0].name(), "a:6379/0");
+
         let config = groups("eu=redis://u:p=w@a; us = redis://b");
         assert_eq!(addresses(&config), [["a:6379/0"], ["b:6379/0"]]);
         assert_eq!([config.groups[0].name(), config.groups[1].name()], ["eu", "us"]);
@@ -46,13 +49,17 @@ mod tests {
     fn commas_also_separate_the_sentinels_of_a_server() {
         let groups = |list| build(&[(SERVERS_VARIABLE, list)]);
         let config = groups("redis+sentinel://:p@s1, s2:7000, s3/mymaster/1").unwrap();
+
         assert_eq!(addresses(&config), [["mymaster/1"]]);
         assert_eq!(config.groups[0].servers()[0].sentinels.len(), 3);
+
         let config = groups("eu=rediss+sentinel://s1,s2/eu;us=redis+sentinel://s1/us").unwrap();
         assert_eq!(addresses(&config), [["eu/0"], ["us/0"]]);
+
         let error = groups("redis://a,redis+sentinel://s1,s2/mymaster,redis://b").unwrap_err();
         assert_eq!(error.field(), "REDLOCK_SERVERS[0]");
         assert!(error.to_string().contains("name each server by its own address"), "{error}");
+
         let durable = [(SERVERS_VARIABLE, "redis+sentinel://s1/a"), ("REDLOCK_DURABLE", "true")];
         assert_eq!(build(&durable).unwrap_err().field(), "REDLOCK_DURABLE");
     }
@@ -60,6 +67,7 @@ mod tests {
     #[test]
     fn servers_are_read_in_the_spelling_of_any_tool() {
         let list = "eu=redis://a,redis://b,redis://c;us=redis://d";
+
         for spelling in [
             list.to_owned(),
             format!("\"{list}\"\r\n"),
@@ -72,6 +80,7 @@ mod tests {
             assert_eq!(addresses(&config), expected, "{spelling}");
             assert_eq!([config.groups[0].name(), config.groups[1].name()], ["eu", "us"]);
         }
+
         let quoted = build(&[(SERVERS_VARIABLE, "\"redis://a\",\"redis://b\",\"redis://c\"")]);
         assert_eq!(addresses(&quoted.unwrap()), [["a:6379/0", "b:6379/0", "c:6379/0"]]);
     }

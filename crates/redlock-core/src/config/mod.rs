@@ -489,6 +489,7 @@ mod tests {
     fn the_defaults_are_those_of_the_documentation() {
         let config = Config::servers(["redis://a", "redis://b", "redis://c"]).build().unwrap();
         let millis = Duration::from_millis;
+
         assert_eq!(config.ttl(), secs(10));
         assert_eq!(config.pool_size(), 1);
         assert!((config.drift_factor() - 0.01).abs() < f64::EPSILON);
@@ -508,13 +509,16 @@ mod tests {
     #[test]
     fn the_memory_backend_uses_the_same_settings() {
         let config = Config::memory().ttl(secs(1)).label("test").build().unwrap();
+
         assert!(config.memory);
         assert_eq!(config.ttl(), secs(1));
         assert_eq!(config.label(), "test");
         assert_eq!(config.groups.len(), 1);
         assert!(config.groups[0].servers().is_empty());
+
         let error = Config::memory().ttl(Duration::ZERO).build().unwrap_err();
         assert_eq!(error.field(), "ttl");
+
         let default = Config::in_memory();
         assert!(default.memory);
         assert_eq!(default.ttl(), secs(10));
@@ -540,9 +544,11 @@ mod tests {
         let group = Group::named("eu", servers);
         let builder = Config::cluster([group.clone()]);
         let config = builder.clone().build().unwrap();
+
         for shown in [format!("{group:?}"), format!("{builder:?}"), format!("{config:?}")] {
             assert!(shown.contains("b:6379/1") && !shown.contains("s3cret"), "{shown}");
         }
+
         let error = Config::cluster([Group::from(servers), Group::from(servers)]).build();
         let error = error.unwrap_err();
         assert_eq!(error.field(), "cluster[1].servers[0]");

@@ -186,6 +186,7 @@ mod tests {
                 #[cfg(feature = "test-util")]
                 ("simulated_answer_deadline", timing.simulated_answer_deadline(), reserve),
             ];
+
             for (name, time, expected) in times {
                 assert_eq!(time, expected, "{name} of {ttl} ms and {server_deadline:?}");
             }

@@ -205,8 +205,10 @@ mod tests {
             ServerReport::new("n:1", ServerAnswer::Held { label, remaining })
         };
         let free = || ServerReport::new("n:1", ServerAnswer::NotHeld);
+
         let one = held(Some("one"), 7);
         let two = held(Some("two"), 10);
+
         assert_eq!(leader(&[two.clone(), one.clone(), one.clone()]), Some(Some("one".into())));
         assert_eq!(leader(&[two, one, free()]), None);
         assert_eq!(leader(&[held(None, 5), held(None, 5), free()]), Some(None));

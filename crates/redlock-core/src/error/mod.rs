@@ -480,7 +480,9 @@ mod tests {
     #[test]
     fn a_contended_error_has_the_holder_and_the_time_until_a_majority_is_free() {
         let servers = vec![held("api-7", 900), report(ServerAnswer::TimedOut), held("api-7", 800)];
+
         let error = LockError::contended(servers);
+
         assert!(error.is_contended());
         assert_eq!(error.holder(), Some("api-7"));
         assert_eq!(error.retry_after(), Some(Duration::from_millis(900)));
@@ -500,7 +502,9 @@ mod tests {
         let answers = answers.into_iter().chain([ServerAnswer::NoAnswer]);
         let servers = names.into_iter().zip(answers);
         let servers = servers.map(|(name, answer)| ServerReport::new(name, answer)).collect();
+
         let text = LockError::unavailable(servers, Duration::from_secs(1)).to_string();
+
         assert!(text.contains(" (a, c: quarantined for another 8.0s,"), "{text}");
     }
 
@@ -508,6 +512,7 @@ mod tests {
     fn the_retry_time_of_a_stored_error_counts_down() {
         let error = LockError::contended(vec![held("api-7", 900)]);
         let later = error.aged(Duration::from_millis(300));
+
         assert_eq!(later.retry_after(), Some(Duration::from_millis(600)));
         assert_eq!(later.holder(), Some("api-7"));
         assert_eq!(later.servers(), error.servers());

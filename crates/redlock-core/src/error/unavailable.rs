@@ -176,6 +176,7 @@ mod tests {
             |secs| report(ServerAnswer::Quarantined { ready_in: Duration::from_secs(secs) });
         let after = |servers| LockError::unavailable(servers, Duration::from_secs(1)).retry_after();
         let secs = |secs| Some(Duration::from_secs(secs));
+
         assert_eq!(after(vec![ready(8), ready(5), ready(9)]), secs(8));
         assert_eq!(after(vec![ready(8), ready(5), report(ServerAnswer::NotHeld)]), secs(5));
         assert_eq!(after(vec![ready(8), report(ServerAnswer::TimedOut), ready(9)]), secs(8));
@@ -189,6 +190,7 @@ mod tests {
         let voted = || report(ServerAnswer::NotHeld);
         let missing = || report(ServerAnswer::NoAnswer);
         let error = |servers| LockError::unavailable(servers, Duration::from_secs(1));
+
         for servers in [
             vec![quarantined(), quarantined(), missing()],
             vec![quarantined(), down(), voted()],
@@ -198,6 +200,7 @@ mod tests {
             assert!(error.is_quarantined() && error.is_unavailable() && !error.is_closed());
             assert!(error.to_string().contains("servers are in quarantine"), "{error}");
         }
+
         // It waits for the counters of the server that is down.
         let waits = || report(ServerAnswer::Quarantined { ready_in: Duration::ZERO });
         let other = || refused(CauseKind::OtherSettings);
@@ -211,6 +214,7 @@ mod tests {
             assert!(!error.is_quarantined() && error.is_unavailable(), "{error}");
             assert!(error.to_string().contains("no majority of the servers voted"), "{error}");
         }
+
         let closed = LockError::closed();
         assert!(closed.is_closed() && !closed.is_quarantined() && !closed.is_unavailable());
     }
@@ -221,12 +225,14 @@ mod tests {
         let full = || refused(CauseKind::OutOfMemory);
         let voted = || held("a", 9);
         let error = |servers| LockError::unavailable(servers, Duration::from_secs(1));
+
         for servers in [vec![list(), list(), voted()], vec![list(), full(), list()], vec![list()]] {
             let error = error(servers);
             assert!(error.is_occupied() && error.is_unavailable(), "{error}");
             assert_eq!(error.retry_after(), None);
             assert!(error.to_string().starts_with("another program keeps data"), "{error}");
         }
+
         for servers in [vec![list(), full(), voted()], vec![full(), full(), list()], vec![]] {
             let error = error(servers);
             assert!(!error.is_occupied() && error.retry_after().is_some(), "{error}");

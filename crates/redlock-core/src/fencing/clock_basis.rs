@@ -83,11 +83,13 @@ mod tests {
             recorded.basis(&key, [(0, one), (2, two)].into_iter())
         };
         let clock = FenceBasis::Clock;
+
         let majority = FenceBasis::Majority;
         assert_eq!(
             [[0, 0], [5, 0], [5, 0], [5, 6], [5, 6]].map(basis),
             [majority, clock, majority, clock, majority]
         );
+
         let other = Key::new("another").unwrap();
         let raise = Counter::Raised { by_clock: 5 };
         let behind = [(0, Counter::NotRaised), (1, Counter::At(5))].into_iter();

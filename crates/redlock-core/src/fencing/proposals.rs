@@ -116,13 +116,17 @@ mod tests {
     #[test]
     fn proposals_follow_the_median_clock_of_a_majority() {
         let proposals = Proposals::new(QUARANTINE);
+
         assert_eq!([proposals.next(), proposals.next()], [1, 2]);
+
         proposals.set_clocks([9_000_000].into_iter().map(|time| (time, 0)), 3);
         assert_eq!(proposals.next(), 3, "one of three clocks is no majority");
+
         proposals
             .set_clocks([5_000_000, 9_000_000_000, 6_000_000].into_iter().map(|time| (time, 0)), 3);
         let next = proposals.next();
         assert!((6_000_000..9_000_000_000).contains(&next), "{next}");
+
         proposals.set_clocks([1_000_000, 1_000_000].into_iter().map(|time| (time, 0)), 3);
         assert!(proposals.next() > next, "a clock that is set back must not repeat a number");
     }
@@ -131,9 +135,11 @@ mod tests {
     #[test]
     fn proposals_catch_up_with_a_counter_by_less_than_a_quarantine() {
         let proposals = Proposals::new(QUARANTINE);
+
         proposals.set_clocks([1_000_000; 3].into_iter().map(|time| (time, 0)), 3);
         proposals.observe(6_000_000);
         assert!(proposals.next() >= 5_000_000);
+
         proposals.observe(1 << 50);
         let last = proposals.next();
         let after = proposals.clock() + 30_000_000;

@@ -224,8 +224,10 @@ mod tests {
         let server = cluster.server(0);
         let guard = redlock.lock("order").renew(true).await.unwrap();
         let lock = Arc::clone(&guard.lease().0);
+
         server.restart_empty();
         sleep(SECOND).await;
+
         // The standby has to connect first, so the release overtakes its reclaim.
         server.delay(SECOND / 200);
         // The first poll moves the clock, and no other task runs before the renewal is overdue.
@@ -234,6 +236,7 @@ mod tests {
         guard.release().await;
         sleep(SECOND).await;
         assert_eq!(server.holder("order").as_ref(), Some(lock.token()));
+
         renewal.await;
         sleep(SECOND).await;
         assert_eq!(server.holder("order"), None);

@@ -160,6 +160,7 @@ mod tests {
         let is_raised = |servers: usize, raises: &[Counter]| {
             is_raised(servers.into(), raises.iter().copied().enumerate())
         };
+
         assert!(is_raised(3, &[RAISED, BY_CLOCK]));
         assert!(is_raised(3, &[RAISED, Counter::NotRaised, RAISED]));
         assert!(!is_raised(3, &[RAISED, Counter::NotRaised, Counter::NotRaised]));

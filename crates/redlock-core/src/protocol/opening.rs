@@ -85,10 +85,12 @@ mod tests {
     #[test]
     fn servers_begin_at_the_largest_counter_of_a_majority_that_kept_its_data() {
         let restored = |value| Some(Opening { value, floor: 0 });
+
         assert_eq!(opening(&[kept(8), kept(5), Lost], 99), restored(8));
         assert_eq!(opening(&[kept(8), kept(5), Waiting], 99), restored(8));
         assert_eq!(opening(&[kept(8), kept(5), kept(6)], 99), restored(8));
         assert_eq!(opening(&[kept(3)], 99), restored(3));
+
         let with_floor = ServerState::Kept { highest: 7, floor: 4 };
         assert_eq!(opening(&[with_floor, kept(5), Lost], 99), Some(Opening { value: 7, floor: 4 }));
     }

@@ -624,9 +624,11 @@ mod tests {
             let drift = Duration::from_millis(ttl / 50);
             let ttl = Duration::from_millis(ttl);
             let mut validity = renewing(Moment::NEVER);
+
             let extension = validity.extending(at(100), ttl, drift);
             validity.extended(extension, at(110));
             assert_eq!(validity.valid_until, at(100) + (ttl - drift));
+
             let renewal = at(100) + (ttl - drift).mul_f64(SHARE);
             assert_eq!(validity.next_timer(), Some(renewal));
             assert_eq!(validity.due(renewal), Due::Renewal(ttl));
@@ -645,9 +647,11 @@ mod tests {
     #[test]
     fn a_renewal_moves_the_end_counted_from_when_it_was_sent() {
         let mut validity = renewing(Moment::NEVER);
+
         assert_eq!(validity.due(at(299)), Due::Nothing);
         assert_eq!(validity.due(at(300)), Due::Renewal(TTL));
         assert_eq!(validity.due(at(301)), Due::Nothing);
+
         let extension = validity.extending(at(300), TTL, DRIFT);
         validity.extended(extension, at(350));
         assert_eq!(validity.valid_until, at(1_290));
@@ -658,9 +662,11 @@ mod tests {
     fn a_lease_is_renewed_in_time_although_little_of_its_ttl_counts() {
         let terms = LeaseTerms { ttl: TTL, renew_after: Some(0.3), hold_until: Moment::NEVER };
         let mut validity = Validity::new(terms, START, at(100));
+
         assert_eq!(validity.next_timer(), Some(at(30)));
         assert_eq!(validity.overdue_at(), at(50));
         assert_eq!(validity.due(at(30)), Due::Renewal(TTL));
+
         let extension = validity.extending(at(30), TTL, TTL * 9 / 10);
         validity.extended(extension, at(31));
         assert_eq!(validity.next_timer(), Some(at(60)));
@@ -697,13 +703,17 @@ mod tests {
     #[test]
     fn a_renewal_that_is_requested_during_another_one_follows_it() {
         let mut validity = renewing(Moment::NEVER);
+
         assert_eq!(validity.due(at(300)), Due::Renewal(TTL));
+
         let extension = validity.extending(at(300), TTL, DRIFT);
         validity.renew_by(at(400));
         assert_eq!(validity.next_timer(), Some(at(990)));
+
         validity.extended(extension, at(350));
         assert_eq!(validity.next_timer(), Some(at(400)));
         assert_eq!(validity.due(at(400)), Due::Renewal(TTL));
+
         let extension = validity.extending(at(400), TTL, DRIFT);
         validity.extended(extension, at(410));
         assert_eq!(validity.next_timer(), Some(at(700)));
@@ -723,7 +733,9 @@ mod tests {
             sent = next;
             pause.as_millis()
         };
+
         let hurried: Vec<u128> = (0..10).map(|_| pause(true)).collect();
+
         assert_eq!(hurried, [75, 75, 75, 75, 75, 75, 75, 75, 300, 300]);
         assert_eq!([pause(false), pause(true)], [300, 75]);
     }
@@ -741,10 +753,12 @@ mod tests {
     #[test]
     fn a_confirmation_after_the_end_does_not_revive_the_lease() {
         let mut validity = renewing(Moment::NEVER);
+
         let extension = validity.extending(at(300), TTL, DRIFT);
         validity.extended(extension, at(990));
         assert_eq!(validity.lost(at(990)), Some(LostReason::Expired));
         assert_eq!(validity.due(at(990)), Due::Loss(LostReason::Expired));
+
         validity.extended(extension, at(985));
         assert_eq!(validity.lost(at(990)), Some(LostReason::Expired));
     }
@@ -770,10 +784,12 @@ mod tests {
     #[test]
     fn a_late_confirmation_does_not_undo_a_later_shorter_extension() {
         let mut validity = renewing(Moment::NEVER);
+
         let long = validity.extending(at(100), TTL, DRIFT);
         let short = validity.extending(at(101), Duration::from_millis(200), DRIFT);
         validity.extended(long, at(102));
         assert_eq!(validity.valid_until, at(291));
+
         validity.extended(short, at(103));
         assert_eq!(validity.valid_until, at(291));
     }
@@ -792,6 +808,7 @@ mod tests {
         ];
         for (earlier, later, end) in cases {
             let mut validity = renewing(Moment::NEVER);
+
             for ttl in earlier {
                 validity.extending(at(50), *ttl * TTL, DRIFT);
             }
@@ -800,6 +817,7 @@ mod tests {
                 validity.extending(at(105), *ttl * TTL, DRIFT);
             }
             validity.extended(confirmed, at(110));
+
             assert_eq!(validity.valid_until, at(end), "{earlier:?}, {later:?}");
         }
     }
@@ -826,7 +844,9 @@ mod tests {
     #[test]
     fn max_hold_limits_the_validity_and_ends_renewal() {
         let mut validity = renewing(at(1_200));
+
         assert_ne!(validity.due(at(300)), Due::Nothing);
+
         let extension = validity.extending(at(300), TTL, DRIFT);
         validity.extended(extension, at(310));
         assert_eq!(validity.valid_until, at(1_200));
@@ -838,17 +858,23 @@ mod tests {
     #[test]
     fn a_failed_extension_is_jeopardy_until_a_later_one_is_confirmed() {
         let mut validity = renewing(Moment::NEVER);
+
         assert_eq!(validity.state(at(0)), LeaseState::Held);
+
         let _failed = validity.extending(at(300), TTL, DRIFT);
         validity.not_extended(at(310));
         assert_eq!(validity.state(at(310)), LeaseState::Jeopardy);
+
         let confirmed = validity.extending(at(400), TTL, DRIFT);
         assert!(validity.extended(confirmed, at(410)));
         assert_eq!(validity.state(at(410)), LeaseState::Held);
+
         let confirmed = validity.extending(at(500), TTL, DRIFT);
         assert!(!validity.extended(confirmed, at(510)));
+
         validity.not_extended(at(800));
         assert_eq!(validity.state(at(1_490)), LeaseState::Lost(LostReason::Expired));
+
         validity.release();
         assert_eq!(validity.state(at(1_400)), LeaseState::Released);
     }
@@ -857,11 +883,13 @@ mod tests {
     fn the_release_of_a_key_is_due_at_the_end_of_min_hold() {
         for is_lost in [false, true] {
             let mut validity = renewing(Moment::NEVER);
+
             validity.begin_min_hold(TTL, at(5));
             if is_lost {
                 validity.lose(LostReason::Closed);
             }
             validity.release();
+
             assert_eq!(validity.defer_release(at(1_004)), Some(Duration::from_millis(1)));
             assert_eq!(validity.next_timer(), Some(at(1_005)));
             assert_eq!(validity.due(at(1_004)), Due::Nothing);
@@ -876,8 +904,10 @@ mod tests {
     fn a_long_hold_lengthens_no_lease_and_leaves_no_timer() {
         let terms = LeaseTerms { ttl: TTL, renew_after: None, hold_until: Moment::NEVER };
         let mut validity = Validity::new(terms, at(0), at(0) + TTL);
+
         validity.begin_long_hold(100 * TTL, at(5));
         assert_eq!(validity.shortest_ttl(at(5)), Duration::ZERO);
+
         validity.release();
         assert_eq!(validity.defer_release(at(5)), Some(100 * TTL));
         assert_eq!(validity.next_timer(), None);
@@ -942,8 +972,10 @@ mod tests {
     #[test]
     fn a_lease_was_not_renewed_if_its_renewal_was_due_long_before_its_end() {
         let mut validity = renewing(Moment::NEVER);
+
         assert_eq!(validity.due(at(5_000)), Due::Loss(LostReason::Expired));
         assert!(validity.was_not_renewed());
+
         for is_answered in [true, false] {
             let mut validity = renewing(Moment::NEVER);
             assert_ne!(validity.due(at(300)), Due::Nothing);
@@ -959,7 +991,9 @@ mod tests {
     #[test]
     fn a_released_lock_is_not_lost_and_has_nothing_due() {
         let mut validity = renewing(Moment::NEVER);
+
         assert!(!validity.is_released());
+
         validity.release();
         assert!(validity.is_released());
         assert_eq!(validity.due(at(5_000)), Due::Nothing);
@@ -1110,9 +1144,11 @@ mod random_orders {
         for is_plain in [true, false] {
             let mut overlapping = 0;
             let mut on_standby = 0;
+
             for seed in 0..2_000 {
                 let mut random = Rng::with_seed(seed);
                 let mut world = World::new(is_plain, TTLS[random.usize(..TTLS.len())]);
+
                 for step in 0..400 {
                     world.step(&mut random);
                     if world.validity.lost(world.now).is_some() {
@@ -1125,6 +1161,7 @@ mod random_orders {
                 overlapping += world.overlapping;
                 on_standby += world.on_standby;
             }
+
             assert!(overlapping > 1_000, "{overlapping}, {on_standby}");
             assert!(on_standby > 1_000, "{overlapping}, {on_standby}");
         }

@@ -64,6 +64,7 @@ mod tests {
     fn a_key_that_moves_needs_a_majority_of_each_group() {
         let one = Voters::from(3);
         assert!(one.have_majority([0, 2]) && !one.have_majority([1]));
+
         let both = Voters::of_both(3, 1);
         assert_eq!(both.count(), 4);
         assert!(both.have_majority([0, 2, 3]));

@@ -334,7 +334,9 @@ mod tests {
         let skewed = ServerAnswer::skewed(5_000);
         let quarantined = ServerAnswer::Quarantined { ready_in: Duration::from_secs(1) };
         let distrusted = |answers: &[ServerAnswer]| tally(answers).distrusted();
+
         assert_eq!(distrusted(&[granted.clone(), skewed.clone(), quarantined]), [1]);
+
         let none: [usize; 0] = [];
         assert_eq!(distrusted(&[granted.clone(), skewed.clone(), ServerAnswer::TimedOut]), none);
         assert_eq!(distrusted(&[granted, skewed.clone(), skewed]), none);
@@ -397,11 +399,13 @@ mod tests {
             let is_denied = |answer: &ServerAnswer| answer.is_vote() && !is_granted(answer);
             let ours = certainly(&answers, is_granted, is_denied);
             let mut tally = Tally::new(answers.len().into());
+
             for (server, answer) in answers.iter().enumerate() {
                 tally.record(server, answer.clone());
                 let early = tally.ours();
                 assert!(early.is_none_or(|early| early == ours), "{early:?} of {answers:?}");
             }
+
             assert_eq!(tally.ours(), Some(ours), "{answers:?}");
         }
     }
@@ -456,9 +460,11 @@ mod tests {
             tally.deciding()
         };
         let held = || ServerAnswer::Held { label: None, remaining: None };
+
         let free = ServerAnswer::NotHeld;
         let down = ServerAnswer::TimedOut;
         let granted = ServerAnswer::Granted;
+
         assert_eq!(deciding([held(), held(), held(), granted.clone()]), 0..3);
         assert_eq!(deciding([free.clone(), free.clone(), free, held()]), 3..4);
         assert_eq!(deciding([held(), held(), held(), down.clone()]), 3..4);
@@ -475,12 +481,15 @@ mod tests {
                 both.record(server, answer.clone());
             }
             let verdicts = [&first, &second].map(|tally| tally.verdict().unwrap());
+
             assert_eq!(both.verdict(), verdicts.into_iter().max(), "{answers:?}");
+
             let all = |are: [Option<Majority>; 2]| match are.map(Option::unwrap) {
                 [Majority::Yes, Majority::Yes] => Majority::Yes,
                 [Majority::No, _] | [_, Majority::No] => Majority::No,
                 _ => Majority::Undecided,
             };
+
             assert_eq!(both.ours(), Some(all([first.ours(), second.ours()])), "{answers:?}");
             let is_free = [first.held(), second.held()].map(|held| held.map(Majority::opposite));
             assert_eq!(both.held(), Some(all(is_free).opposite()), "{answers:?}");

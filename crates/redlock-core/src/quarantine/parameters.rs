@@ -339,6 +339,7 @@ mod tests {
         let ketama = format!("ring ketama, {groups}");
         let xxh3 = format!("ring xxh3, {groups}");
         let owned = |one: &str, other: &str| (one.to_owned(), other.to_owned());
+
         assert_eq!(without_common_parts(&ketama, &xxh3), owned("ring ketama", "ring xxh3"));
         let readers = format!("{xxh3}, 5 readers");
         assert_eq!(without_common_parts(&readers, &xxh3), owned(&readers, &xxh3));

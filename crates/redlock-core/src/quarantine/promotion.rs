@@ -160,6 +160,7 @@ mod tests {
         promotion.saw_primary(primary(THIRD, true));
         promotion.saw_replica(SECOND);
         assert_eq!(times(&promotion), (33_000, 23_000));
+
         promotion.saw_replica(FIRST);
         assert_eq!(times(&promotion), (33_000, 0));
     }

@@ -224,9 +224,11 @@ mod tests {
             }
             posted.send(()).unwrap();
         };
+
         run_on_thread("test", work).unwrap();
         all_posted.recv_timeout(HANG).unwrap();
         drop(unblock);
+
         let reports: Vec<_> = reports.iter().collect();
         assert!((MAX_WAITING - 2..=MAX_WAITING).contains(&reports.len()), "{}", reports.len());
         assert!(reports.is_sorted());

@@ -132,7 +132,9 @@ mod tests {
         static METRIC: Metric = Metric::new("locks", "outcome");
         let combinations = [("acquired", ""), ("acquired", "payments"), ("closed", "payments")];
         let keys = || combinations.map(|(value, lock)| METRIC.key(value, lock));
+
         let shown = keys().map(|key| key.0.to_string());
+
         assert_eq!(
             shown,
             [

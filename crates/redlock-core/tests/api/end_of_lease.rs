@@ -16,6 +16,7 @@ const SECOND: Duration = Duration::from_secs(1);
 async fn a_task_that_stalls_for_a_ttl_during_its_acquisition_gets_no_lock() {
     for is_new in [false, true] {
         let (cluster, [connected, other]) = service(3).await;
+
         other.lock("order").await.unwrap().release().await;
         cluster.servers().for_each(|server| server.delay(SECOND / 200));
         sleep(SECOND).await;
@@ -23,6 +24,7 @@ async fn a_task_that_stalls_for_a_ttl_during_its_acquisition_gets_no_lock() {
         let stalled = if is_new { cluster.redlock() } else { connected };
         let mut request = pin!(stalled.try_lock("order").into_future());
         assert!(timeout(Duration::ZERO, &mut request).await.is_err());
+
         sleep(11 * SECOND).await;
         let _holder = other.try_lock("order").await.unwrap();
         assert_eq!(request.await.unwrap_err().kind(), ErrorKind::Expired);
@@ -32,11 +34,13 @@ async fn a_task_that_stalls_for_a_ttl_during_its_acquisition_gets_no_lock() {
 #[tokio::test(start_paused = true)]
 async fn an_expired_lock_does_not_take_the_key_from_the_next_holder_after_a_restart() {
     let (cluster, [one, other]) = service(1).await;
+
     let expired = one.lock("order").await.unwrap();
     sleep(11 * SECOND).await;
     let holder = other.lock("order").await.unwrap();
     cluster.server(0).restart_empty();
     sleep(SECOND).await;
+
     assert_eq!(expired.extend(10 * SECOND).await.unwrap_err().kind(), ErrorKind::Lost);
     holder.extend(10 * SECOND).await.unwrap();
 }
@@ -45,6 +49,7 @@ async fn an_expired_lock_does_not_take_the_key_from_the_next_holder_after_a_rest
 async fn a_waiting_task_learns_at_once_that_an_extension_found_the_key_taken() {
     let cluster = Cluster::new(3);
     let process = || cluster.redlock_with(|config| config.safety(Safety::Plain)).unwrap();
+
     let guard = process().lock("order").await.unwrap();
     let lease = guard.lease().clone();
     let lost = tokio::spawn(async move { lease.lost().await });
@@ -52,12 +57,14 @@ async fn a_waiting_task_learns_at_once_that_an_extension_found_the_key_taken() {
     cluster.servers().for_each(|server| server.flush());
     let _holder = process().lock("order").await.unwrap();
     guard.extend(10 * SECOND).await.unwrap_err();
+
     assert_eq!(timeout(SECOND, lost).await.unwrap().unwrap(), LostReason::TakenOver);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_waiting_task_learns_at_once_that_a_lease_is_out_of_jeopardy() {
     let (cluster, [redlock, _]) = service(3).await;
+
     let guard = redlock.lock("order").await.unwrap();
     cluster.servers().for_each(|server| server.pause());
     guard.extend(10 * SECOND).await.unwrap_err();
@@ -66,6 +73,7 @@ async fn a_waiting_task_learns_at_once_that_a_lease_is_out_of_jeopardy() {
     cluster.heal();
     sleep(5 * SECOND).await;
     guard.extend(10 * SECOND).await.unwrap();
+
     assert_eq!(timeout(SECOND, changed).await.unwrap().unwrap(), LeaseState::Held);
 }
 

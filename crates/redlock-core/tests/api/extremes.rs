@@ -123,10 +123,12 @@ fn an_extreme_setting_is_accepted_or_refused_with_the_fix() {
     }
     for len in [0, 1, Key::MAX_LEN, Key::MAX_LEN + 1, 1 << 20] {
         let long = "x".repeat(len);
+
         assert_eq!(Key::new(&long).is_ok(), (1..=Key::MAX_LEN).contains(&len));
         assert!(!Key::hashed(&long).as_bytes().is_empty());
         assert_eq!(long.parse::<Token>().is_ok(), (1..=128).contains(&len));
         assert_eq!(Config::servers(["redis://a"]).label(&long).build().is_ok(), len == 1);
+
         let prefixed = Config::servers(["redis://a"]).key_prefix(&long).build();
         assert_eq!(prefixed.is_ok(), len <= 256);
         assert!(Config::servers(["redis://a"]).fleet(&long).build().is_ok());
@@ -136,6 +138,7 @@ fn an_extreme_setting_is_accepted_or_refused_with_the_fix() {
 #[tokio::test(start_paused = true)]
 async fn an_extreme_request_returns_a_lock_or_an_error() {
     let redlock = Redlock::in_memory();
+
     for ttl in DURATIONS {
         let taken = timeout(HANG, redlock.lock("ttl").ttl(ttl).into_future()).await.unwrap();
         match taken {
@@ -143,6 +146,7 @@ async fn an_extreme_request_returns_a_lock_or_an_error() {
             Err(error) => assert_eq!(error.kind(), ErrorKind::Invalid, "{ttl:?}: {error}"),
         }
     }
+
     for max_hold in DURATIONS {
         for renew in [false, true] {
             let request = redlock.lock("hold").max_hold(max_hold).renew(renew);
@@ -152,6 +156,7 @@ async fn an_extreme_request_returns_a_lock_or_an_error() {
             }
         }
     }
+
     for min_hold in DURATIONS {
         let request = redlock.lock(format!("{min_hold:?}")).min_hold(min_hold);
         match timeout(HANG, request.into_future()).await.unwrap() {
@@ -163,12 +168,14 @@ async fn an_extreme_request_returns_a_lock_or_an_error() {
             Err(error) => assert_eq!(error.kind(), ErrorKind::Invalid, "{min_hold:?}: {error}"),
         }
     }
+
     let held = redlock.lock("wait").await.unwrap();
     for wait in DURATIONS {
         // A longer wait would end with the lease of the holder.
         let request = redlock.lock("wait").wait(wait.min(Duration::from_millis(1)));
         assert!(request.await.unwrap_err().is_contended());
     }
+
     drop(held);
     for wait in DURATIONS {
         redlock.lock("wait").wait(wait).await.unwrap().release().await;
@@ -179,11 +186,13 @@ async fn an_extreme_request_returns_a_lock_or_an_error() {
 #[tokio::test(start_paused = true)]
 async fn an_unlimited_wait_ends_when_the_lock_is_free() {
     let redlock = Redlock::in_memory();
+
     let held = redlock.lock("k").await.unwrap();
     let waiting = tokio::spawn(redlock.lock("k").wait(Duration::MAX).into_future());
     tokio::time::sleep(Duration::from_secs(1)).await;
     held.release().await;
     let guard = timeout(HANG, waiting).await.unwrap().unwrap().unwrap();
+
     assert!(!guard.is_lost());
 }
 
@@ -211,6 +220,7 @@ async fn closing_ends_for_any_grace_period() {
         let closed = timeout(HANG, redlock.close(grace)).await.expect("no hang");
         assert_eq!(closed.unreleased, 0, "{grace:?}");
     }
+
     let nowhere = Config::servers(["redis://127.0.0.1:1"]).build().unwrap();
     let redlock = Redlock::new(nowhere);
     assert!(redlock.try_lock("k").await.unwrap_err().is_unavailable());
@@ -281,6 +291,7 @@ fn every_future_returns_an_error_without_a_tokio_runtime() {
         let handle = || (redlock.clone(), token.clone());
         let mut errors = Vec::new();
         let (r, _) = handle();
+
         errors.push(without_tokio(move || Box::new(async move { r.lock("k").await.err() })));
         let (r, _) = handle();
         errors.push(without_tokio(move || Box::new(async move { r.try_lock("k").await.err() })));
@@ -307,6 +318,7 @@ fn every_future_returns_an_error_without_a_tokio_runtime() {
         errors.push(without_tokio(move || {
             Box::new(async move { Redlock::connect(config).await.err() })
         }));
+
         for error in errors {
             let error = error.expect("no panic").expect("an error");
             assert_eq!(error.kind(), ErrorKind::Invalid);
@@ -321,9 +333,11 @@ fn every_future_returns_an_error_without_a_tokio_runtime() {
 fn a_release_without_a_tokio_runtime_ends_and_is_sent_later() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let redlock = Redlock::in_memory();
+
     let guard = runtime().block_on(async { redlock.lock("k").await.unwrap() });
     let released = without_tokio(move || Box::new(guard.release()));
     assert_eq!(released, Some(Released::Released));
+
     let guard = runtime().block_on(async { redlock.lock("k").await.unwrap() });
     assert!(!guard.is_lost());
 }

@@ -14,6 +14,7 @@ const TTL: Duration = Duration::from_secs(10);
 fn all_types_and_futures_can_be_sent_between_threads() {
     fn send_and_sync<T: Send + Sync>() {}
     fn send<T: Send>(_: T) {}
+
     send_and_sync::<Redlock>();
     send_and_sync::<Guard>();
     send_and_sync::<Lease>();
@@ -32,6 +33,7 @@ fn all_types_and_futures_can_be_sent_between_threads() {
         send(guard.lease().clone().lost());
         send(guard.release());
     }
+
     let _compiles: fn(&Redlock, Guard) = futures;
     let _nameable: Option<LockRequest> = None;
 }
@@ -40,6 +42,7 @@ fn all_types_and_futures_can_be_sent_between_threads() {
 async fn keys_are_renewed_until_the_last_one_of_a_request_is_acquired() {
     let redlock = Redlock::in_memory();
     let minute = Duration::from_secs(60);
+
     let held = redlock.lock("b").renew(true).await.unwrap();
     let both = tokio::spawn(redlock.lock_all(["a", "b"]).wait(minute).into_future());
     let read = redlock.lock("catalog").read().renew(true).await.unwrap();
@@ -50,6 +53,7 @@ async fn keys_are_renewed_until_the_last_one_of_a_request_is_acquired() {
     let both = both.await.unwrap().unwrap();
     let write = write.await.unwrap().unwrap();
     assert!(redlock.held().iter().all(|lock| !lock.is_renewed));
+
     sleep(minute / 2).await;
     assert!(both.iter().chain(&write).all(|guard| guard.is_lost()));
 }
@@ -67,6 +71,7 @@ async fn all_locks_of_a_request_are_new_when_the_last_one_is_acquired() {
         read.release().await;
         let both = both.await.unwrap().unwrap();
         let write = write.await.unwrap().unwrap();
+
         assert!(both.remaining() > TTL * 9 / 10, "{:?} after {waited} ms", both.remaining());
         assert!(write.remaining() > TTL * 9 / 10, "{:?} after {waited} ms", write.remaining());
         both.release().await;
@@ -78,6 +83,7 @@ async fn all_locks_of_a_request_are_new_when_the_last_one_is_acquired() {
 async fn permits_with_a_min_hold_are_given_in_the_order_of_arrival() {
     let redlock = Redlock::in_memory();
     let permit = |name| redlock.lock("provider").permits(2).min_hold(TTL).label(name);
+
     let first = permit("a").await.unwrap();
     let second = permit("b").await.unwrap();
     let waiting = ["c", "d", "e", "f"].map(|name| {
@@ -95,14 +101,17 @@ async fn permits_with_a_min_hold_are_given_in_the_order_of_arrival() {
     for waiting in waiting {
         acquired.push(waiting.await.unwrap());
     }
+
     assert!(acquired.is_sorted(), "{acquired:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_held_key_is_contended_until_it_is_released() {
     let redlock = Redlock::in_memory();
+
     let guard = redlock.lock("k").label("first").await.unwrap();
     let error = redlock.try_lock("k").await.unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Contended);
     assert_eq!(error.holder(), Some("first"));
     assert!(error.retry_after().unwrap() <= TTL);
@@ -116,6 +125,7 @@ async fn a_lease_without_renewal_is_lost_at_the_end_of_its_validity() {
     let guard = redlock.lock("k").await.unwrap();
     let start = Instant::now();
     let validity = guard.remaining();
+
     assert_eq!(validity, TTL - TTL / 100 - Duration::from_millis(2));
     assert_eq!(guard.lost().await, LostReason::Expired);
     let elapsed = start.elapsed();
@@ -130,6 +140,7 @@ async fn a_lease_that_ran_out_stays_lost_if_its_guard_is_dropped_before_any_time
     for hand_off in [false, true] {
         let guard = redlock.lock("k").ttl(ttl).await.unwrap();
         let lease = guard.lease().clone();
+
         // Blocks the runtime.
         std::thread::sleep(2 * ttl);
         if hand_off {
@@ -138,6 +149,7 @@ async fn a_lease_that_ran_out_stays_lost_if_its_guard_is_dropped_before_any_time
             drop(guard)
         }
         assert!(lease.is_lost());
+
         let reason = timeout(crate::HANG, lease.lost()).await;
         assert_eq!(reason, Ok(LostReason::Expired));
     }
@@ -148,9 +160,11 @@ async fn requests_with_fewer_permits_do_not_block_those_with_more() {
     let redlock = Redlock::in_memory();
     let lock = |permits| redlock.lock("k").permits(permits).renew(true);
     let _held = [lock(2).await.unwrap(), lock(2).await.unwrap()];
+
     let waits = tokio::spawn(lock(2).wait(Duration::from_secs(60)).into_future());
     sleep(Duration::from_secs(1)).await;
     let interactive = lock(3).wait(Duration::ZERO).await.expect("the third permit is free");
+
     assert_eq!(interactive.slot(), Some(2));
     waits.abort();
 }
@@ -159,6 +173,7 @@ async fn requests_with_fewer_permits_do_not_block_those_with_more() {
 async fn a_renewed_lease_outlives_its_ttl_and_ends_at_max_hold() {
     let redlock = Redlock::in_memory();
     let max_hold = Duration::from_secs(60);
+
     let guard = redlock.lock("k").renew(true).max_hold(max_hold).await.unwrap();
     let start = Instant::now();
     for _ in 0..59 {
@@ -168,6 +183,7 @@ async fn a_renewed_lease_outlives_its_ttl_and_ends_at_max_hold() {
         assert!(!guard.is_lost(), "lost after {:?}", start.elapsed());
         assert!(redlock.inspect("k").await.unwrap().held);
     }
+
     assert_eq!(guard.lost().await, LostReason::MaxHold);
     assert!(start.elapsed() <= max_hold + Duration::from_millis(2));
 }
@@ -175,10 +191,12 @@ async fn a_renewed_lease_outlives_its_ttl_and_ends_at_max_hold() {
 #[tokio::test(start_paused = true)]
 async fn a_waiter_gets_the_key_when_the_lease_of_its_holder_ends() {
     let redlock = Redlock::in_memory();
+
     let stuck = redlock.lock("k").ttl(Duration::from_secs(1)).await.unwrap();
     let next = redlock.lock("k").wait(Duration::from_secs(5)).await.unwrap();
     assert!(stuck.is_lost());
     assert!(!next.is_lost());
+
     drop(stuck);
     assert!(
         redlock.inspect("k").await.unwrap().held,
@@ -190,24 +208,28 @@ async fn a_waiter_gets_the_key_when_the_lease_of_its_holder_ends() {
 async fn with_lock_drops_the_work_if_the_lock_is_lost() {
     let redlock = Redlock::in_memory();
     let other = redlock.clone();
+
     let outcome = redlock.with_lock("k", |lease| async move {
         other.unlock("k", lease.token()).await.unwrap();
         sleep(Duration::from_secs(3_600)).await;
     });
     let error =
         timeout(TTL, outcome).await.expect("the next renewal detects the loss").unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Lost);
 }
 
 #[tokio::test(start_paused = true)]
 async fn closing_releases_all_locks_and_refuses_waiters() {
     let redlock = Redlock::in_memory();
+
     let guard = redlock.lock("k").await.unwrap();
     let waiting = tokio::spawn(IntoFuture::into_future(redlock.lock("k").wait(TTL)));
     tokio::task::yield_now().await;
     assert_eq!(redlock.close(TTL).await.unreleased, 0);
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(guard.lost().await, LostReason::Closed);
+
     let token = guard.token();
     let refused = [
         redlock.lock("k").await.unwrap_err(),
@@ -216,6 +238,7 @@ async fn closing_releases_all_locks_and_refuses_waiters() {
         redlock.extend("k", token, TTL).await.unwrap_err(),
         redlock.ready().await.unwrap_err(),
     ];
+
     assert!(refused.iter().all(|error| error.kind() == ErrorKind::Closed), "{refused:?}");
     assert_eq!(redlock.close(TTL).await.unreleased, 0);
 }
@@ -235,9 +258,11 @@ async fn a_lock_that_was_handed_off_is_extended_and_released_by_its_token() {
     let redlock = Redlock::new(Config::memory().max_ttl(2 * TTL).build().unwrap());
     let token = redlock.lock("k").await.unwrap().into_token();
     assert!(redlock.inspect("k").await.unwrap().held);
+
     let validity = redlock.extend("k", &token, 2 * TTL).await.unwrap();
     assert!(validity > TTL);
     assert_eq!(redlock.unlock("k", &token).await.unwrap(), Released::Released);
+
     let late = redlock.extend("k", &token, TTL).await.unwrap_err();
     assert_eq!(late.kind(), ErrorKind::Lost);
     assert_eq!(redlock.unlock("k", &token).await.unwrap(), Released::AlreadyExpired);
@@ -247,12 +272,15 @@ async fn a_lock_that_was_handed_off_is_extended_and_released_by_its_token() {
 async fn an_early_release_is_sent_at_the_end_of_min_hold() {
     let redlock = Redlock::in_memory();
     let min_hold = Duration::from_secs(2);
+
     let start = Instant::now();
     let guard = redlock.lock("k").min_hold(min_hold).await.unwrap();
     assert_eq!(guard.release().await, Released::Deferred);
+
     let next = redlock.lock("k").wait(TTL).min_hold(min_hold).await.unwrap();
     let elapsed = start.elapsed();
     assert!(elapsed >= min_hold && elapsed < TTL, "{elapsed:?}");
+
     sleep(min_hold).await;
     assert_eq!(next.release().await, Released::Released);
 }
@@ -284,9 +312,11 @@ async fn a_lease_can_end_at_max_hold_before_its_min_hold() {
     let redlock = Redlock::in_memory();
     let max_hold = Duration::from_secs(1);
     let min_hold = Duration::from_secs(20);
+
     let guard = redlock.lock("k").max_hold(max_hold).min_hold(min_hold).await.unwrap();
     assert_eq!(guard.lost().await, LostReason::MaxHold);
     assert_eq!(guard.release().await, Released::AlreadyExpired);
+
     sleep(min_hold / 2).await;
     assert!(redlock.try_lock("k").await.unwrap_err().is_contended());
     sleep(min_hold / 2).await;
@@ -314,6 +344,7 @@ async fn held_and_waiting_list_the_keys_of_this_process() {
     assert!(!held[1].is_renewed);
     assert!(held[0].held_for >= Duration::from_secs(1));
     assert_eq!(held[1].remaining, second.remaining());
+
     let waiting = redlock.waiting();
     assert_eq!(waiting.len(), 1);
     assert_eq!(&waiting[0].key, second.key());
@@ -328,8 +359,10 @@ async fn held_and_waiting_list_the_keys_of_this_process() {
 #[tokio::test(start_paused = true)]
 async fn an_error_names_the_invalid_option() {
     let redlock = Redlock::in_memory();
+
     let error = redlock.lock("k").min_hold(Duration::MAX).check().unwrap_err().to_string();
     assert!(error.contains("min_hold = ") && error.contains("at most 365 days"), "{error}");
+
     for (request, expected) in [
         (redlock.lock(""), "key"),
         (redlock.lock("k").ttl(Duration::ZERO), "ttl"),
@@ -345,9 +378,11 @@ async fn an_error_names_the_invalid_option() {
 #[tokio::test(flavor = "current_thread", start_paused = true)]
 async fn without_retries_a_key_that_this_process_holds_is_an_error_at_once() {
     let redlock = Redlock::new(Config::memory().max_retry(0).label("web-1").build().unwrap());
+
     let _guard = redlock.lock("k").await.unwrap();
     let began = Instant::now();
     let error = redlock.lock("k").await.unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Contended);
     assert_eq!(error.holder(), Some("web-1"));
     assert!(error.retry_after().is_some());
@@ -357,6 +392,7 @@ async fn without_retries_a_key_that_this_process_holds_is_an_error_at_once() {
 #[tokio::test(start_paused = true)]
 async fn the_token_of_a_permit_or_a_reader_works_with_the_shared_key() {
     let redlock = Redlock::in_memory();
+
     let other = redlock.lock("pool").permits(2).await.unwrap();
     for request in [redlock.lock("pool").permits(2), redlock.lock("pool").read()] {
         let token = request.await.unwrap().into_token().to_string().parse().unwrap();
@@ -366,6 +402,7 @@ async fn the_token_of_a_permit_or_a_reader_works_with_the_shared_key() {
         assert_eq!(redlock.unlock("pool", &token).await.unwrap(), Released::Released);
         assert_eq!(redlock.unlock("pool", &token).await.unwrap(), Released::AlreadyExpired);
     }
+
     assert_eq!(other.release().await, Released::Released);
 }
 
@@ -378,6 +415,7 @@ async fn a_permit_or_a_reader_is_adopted_once_by_the_shared_key() {
             let slot = guard.slot();
             let token = guard.into_token();
             assert_eq!(redlock.adopt("another", &token).await.unwrap_err().kind(), ErrorKind::Lost);
+
             let adopted = redlock.adopt(key, &token).await.unwrap();
             assert_eq!(adopted.key().as_bytes(), key.as_bytes());
             assert_eq!(adopted.slot(), slot);

@@ -54,12 +54,14 @@ async fn a_job_is_not_repeated_after_a_restart_that_kept_its_key() {
 #[tokio::test(start_paused = true)]
 async fn a_job_that_reaches_the_servers_too_late_is_skipped_and_leaves_the_key_free() {
     let (cluster, [late, other]) = service(3).await;
+
     cluster.servers().for_each(|server| server.pause());
     let (skipped, ()) = tokio::join!(job(&late).into_future(), async {
         sleep(20 * SECOND).await;
         cluster.heal();
     });
     let error = skipped.unwrap_err();
+
     assert!(error.is_unavailable() && error.retry_after().is_none(), "{error:?}");
     assert_eq!(run(&other).await, Ok(()));
 }
@@ -74,6 +76,7 @@ async fn a_scheduled_job_never_waits_for_the_holder() {
 #[tokio::test(start_paused = true)]
 async fn an_instance_that_stops_leaves_jobs_without_a_lock_to_the_others() {
     let (cluster, [stops, other]) = service(1).await;
+
     cluster.server(0).restart();
     let began = Instant::now();
     let waits = job(&stops).server_wait(Duration::MAX).into_future();
@@ -81,8 +84,10 @@ async fn an_instance_that_stops_leaves_jobs_without_a_lock_to_the_others() {
         sleep(5 * SECOND).await;
         stops.finish_jobs().await;
     });
+
     assert!(waited.unwrap_err().is_closed());
     assert_eq!(began.elapsed(), 5 * SECOND);
+
     sleep(40 * SECOND).await;
     assert_eq!(run(&stops).await, Err(ErrorKind::Closed));
     assert_eq!(run(&other).await, Ok(()));
@@ -91,11 +96,13 @@ async fn an_instance_that_stops_leaves_jobs_without_a_lock_to_the_others() {
 #[tokio::test(start_paused = true)]
 async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
     let redlock = Redlock::in_memory();
+
     let _no_job = redlock.lock("other").renew(true).await.unwrap();
     let running = tokio::spawn(job(&redlock).run(|_| sleep(6 * SECOND)));
     sleep(2 * SECOND).await;
     let began = Instant::now();
     redlock.finish_jobs().await;
+
     assert_eq!(began.elapsed(), 4 * SECOND);
     running.await.unwrap().unwrap();
 }
@@ -103,6 +110,7 @@ async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
 #[tokio::test(start_paused = true)]
 async fn finish_jobs_also_waits_for_a_job_that_begins_while_it_waits() {
     let redlock = Redlock::in_memory();
+
     let first = tokio::spawn(job(&redlock).run(|_| sleep(7 * SECOND)));
     sleep(SECOND).await;
     let stop = async {
@@ -116,12 +124,14 @@ async fn finish_jobs_also_waits_for_a_job_that_begins_while_it_waits() {
     });
     later.unwrap();
     first.await.unwrap().unwrap();
+
     assert_eq!(closed.left_to_expire, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn finish_jobs_ends_although_workers_keep_taking_locks_with_min_hold() {
     let redlock = Redlock::in_memory();
+
     for key in ["a", "b"] {
         let redlock = redlock.clone();
         tokio::spawn(async move {
@@ -131,6 +141,7 @@ async fn finish_jobs_ends_although_workers_keep_taking_locks_with_min_hold() {
     }
     let began = Instant::now();
     timeout(60 * SECOND, redlock.finish_jobs()).await.unwrap();
+
     assert!(began.elapsed() <= 2 * 2 * SECOND, "at most two calls: {:?}", began.elapsed());
 }
 
@@ -146,9 +157,11 @@ async fn after_a_shutdown_a_key_is_renewed_until_its_guard_is_dropped() {
         let (cluster, [stops, other]) = service(servers).await;
         let guard = stops.lock("report").renew(true).await.unwrap();
         assert_eq!(stops.shutdown(5 * SECOND).await.left_to_expire, 1);
+
         stops.close(5 * SECOND).await;
         drop(stops);
         assert!(guard.is_lost(), "the holder is told to stop");
+
         sleep(20 * SECOND).await;
         cluster.server(0).restart_empty();
         assert!(other.lock("report").wait(120 * SECOND).await.is_err(), "{servers} servers");
@@ -161,6 +174,7 @@ async fn after_a_shutdown_a_key_is_renewed_until_its_guard_is_dropped() {
 async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
     let (_cluster, [stops, other]) = service(3).await;
     let lock = |key| stops.lock(key).renew(true);
+
     let _not_renewed = stops.lock("ttl").await.unwrap();
     let _limited = lock("max_hold").max_hold(30 * SECOND).await.unwrap();
     let lease = lock("dropped").await.map(|guard| (guard.lease().clone(), guard)).unwrap();
@@ -172,6 +186,7 @@ async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
     };
     sleep(25 * SECOND).await;
     assert_eq!(held().await, [false, false, true]);
+
     sleep(16 * SECOND).await;
     assert_eq!(held().await, [false; 3]);
 }
@@ -179,6 +194,7 @@ async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
 #[tokio::test(start_paused = true)]
 async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
     let (cluster, [stops, _other]) = service(1).await;
+
     let _guard = stops.lock("report").renew(true).await.unwrap();
     stops.shutdown(5 * SECOND).await;
     cluster.server(0).lose_requests(true);
@@ -186,6 +202,7 @@ async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
     cluster.server(0).restart_empty();
     cluster.heal();
     sleep(8 * SECOND).await;
+
     assert_eq!(cluster.server(0).holder("report"), None);
 }
 
@@ -220,6 +237,7 @@ async fn an_eviction_during_another_quarantine_skips_a_job_only_if_the_server_ha
     for (has_had_locks, expected) in [(true, Err(ErrorKind::Unavailable)), (false, Ok(()))] {
         let (cluster, [one, _]) = service(1).await;
         let server = cluster.server(0);
+
         if has_had_locks {
             server.restart()
         } else {
@@ -227,6 +245,7 @@ async fn an_eviction_during_another_quarantine_skips_a_job_only_if_the_server_ha
         }
         sleep(5 * SECOND).await;
         server.evict();
+
         assert_eq!(run(&one).await, expected);
     }
 }

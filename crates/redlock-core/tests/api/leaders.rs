@@ -38,6 +38,7 @@ async fn blocking_work_with_a_guard_of_its_own_outlasts_a_deployment_without_del
     let batch = async |redlock: &Redlock| {
         redlock.lock("mailer:batch").wait(Duration::MAX).renew(true).await.unwrap()
     };
+
     let leader = stops.election("mailer").run(|term| async {
         let guard = batch(&stops).await;
         guard.keep_on_close();
@@ -51,6 +52,7 @@ async fn blocking_work_with_a_guard_of_its_own_outlasts_a_deployment_without_del
     });
     let (guard, _stray_term) = thread.recv().await.unwrap();
     timeout(14 * SECOND, next.election("mailer").run(async |_| ())).await.unwrap().unwrap();
+
     assert!(timeout(120 * SECOND, batch(&next)).await.is_err(), "the thread still works");
     drop(guard);
     drop(timeout(14 * SECOND, batch(&next)).await.unwrap());

@@ -38,10 +38,12 @@ async fn a_long_hold_outlasts_renewals_and_a_lost_lock_while_the_lease_stays_sho
         sleep(20 * SECOND).await;
         assert!((SECOND..=10 * SECOND).contains(&guard.remaining()));
         assert!(guard.extend(5 * SECOND).await.unwrap() <= 10 * SECOND);
+
         // Like a killed process, it sends nothing that arrives.
         cluster.servers().for_each(|server| server.lose_requests(true));
         sleep(11 * SECOND).await;
         assert!(guard.is_lost());
+
         drop(guard);
         sleep(9 * SECOND).await;
         cluster.heal();
@@ -54,6 +56,7 @@ async fn every_kind_of_lock_in_memory_can_have_a_long_hold() {
     let redlock = Redlock::in_memory();
     let token = redlock.lock("adopted").await.unwrap().into_token();
     let lock = |key| redlock.lock(key).min_hold(HOLD).renew(true);
+
     let held = (
         lock("adopted").adopt(&token).await.unwrap(),
         lock("permit").permits(1).await.unwrap(),
@@ -63,6 +66,7 @@ async fn every_kind_of_lock_in_memory_can_have_a_long_hold() {
     );
     sleep(20 * SECOND).await;
     drop(held);
+
     for (pause, is_free) in [(HOLD - 21 * SECOND, false), (2 * SECOND, true)] {
         sleep(pause).await;
         let found = [
@@ -80,10 +84,12 @@ async fn every_kind_of_lock_in_memory_can_have_a_long_hold() {
 #[tokio::test(start_paused = true)]
 async fn a_long_hold_does_not_lengthen_a_quarantine_and_the_job_never_runs_beside_itself() {
     let (cluster, [one, other]) = service(3).await;
+
     let first = job(&one).renew(true).await.unwrap();
     sleep(20 * SECOND).await;
     cluster.servers().for_each(|server| server.restart_empty());
     let second = timeout(40 * SECOND, job(&other).into_future()).await;
+
     assert!(second.is_ok_and(|second| second.is_ok()));
     assert!(first.is_lost());
 }
@@ -104,6 +110,7 @@ async fn the_work_begins_only_when_its_long_hold_is_stored() {
     for (outage, runs) in [(SECOND, true), (8 * SECOND, false)] {
         let (cluster, [one, other]) = service(1).await;
         let server = cluster.server(0);
+
         server.delay(Duration::from_millis(20));
         let requested = async { one.try_lock("job").min_hold(HOLD).await.map(|g| g.into_token()) };
         let (locked, ()) = tokio::join!(requested, async {

@@ -93,13 +93,16 @@ async fn a_confirmed_extension_counts_although_a_later_one_is_dropped() {
 async fn a_lease_never_outlasts_its_key_among_random_extensions_and_faults() {
     const TTLS: [u32; 4] = [150, 400, 400, 3_000];
     let mut confirmations = 0;
+
     for seed in 0..60 {
         let mut random = fastrand::Rng::with_seed(seed);
         let (servers, safety) = SETUPS[random.usize(..SETUPS.len())];
         let (cluster, guard) = lock_batch(servers, safety, random.bool()).await;
         let mut extensions = Vec::new();
+
         for step in 0..400 {
             let server = cluster.server(random.usize(..servers));
+
             match random.u32(..100) {
                 // The last steps only wait, so that the keys of the last extensions expire.
                 _ if step >= 300 => {}
@@ -131,8 +134,10 @@ async fn a_lease_never_outlasts_its_key_among_random_extensions_and_faults() {
             if guard.lease().is_lost() {
                 break;
             }
+
             assert!(has_majority(&cluster, &guard), "seed {seed}, step {step}");
         }
     }
+
     assert!(confirmations > 300, "{confirmations}");
 }

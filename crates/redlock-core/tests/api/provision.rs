@@ -13,6 +13,7 @@ async fn a_server_that_pauses_while_new_servers_are_opened_is_opened_as_well() {
     for pause_after in 0..30 {
         let cluster = Cluster::new(3);
         let redlock = cluster.redlock();
+
         redlock.ready().await.unwrap();
         for server in cluster.servers() {
             server.flush();
@@ -33,6 +34,7 @@ async fn a_server_that_pauses_while_new_servers_are_opened_is_opened_as_well() {
             cluster.server(1).resume();
         };
         let (provisioned, ()) = tokio::join!(provision, pause);
+
         assert_eq!(provisioned, Provisioned::New, "paused after {pause_after} ms");
         assert!(cluster.servers().all(|server| server.votes()), "paused after {pause_after} ms");
     }

@@ -40,6 +40,7 @@ async fn requests_keep_their_order_while_a_permit_stays_locked_after_its_guard_i
             permit().min_hold(10 * SECOND).await.unwrap(),
         ];
         let mut waiting = Vec::new();
+
         for _ in 0..3 {
             waiting.push(tokio::spawn(permit().into_future()));
             sleep(SECOND).await;
@@ -52,6 +53,7 @@ async fn requests_keep_their_order_while_a_permit_stays_locked_after_its_guard_i
             }
         }
         sleep(10 * SECOND).await;
+
         let served: Vec<bool> = waiting.iter().map(|request| request.is_finished()).collect();
         assert_eq!(served, [true, true, false], "handed off: {is_handed_off}");
     }

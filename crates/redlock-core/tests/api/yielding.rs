@@ -40,12 +40,14 @@ async fn sockets_are_polled_while_two_tasks_ask_for_a_held_key() {
         }
         false
     };
+
     let loops = [(); 2].map(|()| tokio::spawn(ask(redlock.clone())));
     let holder = tokio::spawn(async move {
         listener.accept().await.unwrap();
         guard.release().await;
     });
     holder.await.unwrap();
+
     for got_the_lock in loops {
         assert!(got_the_lock.await.unwrap());
     }
@@ -57,7 +59,9 @@ async fn a_loop_of_errors_after_a_shutdown_yields() {
     let guard = redlock.lock("order").await.unwrap();
     let token = guard.token();
     let ttl = Duration::from_secs(1);
+
     redlock.shutdown(Duration::ZERO).await;
+
     assert_yields("lock", || redlock.lock("order")).await;
     assert_yields("lock_all", || redlock.lock_all(["a", "b"])).await;
     assert_yields("run", || redlock.lock("order").run(async |_| ())).await;

@@ -107,6 +107,7 @@ fn each_symptom_of_sql_outside_of_a_call_names_that_cause() {
         _ = call("open", || ()).await;
         pending::<()>().await;
     };
+
     for message in [
         failure(|| retries(|| App(0, |_, _| post(hang)))),
         failure(|| retries(route(async || StatusCode::BAD_GATEWAY))),
@@ -115,6 +116,7 @@ fn each_symptom_of_sql_outside_of_a_call_names_that_cause() {
     ] {
         assert!(message.contains(hint), "{message}");
     }
+
     let second_charge = failure(|| second_clicks(route(right)));
     assert!(!second_charge.contains(hint), "{second_charge}");
 }

@@ -183,7 +183,9 @@ mod tests {
     #[tokio::test]
     async fn problem_details_are_more_precise_than_retry_after() {
         let headers = [("retry-after", "2"), ("content-type", "application/problem+json")];
+
         let exact = r#"{"type":"https://a/#locked","retry_after_ms":1500}"#;
+
         assert_eq!(next_try(423, &headers, exact, true).await, Some(1.5));
         assert_eq!(next_try(423, &headers[..1], exact, true).await, Some(2.0), "not a problem");
         let long = format!("{exact}{}", " ".repeat(MAX_PROBLEM));

@@ -153,10 +153,12 @@ mod tests {
             }
             token(&headers).map(FencingToken::get).map_err(|rejection| rejection.status().as_u16())
         };
+
         assert_eq!(parse(&["0"]), Ok(0));
         assert_eq!(parse(&["1764000000000000"]), Ok(1_764_000_000_000_000));
         assert_eq!(parse(&["9007199254740991"]), Ok(LIMIT - 1));
         assert_eq!(parse(&[]), Err(428));
+
         let too_large = ["9007199254740992", "18446744073709551615", "99999999999999999999"];
         for value in too_large.into_iter().chain(["", "+1", "-1", "1.0", "1e3", "0x1", "1, 2", "ä"])
         {

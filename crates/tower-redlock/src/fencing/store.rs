@@ -152,6 +152,7 @@ mod tests {
         let capacity = MemoryFences::CAPACITY;
         let mut observe =
             |resource, token| tokens.observe(&key(resource), FencingToken::new(token as u64));
+
         for number in 0..capacity {
             assert!(observe(number, 10 + number));
         }

@@ -273,6 +273,7 @@ mod tests {
         for (max, whole) in [(0, false), (3, false), (4, true), (100, true)] {
             let mut body = of_unknown_length(&["1", "", "23", "4"]);
             assert_eq!(body.size_hint().exact(), None);
+
             body.read(max).await;
             assert_eq!(body.as_whole(), whole.then(|| ("1234".into(), HeaderMap::new())));
             assert_eq!(body.size_hint().exact(), whole.then_some(4));
@@ -299,8 +300,10 @@ mod tests {
         let frames = [Frame::data(Bytes::from_static(b"1")), Frame::trailers(trailers.clone())];
         let frames = stream::iter(frames.map(Ok::<_, std::io::Error>)).chain(stream::pending());
         let mut body = BufferedBody::unread(StreamBody::new(frames));
+
         body.read_for(100, Duration::from_secs(1)).await;
         let collected = tokio::time::timeout(Duration::from_secs(60), body.collect()).await;
+
         assert_eq!(collected.expect("the body ends").unwrap().trailers(), Some(&trailers));
     }
 
@@ -341,6 +344,7 @@ mod tests {
         assert_eq!(body.as_whole(), None);
         assert_eq!(body.size_hint().exact(), Some(5));
         assert_eq!(format!("{body:?}"), "BufferedBody { read: 0, whole: false, .. }");
+
         body.read(5).await;
         assert_eq!(body.as_whole().unwrap().0, "12345");
         assert_eq!(format!("{body:?}"), "BufferedBody { read: 5, whole: true, .. }");
@@ -349,6 +353,7 @@ mod tests {
     #[tokio::test]
     async fn a_body_with_trailers_has_no_exact_length_and_ends_after_them() {
         let mut trailers = HeaderMap::new();
+
         trailers.insert("checksum", http::HeaderValue::from_static("7"));
         let mut body = BufferedBody::<Full<Bytes>>::whole("four".into(), trailers);
         assert_eq!(body.size_hint().lower(), 4);
@@ -357,6 +362,7 @@ mod tests {
         assert!(!body.is_end_stream());
         assert!(body.frame().await.unwrap().unwrap().is_trailers());
         assert!(body.is_end_stream());
+
         let empty = BufferedBody::<Full<Bytes>>::default();
         assert!(empty.is_end_stream());
         assert_eq!(empty.size_hint().exact(), Some(0));

@@ -243,8 +243,10 @@ mod tests {
     #[tokio::test]
     async fn the_size_hint_is_exact_and_the_body_ends() {
         let none = ResponseBody::<Full<Bytes>>::default();
+
         assert!(none.is_end_stream());
         assert_eq!(none.size_hint().exact(), Some(0));
+
         let rejected = ResponseBody::rejected(RejectionBody::Text("four".into()));
         for body in [rejected, ResponseBody::inner(Full::from("four"))] {
             assert!(!body.is_end_stream());

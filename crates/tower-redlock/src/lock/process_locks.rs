@@ -118,11 +118,13 @@ mod tests {
             let keys = keys(names);
             async move { locks.lock_all(keys, 1, Duration::from_secs(wait)).await }
         };
+
         let held = lock(&["a", "b", "a"], 0).await.unwrap();
         assert_eq!(held.len(), 2);
         assert!(lock(&["0", "b"], 0).await.is_none());
         assert!(lock(&["0"], 0).await.is_some(), "none of the keys is locked after a failure");
         assert!(lock(&["b"], 5).await.is_none(), "the wait is over");
+
         let waiting = tokio::spawn(lock(&["b", "a"], 5));
         let cancelled = tokio::spawn(lock(&["a"], 5));
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -173,15 +173,20 @@ mod tests {
     #[test]
     fn the_estimate_follows_the_recent_hold_times() {
         let times = HoldTimes::default();
+
         assert_eq!(times.estimate(), None);
+
         times.add(Duration::from_millis(70));
         assert_eq!(millis(&times), 210);
+
         for _ in 0..50 {
             times.add(Duration::from_millis(70));
         }
         assert_eq!(millis(&times), 70, "steady work");
+
         times.add(Duration::from_secs(2));
         assert!(millis(&times) > 2_000, "a slow request");
+
         for _ in 0..50 {
             times.add(Duration::from_millis(70));
         }
@@ -200,19 +205,24 @@ mod tests {
             setting.of(rejection.clone(), times, Duration::ZERO).retry_after().unwrap()
         };
         let second = Duration::from_secs(1);
+
         assert_eq!(after(RetryAfter::Estimate, &times), second, "nothing was measured");
         assert_eq!(after(RetryAfter::Lease, &times), lease);
         assert_eq!(after(RetryAfter::Fixed(7 * second), &times), 7 * second);
+
         times.add(Duration::from_millis(100));
         assert_eq!(after(RetryAfter::Estimate, &times), Duration::from_millis(300));
+
         times.add(60 * second);
         assert_eq!(after(RetryAfter::Estimate, &times), lease, "never more than the lease");
+
         let in_process = RetryAfter::Fixed(7 * second).of(
             Rejection::locked_in_process(),
             &times,
             Duration::ZERO,
         );
         assert_eq!(in_process.retry_after(), Some(7 * second));
+
         let closing = RetryAfter::Lease.of(Rejection::closing(), &times, Duration::ZERO);
         assert_eq!(closing.retry_after(), Some(second));
     }

@@ -95,12 +95,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_contended_lock_is_423_with_retry_after() {
         let redlock = Redlock::in_memory();
+
         let _guard = redlock.lock("secret-key").ttl(Duration::from_millis(4_500)).await.unwrap();
         let rejection = Rejection::from(redlock.try_lock("secret-key").await.unwrap_err());
         let response = rejection.to_response();
         assert_eq!(response.status(), StatusCode::LOCKED);
         assert_eq!(response.headers()[RETRY_AFTER], "1");
         assert_eq!(response.headers()[CONTENT_TYPE], "application/problem+json");
+
         let problem = body(&response);
         assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#locked");
         assert_eq!(problem["status"], 423);
@@ -113,8 +115,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_holder_is_in_the_lock_error_but_not_in_the_response() {
         let redlock = Redlock::in_memory();
+
         let _guard = redlock.lock("k").label("holder").await.unwrap();
         let rejection = Rejection::from(redlock.try_lock("k").await.unwrap_err());
+
         assert_eq!(rejection.lock_error().unwrap().holder(), Some("holder"));
         assert!(rejection.lease_remaining().unwrap() > Duration::from_secs(8));
         assert_eq!(rejection.to_string(), rejection.detail());
@@ -157,11 +161,13 @@ mod tests {
     async fn a_quarantine_is_recognized_while_one_server_does_not_answer() {
         let cluster = redlock_core::testing::Cluster::new(3);
         let redlock = cluster.redlock();
+
         redlock.lock("k").await.unwrap().release().await;
         cluster.server(0).restart_empty();
         cluster.server(1).pause();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(redlock.try_lock("k").await.unwrap_err().is_quarantined());
+
         // After a timeout and a failed connection, the client fails commands for this server at
         // once.
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -170,6 +176,7 @@ mod tests {
         let answers: Vec<_> = error.servers().iter().map(|report| &report.answer).collect();
         assert!(answers.contains(&&ServerAnswer::NoAnswer), "{answers:?}");
         assert!(error.is_quarantined(), "{error}");
+
         let rejection = Rejection::from(error);
         assert_eq!(rejection.kind(), RejectionKind::Quarantined);
         assert!(

@@ -339,6 +339,7 @@ mod tests {
             let title = problem["title"].as_str().unwrap().to_owned();
             assert!(title.starts_with("The "));
             assert!(seen.insert(title));
+
             let fragment = kind.fragment();
             assert!(seen.insert(fragment.to_owned()));
             for documented in [format!("`…#{fragment}` |"), format!("//! ## {fragment}\n")] {
@@ -353,10 +354,12 @@ mod tests {
         let before = lost.clone().before_the_handler().to_response();
         assert_eq!(before.status(), 503);
         assert_eq!(before.headers()[RETRY_AFTER].as_bytes(), &b"1"[..]);
+
         let lost = lost.to_response();
         assert!(!lost.headers().contains_key(RETRY_AFTER));
         assert_eq!(body(&lost).get("retry_after_ms"), None);
         assert!(body(&lost)["type"].as_str().unwrap().ends_with("#lock-lost"));
+
         let bad = Rejection::from(KeyRejection::from("no key")).to_response();
         assert_eq!(bad.status(), StatusCode::BAD_REQUEST);
         assert!(!bad.headers().contains_key(RETRY_AFTER));
@@ -366,6 +369,7 @@ mod tests {
     #[test]
     fn a_function_for_responses_may_build_the_default_response() {
         let mut responder = Responder::default();
+
         responder.set_render(|rejection: &Rejection| {
             assert_eq!(rejection.clone().respond().status(), rejection.status());
             let mut response = rejection.to_response();
@@ -373,6 +377,7 @@ mod tests {
             response
         });
         let rejection = Rejection::lost(LostReason::Expired).with_responder(&responder);
+
         assert_eq!(rejection.respond().status(), StatusCode::CONFLICT);
     }
 

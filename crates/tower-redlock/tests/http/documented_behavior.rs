@@ -76,11 +76,13 @@ async fn requests_with_different_keys_run_concurrently() {
     let config = Config::memory().build().unwrap();
     let layer = RedlockLayer::new(config, key::header(idempotency::HEADER));
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
+
     let requests = ["a", "b", "c"].map(|key| tokio::spawn(send(app.clone(), with_key("/", key))));
     for _ in &requests {
         gate.entered().await;
     }
     gate.open();
+
     for request in requests {
         assert_eq!(request.await.unwrap().status(), StatusCode::OK);
     }
@@ -91,10 +93,12 @@ async fn a_request_with_a_wait_runs_after_the_lock_is_released() {
     let gate = Gate::default();
     let layer = keyed(&Redlock::in_memory()).wait(Duration::from_secs(30));
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
+
     let first = tokio::spawn(send(app.clone(), with_key("/", "k")));
     gate.entered().await;
     let second = tokio::spawn(send(app, with_key("/", "k")));
     gate.open();
+
     assert_eq!(first.await.unwrap().status(), StatusCode::OK);
     assert_eq!(second.await.unwrap().status(), StatusCode::OK);
 }
@@ -141,13 +145,16 @@ async fn a_cors_preflight_needs_no_key_unless_options_is_selected() {
             .header("access-control-request-headers", "idempotency-key")
     };
     let app = Router::new().route("/", any(|| async {}));
+
     let by_default = app.clone().layer(keyed(&redlock));
     assert_eq!(send(by_default.clone(), preflight()).await.status(), StatusCode::OK);
+
     for method in [Method::GET, Method::HEAD, Method::POST, Method::DELETE, Method::TRACE] {
         let keyless = Request::builder().method(method.clone()).uri("/");
         let response = send(by_default.clone(), keyless).await;
         assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{method}");
     }
+
     let named = app.clone().layer(keyed(&redlock).methods([Method::OPTIONS]));
     assert_eq!(send(named, preflight()).await.status(), StatusCode::BAD_REQUEST);
 
@@ -166,9 +173,11 @@ async fn an_idempotency_layer_locks_every_selected_method() {
     let app = Router::new().route("/", any(gate.handler())).layer(layer);
     let request =
         || Request::builder().method(Method::OPTIONS).uri("/").header("idempotency-key", "k");
+
     let first = tokio::spawn(send(app.clone(), request()));
     gate.entered().await;
     assert_eq!(send(app, request()).await.status(), StatusCode::LOCKED);
+
     gate.open();
     assert_eq!(first.await.unwrap().status(), StatusCode::OK);
 }
@@ -181,9 +190,11 @@ async fn a_header_value_cannot_lock_a_resource_of_a_handler() {
         .route("/payments", post(gate.handler()).layer(keyed(&redlock)))
         .route("/accounts/{id}", post(|_: Locked<Path<AccountId>>| async {}))
         .layer(RedlockLayer::scope_only(redlock));
+
     let hostile = tokio::spawn(send(app.clone(), with_key("/payments", "account:7")));
     gate.entered().await;
     assert_eq!(send(app, Request::post("/accounts/7")).await.status(), StatusCode::OK);
+
     gate.open();
     assert_eq!(hostile.await.unwrap().status(), StatusCode::OK);
 }
@@ -193,9 +204,11 @@ async fn a_request_to_a_closed_lock_service_is_503() {
     let redlock = Redlock::in_memory();
     redlock.close(Duration::ZERO).await;
     let app = Router::new().route("/", post(|| async {})).layer(keyed(&redlock));
+
     let refused = send(app, with_key("/", "k")).await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(refused.headers()["retry-after"], "1");
+
     let body = problem(refused).await;
     assert_eq!(body["type"], "https://docs.rs/tower-redlock/#closing");
     assert!(!body["detail"].to_string().contains("reached"), "{body}");
@@ -231,9 +244,12 @@ async fn a_locked_argument_with_an_invalid_ttl_is_500() {
             Some(Duration::ZERO)
         }
     }
+
     let handler = post(|_: Locked<Path<Invalid>>| async {});
     let layer = RedlockLayer::scope_only(Redlock::in_memory());
+
     let response = send(Router::new().route("/", handler).layer(layer), Request::post("/")).await;
+
     assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(
         problem(response).await["type"],
@@ -254,6 +270,7 @@ async fn on_rejection_answers_for_the_layer_and_for_extractors() {
         (status, "busy")
     });
     let app = Router::new().route("/{id}", any(|_: Locked<Path<AccountId>>| async {})).layer(layer);
+
     assert_eq!(send(app.clone(), with_key("/7", "k")).await.status(), StatusCode::CONFLICT);
     assert_eq!(send(app, Request::get("/7")).await.status(), StatusCode::CONFLICT);
 }
@@ -277,13 +294,16 @@ async fn dropping_a_locked_argument_does_not_release_its_lock() {
     let app = Router::new()
         .route("/accounts/{id}", post(handler))
         .layer(RedlockLayer::scope_only(redlock.clone()));
+
     for _ in 0..2 {
         let response = send(app.clone(), Request::post("/accounts/7")).await;
         assert_eq!(crate::support::text(response).await, "true");
         assert!(!is_held(&redlock, "account:7").await);
     }
+
     let (lease, scope) = kept.lock().unwrap().take().unwrap();
     assert!(lease.remaining().is_zero());
+
     let late = scope.lock("account:7").await.unwrap_err();
     assert_eq!(late.kind(), RejectionKind::Lost, "the request has ended");
     assert!(!is_held(&redlock, "account:7").await);
@@ -310,10 +330,12 @@ async fn a_locked_argument_is_423_if_contended_and_400_if_its_path_is_invalid() 
             Key::hashed("number")
         }
     }
+
     let app = Router::new()
         .route("/accounts/{id}", post(|_: Locked<Path<AccountId>>| async {}))
         .route("/numbers/{id}", post(|_: Locked<Path<Number>>| async {}))
         .layer(RedlockLayer::scope_only(redlock));
+
     assert_eq!(send(app.clone(), Request::post("/accounts/7")).await.status(), StatusCode::LOCKED);
     assert_eq!(send(app.clone(), Request::post("/accounts/8")).await.status(), StatusCode::OK);
     assert_eq!(send(app, Request::post("/numbers/x")).await.status(), StatusCode::BAD_REQUEST);
@@ -336,6 +358,7 @@ async fn a_handler_can_handle_the_rejection_of_its_locked_argument() {
     let _held = redlock.lock("account:7").await.unwrap();
     type Outcome =
         Result<Locked<Path<AccountId>>, LockedRejection<axum::extract::rejection::PathRejection>>;
+
     let handler = |account: Outcome| async {
         match account {
             Err(LockedRejection::Lock(rejection)) => {
@@ -345,6 +368,7 @@ async fn a_handler_can_handle_the_rejection_of_its_locked_argument() {
         }
     };
     let app = Router::new().route("/{id}", post(handler)).layer(RedlockLayer::scope_only(redlock));
+
     assert_eq!(crate::support::text(send(app, Request::post("/7")).await).await, "Locked");
 }
 
@@ -368,6 +392,7 @@ async fn a_request_shares_its_own_locks_and_locks_out_of_order_without_deadlock(
         .route("/ab", post(|scope: LockScope| both(scope, ["a", "b"])))
         .route("/ba", post(|scope: LockScope| both(scope, ["b", "a"])))
         .layer(layer.wait(2 * HANG));
+
     assert_eq!(send(app.clone(), Request::post("/own")).await.status(), StatusCode::OK);
 
     let requests = ["/ab", "/ba"].map(|path| tokio::spawn(send(app.clone(), Request::post(path))));
@@ -415,13 +440,16 @@ async fn a_header_in_latin_1_and_in_utf_8_is_one_lock() {
     let latin_1 = &b"gr\xfcn"[..];
     let utf_8 = "grün".as_bytes();
     let key = |value: &[u8]| Key::hashed([b"header:x-order:", value].concat());
+
     let held = redlock.lock(key(utf_8)).await.unwrap();
     assert_eq!(send_in(latin_1).await.status(), StatusCode::LOCKED);
     assert_eq!(send_in(utf_8).await.status(), StatusCode::LOCKED);
+
     held.release().await;
     // An instance of version 0.2.0 locks the bytes as they were sent.
     let held = redlock.lock(key(latin_1)).await.unwrap();
     assert_eq!(send_in(latin_1).await.status(), StatusCode::LOCKED);
+
     held.release().await;
     assert_eq!(send_in(latin_1).await.status(), StatusCode::OK);
 }
@@ -436,9 +464,12 @@ async fn a_key_function_may_know_only_one_spelling_of_a_header() {
         });
         let app = Router::new().route("/", any(|| async {})).layer(layer);
         let request = |value: &str| Request::post("/").header("authorization", value);
+
         assert_eq!(send(app.clone(), request("bearer t")).await.status(), StatusCode::OK);
+
         let held = redlock.lock("t").await.unwrap();
         assert_eq!(send(app.clone(), request("bearer t")).await.status(), StatusCode::LOCKED);
+
         held.release().await;
         let refused = send(app, request("Basic t")).await;
         assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);

@@ -89,11 +89,13 @@ async fn a_missing_token_is_428_and_an_invalid_token_is_400() {
     let missing = send(app.clone(), Request::post("/7")).await;
     assert_eq!(missing.status(), StatusCode::PRECONDITION_REQUIRED);
     assert_eq!(problem(missing).await["type"], "https://docs.rs/tower-redlock/#bad-fencing-token");
+
     for token in ["", "-1", "x", "9007199254740992", "7; q=1"] {
         let unreadable = send(app.clone(), write("/7", token)).await;
         assert_eq!(unreadable.status(), StatusCode::BAD_REQUEST, "{token}");
         assert!(problem(unreadable).await["detail"].as_str().unwrap().contains("2^53"));
     }
+
     assert_eq!(send(app.clone(), write("/7", 1).header("fencing-token", 2)).await.status(), 400);
     assert_eq!(
         send(app, write("/7", 0)).await.status(),
@@ -138,10 +140,13 @@ async fn a_request_is_503_if_the_token_store_fails() {
             Err("the disk of db-7 is full".into())
         }
     }
+
     let app = store().layer(FenceLayer::new(Broken, key::path()));
+
     let refused = send(app, write("/7", 1)).await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(refused.headers()["retry-after"], "1");
+
     let body = problem(refused).await;
     assert_eq!(body["type"], "https://docs.rs/tower-redlock/#fences-unavailable");
     assert!(!body.to_string().contains("db-7"), "{body}");
@@ -169,6 +174,7 @@ async fn a_handler_can_check_the_token_itself() {
         }
     };
     let app = Router::new().route("/{account}", post(handler));
+
     assert_eq!(send(app.clone(), write("/7", 5)).await.status(), StatusCode::OK);
     assert_eq!(send(app.clone(), write("/7", 4)).await.status(), StatusCode::PRECONDITION_FAILED);
     assert_eq!(send(app, Request::post("/7")).await.status(), StatusCode::PRECONDITION_REQUIRED);
@@ -208,6 +214,7 @@ async fn a_handler_passes_the_token_of_its_lock_to_another_service() {
             (parts.uri.path() == "/layer").then_some("account:7")
         }));
     let mut last = 0_u64;
+
     for path in ["/argument/7", "/layer", "/argument/7"] {
         let response = send(app.clone(), Request::post(path)).await;
         assert_eq!(response.status(), StatusCode::OK, "{path}");
@@ -229,7 +236,9 @@ async fn a_scope_returns_the_lease_of_its_layer_until_the_request_ends() {
     };
     let app = Router::new().route("/", post(handler));
     let redlock = Redlock::in_memory();
+
     let keyed = app.clone().layer(RedlockLayer::new(redlock.clone(), key::path()));
+
     assert_eq!(text(send(keyed, Request::post("/")).await).await, r#"Some("Key(\"path:/\")")"#);
     assert!(kept.lock().unwrap().take().unwrap().lease().is_none(), "the request has ended");
 
@@ -262,6 +271,7 @@ async fn a_token_is_compared_for_each_spelling_of_a_header() {
     let order = http::HeaderName::from_static("x-order");
     let [earlier, later] = two_locks().await;
     let app = store().layer(FenceLayer::new(MemoryFences::new(), key::header(order.clone())));
+
     for (value, token, status) in [
         (&b"gr\xfcn"[..], later, StatusCode::OK),
         ("grün".as_bytes(), earlier, StatusCode::PRECONDITION_FAILED),

@@ -31,8 +31,10 @@ const LONGEST_WRITE: Duration = Duration::from_secs(31);
 async fn a_key_is_the_same_with_quotes_and_parameters_and_without() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
+
     let first = send(&app, keyed("\"k-1\""), "").await;
     let again = send(&app, keyed("k-1"), "").await;
+
     assert!(!is_replayed(&first));
     assert!(is_replayed(&again));
     assert!(is_replayed(&send(&app, keyed("\"k-1\"; a=1;b=\"2\""), "").await));
@@ -45,6 +47,7 @@ async fn a_key_is_the_same_with_quotes_and_parameters_and_without() {
 async fn a_request_without_a_key_is_400_or_handled_each_time() {
     let work = Work::ungated();
     let store = Store::default();
+
     let refused = send(&work.app(once(&store)), Request::post("/"), "").await;
     assert_eq!(refused.status(), StatusCode::BAD_REQUEST);
     assert_eq!(
@@ -52,6 +55,7 @@ async fn a_request_without_a_key_is_400_or_handled_each_time() {
         "https://docs.rs/tower-redlock/#bad-idempotency-key"
     );
     assert_eq!(work.times(), 0);
+
     let app = work.app(once(&store).optional());
     for number in 1..=2 {
         let answer = send(&app, Request::post("/"), "").await;
@@ -65,11 +69,14 @@ async fn a_request_without_a_key_is_400_or_handled_each_time() {
 async fn an_invalid_key_is_400() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
+
     for key in ["", "\"", "a b", &"k".repeat(256)] {
         assert_eq!(send(&app, keyed(key), "").await.status(), StatusCode::BAD_REQUEST, "{key}");
     }
+
     let twice = keyed("a").header("idempotency-key", "b");
     assert_eq!(send(&app, twice, "").await.status(), StatusCode::BAD_REQUEST);
+
     let app = work.app(once(&Store::default()).min_key_len(4));
     let short = problem(send(&app, keyed("\"abc\""), "").await).await;
     assert_eq!(short["detail"], "`Idempotency-Key` has 3 characters; send 4 or more");
@@ -113,7 +120,9 @@ async fn a_key_with_another_payload_is_422() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).fingerprint_headers([header::CONTENT_LANGUAGE]));
     let language = |of: &str| keyed("k").header(header::CONTENT_LANGUAGE, of);
+
     assert_eq!(send(&app, language("de"), "body").await.status(), StatusCode::CREATED);
+
     let query = Request::post("/?a=1").header("idempotency-key", "k");
     for (request, body) in [
         (language("de"), "other"),
@@ -125,6 +134,7 @@ async fn a_key_with_another_payload_is_422() {
         let problem = problem(refused).await;
         assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#idempotency-key-reused");
     }
+
     let again = send(&app, language("de").header("user-agent", "another"), "body").await;
     assert!(is_replayed(&again));
     assert_eq!(work.times(), 1);
@@ -134,13 +144,16 @@ async fn a_key_with_another_payload_is_422() {
 async fn successes_and_errors_are_replayed() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).shared_between_callers());
+
     for status in [
         "200", "201", "303", "400", "401", "402", "403", "404", "408", "409", "413", "422", "423",
         "425", "429", "500", "502", "503", "504",
     ] {
         let request = || keyed(status).header("answer", status);
+
         let first = send(&app, request(), "").await;
         let again = send(&app, request(), "").await;
+
         assert_eq!((first.status().as_str(), again.status().as_str()), (status, status));
         assert_eq!(first.headers()["number"], again.headers()["number"]);
         assert!(!is_replayed(&first) && is_replayed(&again), "{status}");
@@ -148,14 +161,17 @@ async fn successes_and_errors_are_replayed() {
         assert!(!again.headers().contains_key(header::SET_COOKIE), "credentials are not replayed");
         assert_eq!(text(first).await, text(again).await);
     }
+
     let done = work.times();
     let successes =
         work.app(once(&Store::default()).record_if(|answer| answer.status.is_success()));
+
     for _ in 0..2 {
         let answer = send(&successes, keyed("k").header("answer", "500"), "").await;
         assert!(!is_replayed(&answer));
         assert!(!answer.headers().contains_key(EXPIRES_IN));
     }
+
     assert_eq!(work.times(), done + 2);
 }
 
@@ -168,11 +184,13 @@ async fn stored_responses_have_their_expiry_in_a_header() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
     let day = 24 * 60 * 60;
+
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(is_replayed(&answer), replayed);
         assert!((day - 60..=day).contains(&expires_in(&answer)), "{}", expires_in(&answer));
     }
+
     let hour = work.app(once(&Store::default()).keep_for(Duration::from_secs(3600)));
     assert!((3500..=3600).contains(&expires_in(&send(&hour, keyed("k"), "").await)));
 }
@@ -205,6 +223,7 @@ async fn keys_are_separate_for_each_tenant_method_and_path() {
             .header("idempotency-key", "k")
             .header("tenant", tenant)
     };
+
     for request in [
         of(Method::POST, "/", "a"),
         of(Method::POST, "/", "b"),
@@ -222,11 +241,13 @@ async fn keys_are_separate_for_each_tenant_method_and_path() {
 async fn idempotent_methods_need_no_key() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
+
     for method in [Method::GET, Method::PUT, Method::DELETE] {
         let request = Request::builder().method(method).uri("/");
         assert_eq!(send(&app, request, "").await.status(), StatusCode::CREATED);
     }
     let puts = work.app(once(&Store::default()).methods([Method::PUT]));
+
     assert_eq!(send(&puts, Request::put("/"), "").await.status(), StatusCode::BAD_REQUEST);
     assert_eq!(send(&puts, Request::post("/"), "").await.status(), StatusCode::CREATED);
     assert_eq!(work.times(), 4);
@@ -239,9 +260,11 @@ async fn a_request_body_that_is_too_large_or_broken_locks_nothing() {
     redlock.close(Duration::ZERO).await;
     let layer = IdempotencyLayer::new(redlock, Store::default()).max_request_body(4);
     let app = work.app(layer);
+
     let large = send(&app, keyed("k"), "12345").await;
     assert_eq!(large.status(), StatusCode::PAYLOAD_TOO_LARGE);
     assert_eq!(problem(large).await["type"], "https://docs.rs/tower-redlock/#bad-body");
+
     let pieces = [Ok(Bytes::from_static(b"1")), Err(std::io::Error::other("cut"))];
     let broken = Body::from_stream(futures_util::stream::iter(pieces));
     assert_eq!(send(&app, keyed("k"), broken).await.status(), StatusCode::BAD_REQUEST);
@@ -265,10 +288,12 @@ async fn a_slow_request_body_is_408_after_ten_seconds_and_locks_nothing() {
     let redlock = Redlock::in_memory();
     redlock.close(Duration::ZERO).await;
     let app = work.app(IdempotencyLayer::new(redlock, Store::default()));
+
     let start = tokio::time::Instant::now();
     let late = send(&app, keyed("k"), trickle()).await;
     assert_eq!(late.status(), StatusCode::REQUEST_TIMEOUT);
     assert_eq!(start.elapsed().as_secs(), 10);
+
     let problem = problem(late).await;
     assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#bad-body");
     assert_eq!(problem["detail"], "the body of the request did not arrive within 10s");
@@ -309,6 +334,7 @@ async fn a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_41
     };
     let app =
         Router::new().route("/", any(handler)).layer(once(&Store::default()).max_response_body(4));
+
     for (number, request) in
         [keyed("large"), keyed("unknown").header("stream", "1")].into_iter().enumerate()
     {
@@ -316,8 +342,10 @@ async fn a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_41
         let first = send(&app, request, "").await;
         assert_eq!(first.status(), StatusCode::CREATED);
         assert!(text(first).await.starts_with("12"));
+
         let again = send(&app, keyed(key.to_str().unwrap()), "").await;
         assert_eq!(again.status(), StatusCode::GONE);
+
         let problem = problem(again).await;
         assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#response-not-stored");
         assert!(problem["detail"].as_str().unwrap().contains("201"));
@@ -332,10 +360,12 @@ async fn a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
     let app = work.app(layer.clone());
     let detached = layer.detached();
+
     store.find_fails.store(true, Ordering::SeqCst);
     let refused = send(&app, keyed("k"), "").await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(refused.headers().contains_key(header::RETRY_AFTER));
+
     let problem = problem(refused).await;
     assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#records-unavailable");
     assert!(!problem.to_string().contains("10.0.0.7"));
@@ -371,6 +401,7 @@ async fn the_end_of_a_request_is_stored_although_the_answers_of_the_store_are_lo
     };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
     let app = Router::new().route("/", any(handler)).layer(layer);
+
     for (request, number, replayed) in [
         (keyed("k").header("refused", "1"), "1", false),
         (keyed("k"), "2", false),
@@ -394,7 +425,9 @@ async fn an_error_of_the_handler_during_an_outage_of_the_store_is_not_final() {
         let status = StatusCode::from_u16(status).unwrap();
         let fails = any(async move || (status, [("grpc-status", grpc)]));
         let app = Router::new().route("/", fails).layer(layer.clone());
+
         assert_eq!(send(&app, keyed("k"), "").await.status(), status);
+
         store.save_fails.store(false, Ordering::SeqCst);
         layer.detached().finished().await;
         assert_eq!(layer.recovery().unfinished(9).await.unwrap().len(), 1, "{grpc}");
@@ -407,12 +440,15 @@ async fn a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_seconds
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
     let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)));
+
     store.begin_hangs.store(true, Ordering::SeqCst);
     let refused = send(&app, keyed("k"), "").await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(work.times(), 0);
+
     store.begin_hangs.store(false, Ordering::SeqCst);
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+
     tokio::time::sleep(LONGEST_WRITE).await;
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
 }
@@ -430,10 +466,13 @@ async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
         let layer = IdempotencyLayer::new(redlock, store);
         let app = work.app(layer.clone());
         let recovery = layer.recovery();
+
         assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::SERVICE_UNAVAILABLE);
+
         gate.open();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+
         layer.detached().finished().await;
         let unfinished = recovery.unfinished(9).await.unwrap();
         assert_eq!(gate.finished(), 1, "{safety:?}");
@@ -458,9 +497,11 @@ async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
         () = gate.entered() => gate.open(),
     }
     let is_stored = async || recovery.unfinished(9).await.unwrap().len() == 1;
+
     eventually(HANG, "the attempt is stored", is_stored).await;
     drop(request);
     layer.detached().finished().await;
+
     assert_eq!(recovery.unfinished(9).await.unwrap().len(), 0);
     assert_eq!(work.times(), 0);
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
@@ -472,6 +513,7 @@ async fn a_store_that_never_answers_does_not_keep_tasks_running() {
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
     let app = Work::ungated().app(layer.clone());
     let detached = layer.detached();
+
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
     let finished = tokio::time::timeout(Duration::from_secs(600), detached.finished());
     finished.await.expect("the task ends");
@@ -484,14 +526,17 @@ async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
     let app = Work::ungated().app(layer.clone());
     let detached = layer.detached();
+
     let start = tokio::time::Instant::now();
     let first = send(&app, keyed("k"), "").await;
     assert_eq!(start.elapsed().as_secs(), 5);
     assert!(!first.headers().contains_key(EXPIRES_IN));
     assert_eq!(text(first).await, "1");
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+
     tokio::time::sleep(3 * LONGEST_WRITE).await;
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+
     gate.open();
     detached.finished().await;
     assert!(is_replayed(&send(&app, keyed("k"), "").await));
@@ -513,7 +558,9 @@ async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() 
         }
     };
     let app = Router::new().route("/", any(withdraw)).layer(layer);
+
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
+
     store.finds_nothing.store(true, Ordering::SeqCst);
     let retry = send(&app, keyed("k"), "").await;
     assert!(!store.finds_nothing.load(Ordering::SeqCst), "its handler has run");
@@ -531,7 +578,9 @@ async fn without_a_lock_service_new_requests_are_503_and_stored_responses_are_re
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
     let app = work.app(IdempotencyLayer::new(redlock.clone(), Store::default()));
+
     assert_eq!(send(&app, keyed("done"), "").await.status(), StatusCode::CREATED);
+
     redlock.close(Duration::ZERO).await;
     let refused = send(&app, keyed("new"), "").await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -557,9 +606,11 @@ async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
         .lock(|lock| lock.ttl(Duration::from_secs(3)))
         .unwrap();
     let app = Router::new().route("/", any(handler)).layer(layer);
+
     let lost = send(&app, keyed("k"), "").await;
     assert_eq!(lost.status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(problem(lost).await["type"], "https://docs.rs/tower-redlock/#lock-lost");
+
     work.gate.dropped().await;
     assert_eq!(work.times(), 0);
     assert!(is_outcome_unknown(send(&app, keyed("k"), "").await).await);
@@ -575,6 +626,7 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
         let app = Work::ungated().app(layer.clone());
         let detached = layer.detached();
         let first = app.clone();
+
         let request = tokio::spawn(async move { send(&first, keyed("k"), "").await });
         gate.entered().await;
         if client_leaves {
@@ -588,6 +640,7 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
         gate.open();
         detached.finished().await;
         let retry = send(&app, keyed("k"), "").await;
+
         assert!(is_replayed(&retry), "{client_leaves}");
         assert_eq!(text(retry).await, "1");
     }
@@ -600,11 +653,13 @@ async fn a_client_that_disconnects_gets_the_response_when_it_retries() {
     let detached = layer.detached();
     let app = work.app(layer);
     let gone = app.clone();
+
     let request = tokio::spawn(async move { send(&gone, keyed("k"), "").await });
     work.gate.entered().await;
     request.abort();
     assert!(request.await.unwrap_err().is_cancelled());
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+
     work.gate.open();
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     let answer = send(&app, keyed("k"), "").await;
@@ -624,9 +679,11 @@ async fn after_a_panic_the_outcome_is_unknown_unless_the_work_may_be_repeated() 
         let layer = layer.on_unfinished(policy);
         let recovery = layer.recovery();
         let app = work.app(layer).layer(CatchPanicLayer::new());
+
         let panicked = send(&app, keyed("k").header("answer", "666"), "").await;
         assert_eq!(panicked.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(recovery.unfinished(9).await.unwrap().len(), unfinished, "{policy:?}");
+
         let retry = send(&app, keyed("k"), "").await;
         assert_eq!(retry.status(), retried, "{policy:?}");
         assert_eq!(work.times(), times, "{policy:?}");
@@ -641,7 +698,9 @@ async fn a_request_that_exceeds_a_timeout_above_the_layer_gets_its_response_on_t
     let status = StatusCode::GATEWAY_TIMEOUT;
     let timeout = TimeoutLayer::with_status_code(status, Duration::from_secs(1));
     let app = work.app(layer).layer(timeout);
+
     assert_eq!(send(&app, keyed("k"), "").await.status(), status);
+
     work.gate.open();
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     let answer = send(&app, keyed("k"), "").await;
@@ -678,6 +737,7 @@ async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
             let layer = IdempotencyLayer::new(redlock, Store::default()).on_unfinished(policy);
             let work = Work::default();
             let app = work.app(interruptible(layer));
+
             interrupt(&work, &app).await;
             work.gate.open();
             for _ in 0..2 {
@@ -685,6 +745,7 @@ async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
                 assert_eq!(retry.status().as_u16(), status, "{policy:?}, {safety:?}");
             }
             let other = send(&app, keyed("k"), "another payload").await;
+
             assert_eq!(other.status(), StatusCode::UNPROCESSABLE_ENTITY);
             assert_eq!(work.times(), times, "{policy:?}, {safety:?}");
         }
@@ -707,12 +768,14 @@ async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() 
     let layer = interruptible(once(&Store::default())).on_unfinished(Unfinished::PassToHandler);
     let app = Router::new().route("/", any(handler)).layer(layer);
     let work = Work { gate, ..Work::default() };
+
     interrupt(&work, &app).await;
     for _ in 0..2 {
         let retry = send(&app, keyed("k"), "").await;
         assert_eq!(retry.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
     let seen = seen.lock().clone();
+
     assert_eq!(seen.len(), 3);
     assert_eq!(seen[0], None);
     assert!(seen[1].is_some() && seen[1] == seen[2], "{seen:?}");
@@ -724,6 +787,7 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
     let layer = interruptible(once(&Store::default()));
     let app = work.app(layer.clone());
     let recovery = layer.recovery();
+
     for is_done in [false, true] {
         interrupt(&work, &app).await;
         let unfinished = recovery.unfinished(10).await.unwrap();
@@ -737,10 +801,12 @@ async fn a_recovered_request_gets_its_response_or_is_handled_again() {
         } else {
             attempt.abort().await
         };
+
         assert_eq!(written.unwrap(), WriteResult::Stored);
         assert!(recovery.unfinished(10).await.unwrap().is_empty());
         assert!(recovery.lock(&id).await.unwrap().is_none(), "nothing is left to recover");
     }
+
     let retry = send(&app, keyed("k"), "").await;
     assert!(is_replayed(&retry));
     assert_eq!(text(retry).await, "recovered");
@@ -760,6 +826,7 @@ async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_
         let layer = once(&Store::default()).on_unfinished(policy);
         let recovery = layer.recovery();
         let app = Router::new().route("/", any(handler)).layer(layer);
+
         for expected in [first, retry, retry] {
             let answer = text(send(&app, keyed("k"), "").await).await;
             assert!(answer.contains(expected), "{policy:?}: {answer}");
@@ -779,12 +846,14 @@ async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
     };
     let first = instance();
     let second = instance();
+
     let running = tokio::spawn(async move { send(&first, keyed("k"), "").await });
     work.gate.entered().await;
     // The second request has searched the store before the first one began.
     store.finds_nothing.store(true, Ordering::SeqCst);
     let lost = problem(send(&second, keyed("k"), "").await).await;
     assert_eq!(lost["type"], "https://docs.rs/tower-redlock/#lock-lost");
+
     store.finds_nothing.store(false, Ordering::SeqCst);
     work.gate.open();
     assert_eq!(text(running.await.unwrap()).await, "1");
@@ -797,11 +866,13 @@ async fn a_request_that_passes_two_layers_is_recorded_by_the_outer_one() {
     let work = Work::ungated();
     let layer = once(&Store::default());
     let app = work.app(layer.clone()).layer(layer);
+
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::CREATED);
         assert_eq!(is_replayed(&answer), replayed);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -812,6 +883,7 @@ async fn fifty_duplicates_at_two_instances_are_handled_once() {
     let store = Store::default();
     let instance = || work.app(IdempotencyLayer::new(redlock_on(&fleet), Arc::clone(&store)));
     let instances = [instance(), instance()];
+
     for round in 1..=20 {
         let key = round.to_string();
         let answers =
@@ -822,6 +894,7 @@ async fn fifty_duplicates_at_two_instances_are_handled_once() {
         }
         assert_eq!(work.times(), round);
     }
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -835,8 +908,10 @@ async fn lock_keys_and_record_ids_do_not_contain_the_idempotency_key() {
     };
     let layer = IdempotencyLayer::new(redlock, Store::default()).caller(|_: &_| "acme");
     let app = Router::new().route("/", any(handler)).layer(layer);
+
     send(&app, keyed("very-secret"), "").await;
     let (key, id) = seen.lock().take().unwrap();
+
     let shown = format!("{} {id} {id:?}", key.as_bytes().escape_ascii());
     assert!(!shown.contains("secret") && !shown.contains("acme"), "{shown}");
     assert!(shown.starts_with(&format!("idempotency:{id}")), "{shown}");

@@ -108,7 +108,9 @@ async fn payments_that_fail_hang_or_panic_are_logged_and_the_others_get_their_tu
     let log = Log::listen(Level::WARN);
     let stuck = [&["fails", "panics"][..], &["hangs"; 20]].concat();
     let shop = Shop::with(&[&stuck[..], &["good"]].concat());
+
     shop.job(Redlock::in_memory()).run_once().await.unwrap();
+
     assert_eq!(shop.open_cards(), stuck);
     assert_eq!(log.lines("a payment is not finished").len(), stuck.len());
 }
@@ -172,8 +174,10 @@ async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
     tokio::spawn(shop.job(redlock.clone()).run());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let serve = tower_redlock::serve(listener, axum::Router::new(), redlock);
+
     timeout(MINUTE, serve.with_graceful_shutdown(sleep(MINUTE / 2))).await.unwrap().unwrap();
     sleep(10 * MINUTE).await;
+
     assert_eq!(shop.searches.lock().unwrap().len(), 8, "only the first payments were tried");
     assert_eq!(log.text(), "");
 }
@@ -184,9 +188,11 @@ async fn a_pass_that_is_canceled_by_close_or_shutdown_is_no_error() {
         let shop = Shop::with(&["hangs"; 200]);
         let redlock = Cluster::new(3).redlock();
         let mut job = shop.job(redlock.clone());
+
         let pass = tokio::spawn(async move { job.run_once().await });
         sleep(MINUTE / 2).await;
         assert!(!pass.is_finished());
+
         if is_graceful {
             redlock.shutdown(MINUTE).await;
         } else {
@@ -201,10 +207,12 @@ async fn a_pass_that_loses_its_lock_logs_an_error() {
     own_process!();
     let log = Log::listen(Level::ERROR);
     let cluster = Cluster::new(1);
+
     tokio::spawn(Shop::with(&["hangs"; 200]).job(cluster.redlock()).run());
     sleep(MINUTE / 2).await;
     cluster.server(0).pause();
     sleep(MINUTE).await;
+
     let errors = log.lines("the job for open payments has failed");
     assert!(matches!(&errors[..], [error] if error.contains("the lock was lost")), "{errors:?}");
 }
@@ -257,9 +265,11 @@ async fn the_job_goes_on_after_a_database_that_hangs() {
 async fn the_job_warns_of_a_payment_that_is_open_for_an_hour() {
     own_process!();
     let log = Log::listen(Level::WARN);
+
     tokio::spawn(Shop::with(&["good", "fails"]).job(Redlock::in_memory()).run());
     sleep(59 * MINUTE).await;
     assert!(log.lines("stays open").is_empty());
+
     sleep(7 * MINUTE).await;
     let warnings = log.lines("stays open");
     assert!(matches!(warnings.len(), 1 | 2), "one for each pass: {warnings:?}");

@@ -49,14 +49,17 @@ impl Provider for Shop {
 async fn a_successful_payment_logs_no_warning_with_or_without_the_job() {
     own_process!();
     let log = Log::listen(Level::WARN);
+
     let without_job = orders::app(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
     let (with_job, _job) =
         orders::app_with_job(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
+
     for app in [without_job, with_job] {
         let app = app.layer(Extension(User("alice".into())));
         let request = Request::post("/orders/1/pay").header("idempotency-key", "1");
         let response = app.oneshot(request.body(Body::from("card")).unwrap()).await.unwrap();
         assert_eq!(response.status(), 201);
     }
+
     assert_eq!(log.text(), "");
 }

@@ -33,9 +33,12 @@ fn the_router_of_this_test_is_that_of_the_readme() {
         let lines = source.lines().map(str::trim).skip_while(|line| !line.starts_with("let once"));
         lines.take_while(|line| !line.is_empty()).collect()
     }
+
     let page = include_str!("../../../../crates/tower-redlock/README.md");
     let (_, service) = page.split_once("### A complete payment service").unwrap();
+
     let readme = router(service);
+
     assert!(!readme.is_empty());
     assert_eq!(router(include_str!("readme.rs")), readme);
 }

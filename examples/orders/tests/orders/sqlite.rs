@@ -109,6 +109,7 @@ async fn another_card_pays_after_a_decline_and_a_third_is_not_charged() {
 #[tokio::test]
 async fn a_second_click_after_a_timeout_finishes_the_payment_of_the_first() {
     let service = Service::start().await;
+
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
     assert_eq!(service.pay("alice", 7, 2, "good").await, 200);
     assert_eq!(service.paid_orders().await, [7]);
@@ -120,12 +121,14 @@ async fn a_second_click_after_a_timeout_finishes_the_payment_of_the_first() {
 #[tokio::test]
 async fn one_of_ten_simultaneous_clicks_pays() {
     let service = Arc::new(Service::start().await);
+
     let clicks = JoinSet::from_iter((0..10).map(|key| {
         let service = Arc::clone(&service);
         async move { service.pay("alice", 7, key, "good").await }
     }));
     let mut statuses = clicks.join_all().await;
     statuses.sort();
+
     assert_eq!(statuses, [200, 200, 200, 200, 200, 200, 200, 200, 200, 201]);
     assert_eq!(service.charges(), ["good 500"]);
 }
@@ -133,6 +136,7 @@ async fn one_of_ten_simultaneous_clicks_pays() {
 #[tokio::test]
 async fn a_buyer_pays_each_own_order_and_no_other() {
     let service = Service::start().await;
+
     assert_eq!(service.pay("bob", 7, 1, "bobs").await, 404);
     assert_eq!(service.pay("alice", 9, 1, "good").await, 404);
     assert_eq!(service.pay("alice", 7, 1, "good").await, 201);
@@ -178,8 +182,10 @@ async fn a_payment_that_the_route_without_a_job_began_is_not_charged_again() {
 #[tokio::test]
 async fn the_job_books_a_paid_charge_and_frees_the_order_of_a_declined_one() {
     let mut service = Service::start().await;
+
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
     assert_eq!(service.pay("alice", 8, 1, "slow-bad").await, 502);
+
     service.job.run_once().await.unwrap();
     assert_eq!(service.paid_orders().await, [7]);
     assert!(service.orders.open_orders().await.unwrap().is_empty());
@@ -191,13 +197,16 @@ async fn a_webhook_and_a_click_mark_an_order_as_paid_once() {
     let service = Service::start().await;
     let trigger = "CREATE TABLE changes (id);
         CREATE TRIGGER paid AFTER UPDATE OF is_paid ON orders BEGIN INSERT INTO changes VALUES (new.id); END";
+
     sqlx::raw_sql(trigger).execute(&service.pool).await.unwrap();
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
+
     let (_, order) = service.orders.open_orders().await.unwrap().remove(0);
     let webhook = service.orders.close_payment(7, &order.payment, Decision::Paid);
     let (webhook, click) = tokio::join!(webhook, service.pay("alice", 7, 2, "good"));
     webhook.unwrap();
     assert_eq!(click, 200);
+
     let changes = sqlx::query_scalar::<_, i64>("SELECT id FROM changes");
     assert_eq!(changes.fetch_all(&service.pool).await.unwrap(), [7]);
 }
@@ -274,5 +283,6 @@ async fn the_service_of_the_readme_finishes_an_open_payment_at_its_start() {
         result = serve => panic!("the service has ended: {result:?}"),
         order = eventually(HANG, "the job", paid) => assert_eq!(order, 7),
     }
+
     assert_eq!(service.charges(), ["slow 500"]);
 }

@@ -94,7 +94,9 @@ fn a_number_on_the_dashboard_is_green_unless_it_shows_a_fault() {
             let step = steps.iter().rfind(|step| step["value"].as_f64().unwrap_or(0.0) <= value);
             step.unwrap()["color"] == "green"
         };
+
         let few = if field["unit"] == "percentunit" { 1e-6 } else { 1.0 };
+
         let is_healthy = title == "Held locks";
         assert_eq!([0.0, few, 1e6].map(is_green), [true, is_healthy, is_healthy], "{title}");
     }
@@ -121,10 +123,12 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_PROVIDER_TIMEOUT", "600s");
     let services = [0, 1].map(|_| Service::start(&mut command));
+
     let prometheus = Prometheus::scraping(&services).await;
     prometheus.wait_for("sum(up) == 2").await;
     let zeros = prometheus.query(r#"redlock_lost_total{reason="expired"}"#).await;
     assert_eq!(zeros, [0.0; 2], "the first scrape has the zeros");
+
     for panel in panels() {
         let shown = prometheus.panel(panel["title"].as_str().unwrap()).await;
         assert!(!shown.iter().any(|value| *value > 0.0), "{}: {shown:?}", panel["title"]);
@@ -144,8 +148,10 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
         (0..3).for_each(|server| fleet.kill(server));
     };
     let (statuses, ()) = tokio::join!(join_all((0..10).map(pay)), crash);
+
     assert_eq!(statuses, vec![500; 10]);
     assert_eq!(pay(10).await, 503);
+
     prometheus.wait_for("sum(redlock_lost_total) == 10").await;
     prometheus.wait_for(r#"increase(redlock_acquire_total{outcome="unavailable"}[1h]) > 0"#).await;
     prometheus.wait_for(r#"redlock_idempotency_total{outcome="unavailable"} > 0"#).await;
@@ -164,9 +170,11 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
         let shown = prometheus.panel(title).await;
         assert!(shown.iter().any(|value| *value > 0.0), "{title}: {shown:?}");
     }
+
     for title in ["Time to acquire", "Hold time"] {
         assert_eq!(prometheus.panel(title).await.len(), 6, "{title}: 3 quantiles of 2 instances");
     }
+
     prometheus.wait_for("count(redlock_idempotency_unfinished > 0) == 2").await;
     assert_eq!(prometheus.panel("Unfinished requests").await, [1.0], "both count the old request");
 }

@@ -12,7 +12,9 @@ async fn the_command_of_the_readme_copies_all_payments_of_a_running_service() {
     let database = Database::sqlite();
     let copy = Database::sqlite();
     let service = Service::start(&mut command(&database));
+
     assert_eq!(service.pay("k", "alice", 1).await.status, 201);
+
     let (_, statement) =
         include_str!("../../README.md").split_once("sqlite3 payments.db \"").unwrap();
     let (statement, _) = statement.split_once('"').unwrap();
@@ -32,6 +34,7 @@ async fn a_database_of_the_released_version_keeps_its_payments() {
     let balance = async |account: &str| {
         service.get(&format!("/accounts/{account}")).await.body["balance_cents"].as_i64()
     };
+
     eventually(HANG, "the interrupted payment", async || balance("carol").await == Some(99_300))
         .await;
     for (key, account, cents) in [("order-1", "alice", 1_999), ("order-4", "carol", 700)] {
@@ -39,6 +42,7 @@ async fn a_database_of_the_released_version_keeps_its_payments() {
         assert_eq!(again.status, 201, "{key}");
         assert!(again.replayed, "{key}");
     }
+
     let again = service.withdraw("atm-1", "bob", 1_000).await;
     assert_eq!(again.status, 200);
     assert!(again.replayed);
@@ -53,8 +57,10 @@ async fn a_payment_that_the_database_has_lost_is_charged_under_the_same_id() {
         let service = Service::start(&mut command(&database));
         let charged = service.pay("k", "alice", 1).await;
         let lost = "DELETE FROM ledger; DELETE FROM payments; DELETE FROM idempotency_records";
+
         raw_sql(lost).execute(&database.pool().await).await.unwrap();
         let again = service.pay("k", "alice", 1).await;
+
         assert_eq!(again.status, 201);
         assert!(!again.replayed);
         assert_eq!(again.body, charged.body);
@@ -86,8 +92,10 @@ async fn payments_continue_after_a_failover_of_postgresql() {
     let _new = address.fail_over(&old).await;
     // The old server still answers, with the old balance.
     let new = "UPDATE accounts SET balance_cents = 500 WHERE id = 'alice'";
+
     raw_sql(new).execute(&database.pool().await).await.unwrap();
     assert_eq!(service.balance().await, (500, 20));
+
     pay_together(&service, "after").await;
     assert_eq!(service.balance().await, (480, 40));
 }

@@ -66,10 +66,12 @@ async fn twenty_copies_right_after_the_start_get_one_201_and_nineteen_423() {
     let database = Database::sqlite();
     let provider = Provider::start().await;
     let service = Service::start(command(&database).env("PAYMENTS_PROVIDER", &provider.url));
+
     let mut copies: FuturesUnordered<_> = (0..20).map(|_| service.pay("k", "alice", 1)).collect();
     for _ in 0..19 {
         assert_eq!(copies.next().await.unwrap().status, 423);
     }
+
     provider.answer(201);
     assert_eq!(copies.next().await.unwrap().status, 201);
     assert_eq!(service.balance().await, (99_999, 1));
@@ -86,11 +88,14 @@ async fn the_simulated_provider_charges_a_payment_and_loses_only_its_answers() {
         let request = service.request(Method::POST, "/payments").header("idempotency-key", key);
         answer(request.header("x-provider-lose-answers", lose).json(&payment())).await
     };
+
     assert_eq!(pay("lost", "true").await.status, 502);
     assert_eq!(pay("other", "false").await.status, 201);
+
     let invalid = pay("invalid", "yes").await;
     assert_eq!(invalid.status, 400);
     assert!(invalid.body["detail"].as_str().unwrap().contains("`yes`"), "{invalid:?}");
+
     let charged = provider.get("/charges").await.body;
     assert_eq!(charged["charges"].as_object().unwrap().len(), 2);
     assert_eq!(service.balance().await, (99_999, 1));
@@ -109,6 +114,7 @@ async fn without_redis_a_loss_of_data_gives_a_second_holder_only_without_the_qua
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PATH", ""));
     let lose = async |body: Value| service.post(DATA_LOSS, "k", &body).await;
+
     // On a busy machine, the lease of A may end, or A may put its lock back before B asks.
     let guarded = eventually(HANG, "A keeps its lock through the quarantine", async || {
         let report = lose(json!({})).await.body;
@@ -138,6 +144,7 @@ async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_tw
     let fleet = fleet().await;
     let database = Database::sqlite();
     let provider = Provider::start().await;
+
     provider.answer(201);
     for (variable, value) in [
         ("REDLOCK_SERVERS", &*fleet.urls().join(",")),
@@ -147,7 +154,9 @@ async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_tw
         ("PAYMENTS_ADDR", "0.0.0.0:0"),
     ] {
         let service = Service::start(command(&database).env(variable, value));
+
         assert_eq!(service.get("/demo").await.body["local_demo"], false, "{variable}");
+
         let burst = json!({ "times": 2, "payment": payment(), "without_lock": true });
         for (path, body, status) in [
             (WITHOUT_LOCK, payment(), 404),
@@ -168,6 +177,7 @@ async fn two_withdrawals_at_once_get_200_and_423() {
     let withdraw = async |path| {
         answer(service.request(Method::POST, path).body(r#"{"amount_cents":1}"#)).await.status
     };
+
     // On a busy machine, the second request may arrive after the first has finished.
     eventually(HANG, "two withdrawals overlap", async || {
         let (before, _) = service.balance().await;
@@ -179,6 +189,7 @@ async fn two_withdrawals_at_once_get_200_and_423() {
         overlapped
     })
     .await;
+
     eventually(HANG, "the real route takes the same lock", async || {
         let key = fastrand::u64(..).to_string();
         let (demo, real) = tokio::join!(withdraw(WITHDRAWALS), service.withdraw(&key, "alice", 1));
@@ -191,11 +202,15 @@ async fn two_withdrawals_at_once_get_200_and_423() {
 async fn the_code_on_the_page_is_a_few_lines_of_the_source_files() {
     let database = Database::sqlite();
     let excerpts = Service::start(&mut command(&database)).get("/demo/code").await.body;
+
     let excerpts = excerpts.as_object().unwrap();
     assert_eq!(excerpts.len(), 9);
+
     for (name, excerpt) in excerpts {
         let script = include_str!("../../src/page/page.js");
+
         assert!(script.contains(&format!("\"{name}\"")), "the page does not show `{name}`");
+
         let file = format!("{}/{}", env!("CARGO_MANIFEST_DIR"), excerpt["file"].as_str().unwrap());
         let source = std::fs::read_to_string(file).unwrap();
         let shown: Vec<_> = excerpt["code"].as_str().unwrap().lines().map(str::trim).collect();
@@ -218,6 +233,7 @@ async fn a_server_without_its_data_names_the_server_that_it_waits_for() {
         let read = async || Some(service.get("/demo/servers").await.body).filter(condition);
         eventually(HANG, what, read).await
     };
+
     for action in ["0/stop", "1/stop", "1/start"] {
         control(action).await;
     }
@@ -225,6 +241,7 @@ async fn a_server_without_its_data_names_the_server_that_it_waits_for() {
     let begins = health("the quarantine begins", |health| {
         health["servers"][1]["votes_in_ms"].is_u64() && health["servers"][2]["state"] == "votes"
     });
+
     let is_over = health("its time is over", |health| {
         health["servers"][1]["votes_in_ms"] == 0 && health["servers"][2]["state"] == "votes"
     });
@@ -261,6 +278,7 @@ async fn a_healthy_start_logs_no_warning_in_any_mode() {
     let (provider, provider_log) =
         start(command(&sqlite).args(["provider", "--address", "127.0.0.1:0"]));
     let servers = fleet.urls().join(",");
+
     for (mode, command) in [
         ("memory", &mut command(&sqlite)),
         ("one-server", command(&sqlite).args(["--with-redis", "1"])),

@@ -46,8 +46,10 @@ async fn a_tenant_sees_its_requests_and_locks_live_and_counts_those_of_others() 
     let service = Service::start(command(&database).env("PAYMENTS_PROVIDER", &provider.url));
     let mut own = Events::of(&service, "public").await;
     let mut other = Events::of(&service, "acme").await;
+
     let first = own.find("locks", |_| true).await.unwrap();
     assert_eq!(first, json!({ "locks": [], "others": 0 }));
+
     let (paid, ()) = tokio::join!(service.pay("k", "alice", 5), async {
         let arrived = own.find("request", |_| true).await.unwrap();
         assert_eq!(arrived, json!({ "number": arrived["number"], "key": "k" }));
@@ -81,9 +83,11 @@ async fn clients_beyond_the_limit_get_503_and_a_stop_ends_all_streams() {
     let service =
         Service::start(command.env("PAYMENTS_EVENT_CLIENTS", "1").env("PAYMENTS_GRACE", "1h"));
     let mut events = Events::of(&service, "public").await;
+
     let rejected = answer(service.request(Method::GET, "/events")).await;
     assert_eq!(rejected.status, 503);
     assert_eq!(rejected.headers["retry-after"], "5");
+
     service.terminate();
     assert_eq!(events.find("none", |_| true).await, None);
     assert!(service.ended().await.success());

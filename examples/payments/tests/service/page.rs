@@ -185,12 +185,15 @@ async fn the_page_shows_each_lock_with_its_code_and_the_double_charge_without_it
 
     press(&browser, "Stop Redis 1").await;
     see(&browser, "majority", "Votes: 2 of 3. A lock needs 2, so payments work.").await;
+
     press(&browser, "Pay once").await;
     see(&browser, "pay-code", "store.finish").await;
+
     press(&browser, "Stop Redis 2").await;
     press(&browser, "Start Redis 2").await;
     see(&browser, "servers", "in quarantine, waits for Redis 1").await;
     see(&browser, "majority", "Start Redis 1, even without data.").await;
+
     press(&browser, "Try a payment").await;
     see(&browser, "tries", "1 × 503 unavailable").await;
     browser.quit().await.unwrap();
@@ -202,13 +205,16 @@ async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_
     needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PATH", ""));
+
     assert_eq!(service.pay("payment", "alice", 100).await.status, 201);
     for key in ["first", "second"] {
         assert_eq!(service.withdraw(key, "alice", 100).await.status, 200);
     }
+
     let (browser, mut driver, _profile) = open(with_screen(320)).await;
     browser.goto(&service.url).await.unwrap();
     see(&browser, "balance", "alice has €997.00 after 1 charge and 2 withdrawals.").await;
+
     let header = browser.find(By::Tag("header")).await.unwrap().text().await.unwrap();
     assert!(header.contains("tower-redlock"), "{header}");
 
@@ -217,9 +223,11 @@ async fn on_a_phone_and_without_redis_the_page_loses_data_adds_up_and_breaks_no_
     see(&browser, "losses", "the server is in quarantine").await;
     see(&browser, "loss-code", "flush()").await;
     assert_readable_code(&browser).await;
+
     press(&browser, "Pay slowly and retry").await;
     see(&browser, "pay-code", "begin_work").await;
     assert_readable_code(&browser).await;
+
     browser.find(By::Id("without-lock")).await.unwrap().click().await.unwrap();
     see(&browser, "pay-code", "THE BUG").await;
     assert_readable_code(&browser).await;
@@ -232,13 +240,16 @@ async fn the_page_shows_that_the_retry_finds_the_charge_of_an_interrupted_paymen
     needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PAYMENTS_RECOVERY", "1h"));
+
     let (browser, mut driver, _profile) = open(with_screen(375)).await;
     browser.goto(&service.url).await.unwrap();
     see(&browser, "balance", "alice has €1,000.00").await;
+
     press(&browser, INTERRUPT).await;
     for text in ["Simulated", "gets 502", "Charged once: €1.99. The retry found the charge"] {
         see(&browser, "interruptions", text).await;
     }
+
     see(&browser, "balance", "alice has €998.01 after 1 charge").await;
     see(&browser, "interrupt-code", "has_charge").await;
     see(&browser, "interrupt-code", "treat a decline as final").await;
@@ -260,9 +271,11 @@ async fn the_page_shows_that_the_recovery_finds_the_charge_before_the_retry() {
     needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(command(&database).env("PAYMENTS_RECOVERY", "100ms"));
+
     let (browser, mut driver, _profile) = open(with_screen(1280)).await;
     browser.goto(&service.url).await.unwrap();
     see(&browser, "balance", "alice has €1,000.00").await;
+
     // On a busy machine, the retry may still be first.
     let found = "Charged once: €1.99. The recovery found the charge";
     press_until(&browser, INTERRUPT, "interruptions", found).await;
@@ -277,6 +290,7 @@ async fn the_first_screen_says_what_the_demo_is_and_links_to_each_experiment() {
     needs(Optional::Chromium);
     let database = Database::sqlite();
     let service = Service::start(&mut command(&database));
+
     for width in [375, 1280] {
         let (browser, mut driver, _profile) = open(with_screen(width)).await;
         browser.goto(&service.url).await.unwrap();

@@ -73,8 +73,10 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
     let mut command = command(&database);
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
     let service = Service::start(&mut command);
+
     assert!(service.locks.contains("REDLOCK_SERVERS"), "{}", service.locks);
     assert_eq!(service.pay("k", "alice", 1).await.status, 201);
+
     fleet.kill(0);
     fleet.kill(1);
     let servers = json!(["unreachable", "unreachable", "votes"]);
@@ -86,10 +88,12 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
     })
     .await;
     let refused = service.pay("later", "alice", 1).await;
+
     assert_eq!(refused.status, 503);
     assert!(refused.headers.contains_key("retry-after"));
     assert_eq!(service.get("/healthz").await.status, 200);
     assert_eq!(service.balance().await, (99_999, 1));
+
     fleet.restart(0).await;
     fleet.restart(1).await;
     eventually(HANG, "payments work again", async || {
@@ -103,11 +107,13 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
 async fn lock_servers_of_the_service_start_under_a_locale_that_is_not_installed() {
     needs(Optional::Valkey);
     let programs = tempfile::tempdir().unwrap();
+
     let path = std::env::var("PATH").unwrap();
     let mut valkey = std::env::split_paths(&path).map(|folder| folder.join("valkey-server"));
     symlink(valkey.find(|file| file.exists()).unwrap(), programs.path().join("redis-server"))
         .unwrap();
     let path = format!("{}:{path}", programs.path().display());
+
     for variable in ["LANG", "LC_COLLATE", "LC_ALL"] {
         let database = Database::sqlite();
         let mut command = command(&database);
@@ -124,18 +130,22 @@ async fn lock_servers_of_the_service_can_be_stopped_and_end_with_it() {
     let mut command = command(&database);
     command.env("TMPDIR", temporary.path()).args(["--with-redis", "3"]);
     let service = Service::start(&mut command);
+
     assert!(service.locks.contains("3 new Redis servers"), "{}", service.locks);
     assert_eq!(service.pay("k", "alice", 1).await.status, 201, "the servers vote at once");
+
     let control = async |path: &str| {
         answer(service.request(Method::POST, &format!("/demo/servers/{path}"))).await.status
     };
     for (stop, status) in [("0/stop", 204), ("1/stop", 204), ("3/stop", 404)] {
         assert_eq!(control(stop).await, status, "{stop}");
     }
+
     eventually(HANG, "no majority", async || service.pay("one", "alice", 1).await.status == 503)
         .await;
     assert_eq!(control("0/start").await, 204);
     assert_eq!(control("1/start").await, 204);
+
     eventually(HANG, "a server is in quarantine", async || {
         let servers = service.get("/demo/servers").await.body["servers"].take();
         servers[0]["state"] == "quarantined" && servers[0]["votes_in_ms"].is_u64()
@@ -161,15 +171,18 @@ async fn a_stopped_service_finishes_a_charge_and_leaves_no_lock() {
     command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_GRACE", "1h");
     let service = Service::start(&mut command);
+
     tokio::select! {
         answer = service.pay("k", "alice", 1999) => panic!("{answer:?} before the charge"),
         _ = provider.requests(1) => {} // the client disconnects
     }
     service.terminate();
     provider.answer(201);
+
     assert!(service.ended().await.success());
     // This deadline is the claim: sooner than the TTL.
     fleet.eventually_empty(Duration::from_secs(5)).await;
+
     let next = Service::start(&mut command);
     assert_eq!(next.balance().await, (98_001, 1));
     assert!(next.pay("k", "alice", 1999).await.replayed);
@@ -189,8 +202,10 @@ async fn a_request_whose_body_arrives_after_the_signal_is_charged() {
     );
     connection.write_all(head.as_bytes()).await.unwrap();
     let mut asked = [0; 25];
+
     connection.read_exact(&mut asked).await.unwrap();
     assert_eq!(&asked, b"HTTP/1.1 100 Continue\r\n\r\n");
+
     service.terminate();
     eventually(HANG, "the service to stop listening", async || {
         TcpStream::connect(address).await.is_err()
@@ -209,6 +224,7 @@ async fn the_grace_period_ends_the_wait_for_a_charge() {
     let mut command = command(&database);
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_PROVIDER_TIMEOUT", "1h");
     let service = Service::start(command.env("PAYMENTS_GRACE", "200ms"));
+
     tokio::join!(service.pay("k", "alice", 1), async {
         provider.requests(1).await;
         service.terminate();
@@ -247,8 +263,10 @@ async fn the_simulated_provider_can_be_told_to_fail() {
     let set = async |behavior: Value| {
         answer(provider.request(Method::PUT, "/behavior").json(&behavior)).await.status
     };
+
     assert_eq!(set(json!({ "fail_before": 1.5 })).await, 422);
     assert_eq!(set(json!({ "latency_ms": 3_600_000 })).await, 422);
+
     for (behavior, status, charges) in [
         (json!({ "fail_before": 1.0 }), 503, 0),
         (json!({ "fail_after": 1.0 }), 500, 1),
@@ -259,6 +277,7 @@ async fn the_simulated_provider_can_be_told_to_fail() {
         let charged = provider.get("/charges").await.body["charges"].take();
         assert_eq!(charged.as_object().unwrap().len(), charges);
     }
+
     let other = json!({ "account": "bob", "amount_cents": 5 });
     assert_eq!(provider.post("/charges", "k", &other).await.status, 422);
 }
@@ -269,7 +288,9 @@ fn the_systemd_unit_waits_for_the_grace_period_and_the_release_of_locks() {
     const UNIT: &str = include_str!("../../../../deploy/systemd/payments.service");
     let value = |name: &str| UNIT.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     let seconds = |text: &str| text.trim_end_matches('s').parse::<u32>().unwrap();
+
     assert!(seconds(value("TimeoutStopSec=")) > seconds(value("Environment=PAYMENTS_GRACE=")) + 5);
+
     let variables =
         UNIT.lines().filter_map(|line| line.strip_prefix("Environment=")?.split_once('='));
     let variables = variables.chain([("REDLOCK_SERVERS", "redis://locks")]);
@@ -301,6 +322,7 @@ async fn payments_are_charged_once_with_their_locks_on_a_cache_that_is_always_fu
     };
     let (first, ()) = tokio::join!(services[0].pay("first", "alice", 100), duplicate);
     assert_eq!(first.status, 201, "{first:?}");
+
     for number in 0..10 {
         cache().await;
         assert_eq!(services[number % 2].pay(&number.to_string(), "alice", 100).await.status, 201);

@@ -29,6 +29,7 @@ async fn an_invalid_request_gets_a_problem_and_changes_nothing() {
         let huge = " ".repeat(65 * 1024);
         let long_value =
             format!(r#"{{"account":"alice","amount_cents":"{}"}}"#, "\\u0001".repeat(9000));
+
         for (status, method, path, key, body) in [
             (400, Method::POST, PAYMENTS, "", VALID),
             (400, Method::POST, PAYMENTS, &*long_key, VALID),
@@ -70,6 +71,7 @@ async fn an_invalid_request_gets_a_problem_and_changes_nothing() {
             let request = service.request(Method::POST, PAYMENTS).header("idempotency-key", "k");
             check(&answer(request.header(header, value).body(VALID)).await, 400);
         }
+
         assert_eq!(service.balance().await, (100_000, 0));
     }
 }
@@ -87,6 +89,7 @@ async fn pages_of_other_sites_can_not_pay() {
         let mut command = command(&database);
         let service =
             Service::start(command.env("PAYMENTS_ADDR", address).env("PAYMENTS_HOSTS", hosts));
+
         for host in allowed.split_whitespace() {
             let request = service.request(Method::GET, "/accounts/alice").header("host", host);
             assert_eq!(answer(request).await.status, 200, "`{hosts}` and `{host}`");
@@ -98,6 +101,7 @@ async fn pages_of_other_sites_can_not_pay() {
         let request = service.request(Method::POST, PAYMENTS).header("idempotency-key", "k");
         let foreign = request.header("sec-fetch-site", "cross-site").body(VALID);
         check(&answer(foreign).await, 403);
+
         assert_eq!(service.balance().await, (100_000, 0));
     }
 }
@@ -106,13 +110,16 @@ async fn pages_of_other_sites_can_not_pay() {
 async fn operators_get_the_health_and_the_metrics_of_a_service() {
     let database = Database::sqlite();
     let service = Service::start(&mut command(&database));
+
     for _ in 0..2 {
         assert_eq!(service.pay("k", "bob", 1).await.status, 201);
     }
     assert_eq!(service.get("/healthz").await.body, json!({ "alive": true }));
+
     let groups = json!([{ "majority": true, "servers": ["votes"] }]);
     let ready = json!({ "ready": true, "database": true, "groups": groups });
     assert_eq!(service.get("/ready").await.body, ready);
+
     let metrics =
         service.request(Method::GET, "/metrics").send().await.unwrap().text().await.unwrap();
     for line in [

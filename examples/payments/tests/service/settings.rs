@@ -20,6 +20,7 @@ async fn a_byte_order_mark_in_front_of_the_servers_does_not_keep_the_locks_in_me
 fn a_value_that_no_reader_can_mean_is_refused() {
     let database = Database::sqlite();
     let directory = tempfile::tempdir().unwrap();
+
     // A service that accepts the value ends as well, because its address is in use.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     for (variable, value, fix) in [

@@ -100,7 +100,9 @@ async fn the_checker_detects_permits_readers_and_leaders_that_are_released_too_e
     let hold = Some(Duration::from_millis(100));
     let only = vec![Kind::Cut];
     let options = Options { early_release: true, only, keys: 40, hold, ..Options::new() };
+
     let mut missing = vec!["#0", "#r", "leader"];
+
     let complete = run_until(options, |report| {
         let overlaps = &report.exclusion.overlaps;
         missing.retain(|part| !overlaps.iter().any(|overlap| overlap.key.contains(part)));
@@ -115,8 +117,10 @@ async fn a_saved_run_can_be_checked_again() {
     let keep = Some(folder.path().to_owned());
     let wanted =
         Options { keep, monitor: true, tasks: 8, keys: 40, hot: Some(2), ..Options::new() };
+
     let report = run_for_a_few_seconds(wanted).await;
     let history = History::read_all(&folder.path().join("history")).unwrap();
+
     assert_eq!(check(&history), report.exclusion);
     let lines = |name: &str| {
         std::fs::read_to_string(folder.path().join(name)).unwrap().lines().count() as u64
@@ -141,7 +145,9 @@ async fn max_clock_skew_prevents_overlaps_when_the_clocks_of_servers_are_set() {
         spacing: one_at_a_time,
         ..Options::new()
     };
+
     let report = run_for_a_few_seconds(options).await;
+
     assert_eq!(report.problems(), Vec::<String>::new());
 }
 
@@ -197,9 +203,11 @@ async fn renewed_leases_on_one_server_survive_losses_of_its_data() {
     let only = vec![Kind::FlushUnderWork];
     let options = Options { servers: 1, only, ttl, hold: Some(hold), ..Options::new() };
     let options = Options { expect_kept_locks: true, seconds: 20, ..options };
+
     let _running = RUNS.acquire().await.unwrap();
     let report = run(&options, Path::new(env!("CARGO_BIN_EXE_faults"))).await;
     println!("{report}");
+
     assert!(report.faults.contains_key(&Kind::FlushUnderWork), "no lock was held");
     assert_eq!(report.problems(), Vec::<String>::new());
 }
@@ -212,9 +220,11 @@ async fn renewed_leases_under_contention_survive_rolling_restarts() {
     let hold = Duration::from_secs(24);
     let options = Options { only: vec![Kind::Rolling], ttl, hold: Some(hold), ..Options::new() };
     let options = Options { seconds: 9, every: Duration::from_millis(250), ..options };
+
     let _running = RUNS.acquire().await.unwrap();
     let report = run(&options, Path::new(env!("CARGO_BIN_EXE_faults"))).await;
     println!("{report}");
+
     assert_eq!(report.faults.get(&Kind::Rolling), Some(&2));
     assert_eq!(report.problems(), Vec::<String>::new());
 }
@@ -252,9 +262,11 @@ async fn locks_on_a_cluster_exclude_each_other_while_the_owner_of_their_slot_cha
     let ttl = Duration::from_secs(2);
     let every = Duration::from_secs(5);
     let options = Options { cluster: true, ttl, every, seconds: 40, ..Options::new() };
+
     let _running = RUNS.acquire().await.unwrap();
     let report = run(&options, Path::new(env!("CARGO_BIN_EXE_faults"))).await;
     println!("{report}");
+
     assert!(report.fault_count() > 0);
     assert_eq!(report.problems(), Vec::<String>::new());
 }

@@ -221,6 +221,7 @@ mod tests {
         let after = Stamp::now();
         let minute = Duration::from_secs(60);
         let slack = Duration::from_secs(1);
+
         for (ahead, stamp) in
             [(Duration::ZERO, Stamp::of(instant)), (minute, Stamp::of(instant + minute))]
         {
@@ -232,6 +233,7 @@ mod tests {
     #[test]
     fn two_writers_of_one_file_produce_one_history() {
         let dir = tempfile::tempdir().unwrap();
+
         let path = dir.path().join("history");
         let one = History::to_file(&path).unwrap();
         let two = History::to_file(&path).unwrap();
@@ -240,6 +242,7 @@ mod tests {
         one.released("k", "a");
         let read = History::read(&path).unwrap().events();
         let acquired = |event: &Event| matches!(event, Event::Acquired { .. });
+
         assert_eq!(read.iter().map(acquired).collect::<Vec<_>>(), [true, true, false]);
     }
 

@@ -184,6 +184,7 @@ mod tests {
             released("b", 30),
             released("a", 40),
         ]);
+
         assert_eq!(verdict.holds, 2);
         let [overlap] = &verdict.overlaps[..] else { panic!("{verdict:?}") };
         assert_eq!((overlap.first.client.as_str(), overlap.second.client.as_str()), ("a", "b"));

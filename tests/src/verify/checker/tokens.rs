@@ -268,16 +268,19 @@ mod tests {
     #[test]
     fn tokens_before_and_after_a_counter_reset_are_not_compared() {
         let history = [(0, 10, 9), (20, 30, 5), (40, 50, 6), (60, 70, 7)];
+
         assert_eq!(with_resets(&history, &[]), (4, 0, 3));
         assert_eq!(with_resets(&history, &[(12, 15)]), (4, 0, 0));
         assert_eq!(with_resets(&history, &[(32, 35)]), (4, 0, 1), "earlier pairs still count");
         assert_eq!(with_resets(&history, &[(72, 75)]), (4, 0, 3), "a later reset excuses nothing");
+
         let smaller = [(0, 10, 9), (20, 30, 5), (40, 50, 4)];
         assert_eq!(
             with_resets(&smaller, &[(12, 15)]),
             (3, 0, 1),
             "smaller than the first token after the reset"
         );
+
         let twice = [(0, 10, 9), (20, 30, 9), (40, 50, 9)];
         assert_eq!(with_resets(&twice, &[(12, 15)]), (3, 1, 0));
     }
@@ -285,12 +288,14 @@ mod tests {
     #[test]
     fn tokens_requested_during_a_counter_reset_are_not_compared() {
         let under_way = [(0, 10, 9), (20, 45, 5), (30, 60, 3), (70, 80, 6)];
+
         assert_eq!(with_resets(&under_way, &[(25, 31)]), (4, 0, 0));
         assert_eq!(
             with_resets(&under_way, &[(25, 29)]),
             (4, 0, 0),
             "requested before the other returned"
         );
+
         let after = [(0, 10, 9), (20, 25, 5), (30, 60, 3)];
         assert_eq!(with_resets(&after, &[(12, 15)]), (3, 0, 1));
     }
@@ -327,6 +332,7 @@ mod tests {
     #[test]
     fn tokens_of_different_keys_are_not_compared() {
         let history = History::default();
+
         for (key, requested) in [("a", 0), ("b", 20)] {
             history.record(Event::Acquired {
                 key: key.to_owned(),
@@ -337,6 +343,7 @@ mod tests {
             });
         }
         let checked = TokenVerdict { checked: 2, ..TokenVerdict::default() };
+
         assert_eq!(check_tokens(&history, &CounterResets::default()), checked);
     }
 

@@ -37,6 +37,7 @@ async fn a_term_lasts_through_a_rolling_restart_of_all_servers() {
     let mut leader = candidate(&provisioned(&fleet).await, "leads");
     let term = leader.next_term().await;
     let mut follower = candidate(&redlock(&fleet.urls()), "follows");
+
     for server in &fleet {
         server.restart().await;
         eventually(HANG, "a renewal to set the key again", async || {
@@ -45,7 +46,9 @@ async fn a_term_lasts_through_a_rolling_restart_of_all_servers() {
         })
         .await;
     }
+
     assert!(leader.terms.is_empty() && follower.terms.is_empty());
+
     leader.run.abort();
     assert!(follower.next_term().await.fencing_token() > term.fencing_token());
 }
@@ -54,6 +57,7 @@ async fn a_term_lasts_through_a_rolling_restart_of_all_servers() {
 async fn the_election_goes_on_after_all_servers_were_killed_and_restarted() {
     let fleet = Fleet::start(3).await;
     let mut candidate = candidate(&provisioned(&fleet).await, "leads");
+
     let term = candidate.next_term().await;
     let token = term.fencing_token();
     (0..3).for_each(|server| fleet.kill(server));
@@ -61,6 +65,7 @@ async fn the_election_goes_on_after_all_servers_were_killed_and_restarted() {
     for server in &fleet {
         server.restart().await;
     }
+
     assert!(candidate.next_term().await.fencing_token() > token);
 }
 
@@ -71,6 +76,7 @@ async fn a_stalled_leader_does_not_continue_its_work_after_another_one_leads() {
     let (sender, mut terms) = mpsc::unbounded_channel();
     let (resume, resumed) = channel::<()>();
     let urls = fleet.urls();
+
     let leader = thread::spawn(move || {
         let work = async |term: Term| {
             sender.send(term.clone()).unwrap();
@@ -122,10 +128,12 @@ async fn each_candidate_leads_once_if_every_leader_resigns() {
         }));
     }
     let mut led = Vec::new();
+
     for _ in 0..3 {
         led.push(timeout(HANG, leaders.recv()).await.unwrap().unwrap());
     }
     led.sort_unstable();
+
     assert_eq!(led, ["one", "three", "two"]);
 }
 
@@ -142,6 +150,7 @@ async fn the_output_counts_although_a_task_of_the_work_notices_the_end_of_the_te
     provision(&redlock).await;
     proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::from_millis(100)));
     let mut terms = 0;
+
     let led = redlock.election("mailer").run(|term| {
         terms += 1;
         tokio::spawn(async move {
@@ -152,6 +161,7 @@ async fn the_output_counts_although_a_task_of_the_work_notices_the_end_of_the_te
         });
         async { "done" }
     });
+
     assert_eq!(timeout(HANG, led).await.unwrap().unwrap(), "done");
     assert_eq!(terms, 1);
 }

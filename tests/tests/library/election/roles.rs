@@ -45,11 +45,13 @@ async fn followers_report_the_leader_and_each_change() {
         reports(&mut of_one, &following("two")).await;
         reports(&mut elsewhere, &following("two")).await;
         assert!(start.elapsed() <= 2 * PAUSE);
+
         for leadership in &mut of_two {
             reports(leadership, &Role::Leading).await;
         }
         term.resign();
         assert!(term.dropped().await.is_zero());
+
         term = one.next_term().await;
         reports(&mut of_one, &Role::Leading).await;
         assert_ne!(of_two[0].role(), Role::Leading);
@@ -66,8 +68,10 @@ async fn a_change_of_the_leader_is_reported_if_each_call_is_dropped_early() {
     let cluster = Cluster::new(3);
     cluster.servers().for_each(|server| server.delay(SECOND / 500));
     let mut leadership = cluster.redlock().election("mailer").watch();
+
     assert_eq!(leadership.changed().await.unwrap(), Role::Following { leader: None });
     assert!(timeout(2 * HANG, leadership.changed()).await.is_err());
+
     let mut one = candidate(&cluster.redlock(), "one");
     one.next_term().await;
     let start = Instant::now();

@@ -22,6 +22,7 @@ async fn the_output_of_the_work_ends_the_election_and_releases_the_lock() {
 #[tokio::test(start_paused = true)]
 async fn invalid_options_are_reported_at_once() {
     let redlock = Redlock::in_memory();
+
     let _leader = redlock.lock("mailer").await.unwrap();
     for election in [
         redlock.election(""),
@@ -31,6 +32,7 @@ async fn invalid_options_are_reported_at_once() {
         let run = timeout(HANG, election.run(|_term| async {})).await.expect("no retry");
         assert_eq!(run.unwrap_err().kind(), ErrorKind::Invalid);
     }
+
     assert_eq!(
         redlock.election("").watch().changed().await.unwrap_err().kind(),
         ErrorKind::Invalid
@@ -41,6 +43,7 @@ async fn invalid_options_are_reported_at_once() {
 async fn another_process_leads_within_the_ttl_after_the_leader_has_died() {
     for candidates in 1..=5 {
         let cluster = Cluster::new(3);
+
         let dies = cluster.redlock().lock("mailer").ttl(TTL).renew(true).await.unwrap();
         let (sender, mut led) = mpsc::unbounded_channel();
         for _ in 0..candidates {
@@ -53,6 +56,7 @@ async fn another_process_leads_within_the_ttl_after_the_leader_has_died() {
         }
         sleep(SECOND * fastrand::u32(60..90)).await;
         assert!(led.is_empty());
+
         // Without its guard the lock is neither renewed nor released.
         let _token = dies.into_token();
         let died = Instant::now();
@@ -65,6 +69,7 @@ async fn another_process_leads_within_the_ttl_after_the_leader_has_died() {
 async fn a_late_renewal_keeps_the_term_and_a_missed_one_ends_it_in_time() {
     let cluster = Cluster::new(3);
     let mut candidate = candidate(&cluster.redlock(), "one");
+
     let mut term = candidate.next_term().await;
     for _ in 0..20 {
         cluster.servers().for_each(|server| server.pause());
@@ -87,10 +92,12 @@ async fn a_late_renewal_keeps_the_term_and_a_missed_one_ends_it_in_time() {
 async fn the_election_goes_on_after_a_long_outage() {
     let cluster = Cluster::new(3);
     let mut candidate = candidate(&cluster.redlock(), "one");
+
     candidate.next_term().await;
     cluster.servers().for_each(|server| server.pause());
     sleep(3600 * SECOND).await;
     assert!(candidate.terms.is_empty());
+
     let healed = Instant::now();
     cluster.heal();
     candidate.next_term().await;
@@ -102,17 +109,20 @@ async fn the_election_goes_on_after_all_servers_lost_their_data() {
     let cluster = Cluster::new(3);
     let redlock = cluster.redlock();
     let mut candidate = candidate(&redlock, "one");
+
     let term = candidate.next_term().await;
     let token = term.fencing_token();
     cluster.servers().for_each(|server| server.restart_empty());
     term.dropped().await;
     let next = candidate.next_term().await;
+
     assert!(next.fencing_token() > token);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_resigns_is_replaced_by_the_other_candidate() {
     let cluster = Cluster::new(3);
+
     let mut first = candidate(&cluster.redlock(), "first");
     let mut second = candidate(&cluster.redlock(), "second");
     let mut term = tokio::select! {
@@ -122,11 +132,13 @@ async fn a_leader_that_resigns_is_replaced_by_the_other_candidate() {
             term
         }
     };
+
     for _ in 0..50 {
         sleep(TTL).await;
         term.resign();
         assert_eq!(term.ensure(Duration::ZERO).unwrap_err().kind(), ErrorKind::Lost);
         assert!(term.dropped().await.is_zero());
+
         let vacant = Instant::now();
         term = second.next_term().await;
         assert!(vacant.elapsed() < PAUSE, "{:?}", vacant.elapsed());
@@ -168,7 +180,9 @@ async fn an_error_of_ensure_ends_the_term_and_not_the_election() {
             term.ensure(2 * SECOND)
         }
     };
+
     cluster.redlock().election("mailer").run(work).await.unwrap().unwrap();
+
     assert_eq!(terms, 2);
 }
 
@@ -185,11 +199,13 @@ async fn an_error_of_ensure_that_no_term_could_avoid_is_returned() {
 async fn a_panic_in_the_work_passes_the_leadership_on() {
     let cluster = Cluster::new(3);
     let election = cluster.redlock().election("mailer");
+
     let leadership = election.watch();
     let panics = tokio::spawn(election.run(|_term| async { panic!("out of stamps") }));
     let panicked: Result<Result<(), _>, _> = panics.await;
     assert!(panicked.unwrap_err().is_panic());
     assert_eq!(leadership.role(), Role::Unknown);
+
     let start = Instant::now();
     candidate(&cluster.redlock(), "next").next_term().await;
     assert!(start.elapsed() < SECOND);
@@ -199,9 +215,11 @@ async fn a_panic_in_the_work_passes_the_leadership_on() {
 async fn dropping_the_election_drops_the_work_and_passes_the_leadership_on() {
     let cluster = Cluster::new(3);
     let mut leader = candidate(&cluster.redlock(), "one");
+
     let term = leader.next_term().await;
     leader.run.abort();
     assert!(term.dropped().await.is_zero());
+
     let start = Instant::now();
     candidate(&cluster.redlock(), "next").next_term().await;
     assert!(start.elapsed() < SECOND);
@@ -212,14 +230,17 @@ async fn close_ends_the_election_of_leaders_followers_and_processes_that_pause()
     let cluster = Cluster::new(3);
     let [leads, follows, pauses] = [(); 3].map(|()| cluster.redlock());
     let mut pausing = candidate(&pauses, "pauses");
+
     pausing.next_term().await.resign();
     let mut leader = candidate(&leads, "leads");
     let term = leader.next_term().await;
     let follower = candidate(&follows, "follows");
+
     // The first one still leaves the leadership to others.
     sleep(SECOND / 100).await;
     let mut leadership = follows.election("mailer").watch();
     leadership.changed().await.unwrap();
+
     for (redlock, run) in [(follows, follower.run), (pauses, pausing.run), (leads, leader.run)] {
         assert_eq!(redlock.close(SECOND).await.unreleased, 0);
         let start = Instant::now();
@@ -227,6 +248,7 @@ async fn close_ends_the_election_of_leaders_followers_and_processes_that_pause()
         assert_eq!(error.kind(), ErrorKind::Closed);
         assert!(start.elapsed() < SECOND / 10);
     }
+
     term.dropped().await;
     assert_eq!(leadership.changed().await.unwrap_err().kind(), ErrorKind::Closed);
 }

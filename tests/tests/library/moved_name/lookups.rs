@@ -35,8 +35,10 @@ async fn a_name_is_looked_up_with_a_final_dot_only_if_it_was_written_with_one() 
             let resolvers = [written, other].map(|end| Resolver::of(&format!("{name}{end}")));
             resolvers.iter().for_each(|one| one.answer(Reply::Error("Name or service not known")));
             let redlock = restless(form(&format!("{}{written}", name.to_uppercase())));
+
             redlock.try_lock("seat").await.unwrap_err();
             let [asked, not_asked] = resolvers.map(|resolver| resolver.lookups());
+
             assert!(asked > 0, "{name}{written}: {asked}, {not_asked}");
             assert_eq!(not_asked, 0, "{name}{written}: {asked}, {not_asked}");
         }
@@ -63,6 +65,7 @@ async fn a_name_is_looked_up_once_a_second_while_its_server_is_down() {
         let lookups = resolver.lookups() as u64;
         assert!(lookups <= began.elapsed().as_secs() + 1, "{host}: {lookups} lookups");
     };
+
     let here = Reply::OneOf(&[PRIMARY]);
     tokio::join!(
         is_quiet("down.test", format!("redis://down.test:{port}"), here),
@@ -81,10 +84,12 @@ async fn open_connections_share_their_lookups_while_the_resolver_fails() {
     for _ in 0..4 {
         processes.push(connected(plain_config(pair.url("shared.test"))).await);
     }
+
     resolver.answer(Reply::Error("Try again"));
     let began = Instant::now();
     let before = resolver.lookups();
     eventually(HANG, "lookups", async || resolver.lookups() >= before + 4).await;
+
     assert!(began.elapsed() >= Duration::from_secs(2), "{:?}", began.elapsed());
 }
 
@@ -94,9 +99,11 @@ async fn a_process_whose_server_is_down_follows_the_next_answer_of_the_resolver(
     let resolver = Resolver::of("next.test");
     pair.primary.kill();
     let redlock = restless(&pair.url("next.test")[0]);
+
     redlock.try_lock("seat").await.unwrap_err();
     resolver.answer(Reply::OneOf(&[REPLICA]));
     let _guard = eventually(HANG, "a lock", async || redlock.try_lock("seat").await).await;
+
     assert!(pair.replica.get("seat").await.is_some());
 }
 
@@ -125,6 +132,7 @@ async fn a_name_that_leads_to_two_distant_servers_in_turn_is_refused() {
     }
     // Each try has a name of its own, so that all of its connections begin with the same answer.
     let tries = AtomicUsize::new(0);
+
     eventually(HANG, "a refusal", async || {
         let host = format!("distant-{}.test", tries.fetch_add(1, Ordering::Relaxed));
         Resolver::of(&host).answer(Reply::OneOf(&[PRIMARY, REPLICA]));
@@ -148,7 +156,9 @@ async fn the_survey_of_the_doctor_finds_servers_that_a_name_leads_to_in_turn() {
     let resolver = Resolver::of("survey.test");
     let config = plain_config(pair.url("survey.test")).build().unwrap();
     let reader = KeyReader::connect(&config).await.remove(0).remove(0).unwrap();
+
     assert!(!reader.has_several_servers().await);
+
     resolver.answer(Reply::OneOf(&[PRIMARY, REPLICA]));
     assert!(reader.has_several_servers().await);
 }
@@ -165,6 +175,7 @@ async fn an_address_that_hangs_neither_hides_a_second_server_nor_stops_a_single_
     let one = config("one-server.test", ALIAS);
     let two = config("two-servers.test", REPLICA);
     let redlock = Redlock::new(one.clone());
+
     eventually(HANG, "a lock", async || redlock.try_lock("seat").await).await.release().await;
     // A connection is not refused if the other server takes too long to answer.
     eventually(HANG, "a refusal", async || {

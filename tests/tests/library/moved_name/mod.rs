@@ -237,9 +237,11 @@ async fn a_primary_that_is_cut_off_at_an_ip_address_allows_a_second_lock_and_is_
     let holder = connected(pair.config(&PRIMARY.to_string()).pool_size(3)).await;
     let resolver = Resolver::of("follows.test");
     let rival = pair.process("follows.test").await;
+
     for key in 0..30 {
         holder.lock(format!("each lane {key}")).wait(HANG).await.unwrap().release().await;
     }
+
     assert_eq!(log.lines("a primary that is cut off").len(), 1, "{}", log.text());
     assert!(is_warned_of(holder.config()).await);
     assert!(!is_warned_of(rival.config()).await);
@@ -280,7 +282,9 @@ async fn a_max_ttl_that_leaves_dns_less_than_ten_seconds_is_warned_of_behind_a_n
     };
     let warns =
         async |config: ConfigBuilder| has_fact(&config.build().unwrap(), "time for DNS").await;
+
     assert!(!warns(config("short.test", 10)).await);
+
     pair.replica.follow(pair.primary.port()).await;
     for (max_ttl, is_short) in [(10, true), (18, true), (19, false), (30, false)] {
         assert_eq!(warns(config("short.test", max_ttl)).await, is_short, "{max_ttl}");
@@ -302,9 +306,12 @@ async fn localhost_is_warned_of_unless_the_primary_has_no_replica_or_needs_one_t
     let pair = Pair::without_replication().await;
     let url = format!("redis://LocalHost:{}", pair.primary.port());
     let config = plain_config([url]).build().unwrap();
+
     assert!(!is_warned_of(&config).await);
+
     pair.replica.follow(pair.primary.port()).await;
     assert!(is_warned_of(&config).await);
+
     pair.primary.config_set("min-replicas-to-write", "1").await;
     assert!(!is_warned_of(&config).await);
 }
@@ -422,7 +429,9 @@ async fn a_connection_to_the_last_known_address_ends_when_the_resolver_names_ano
     let before = resolver.lookups();
     eventually(HANG, "a lookup without an answer", async || resolver.lookups() > before).await;
     let second = connected(plain_config(pair.url("returns.test"))).await;
+
     resolver.answer(Reply::OneOf(&[REPLICA]));
+
     eventually(HANG, "a lock of the other server", async || {
         let _guard = second.try_lock("seat").await.ok()?;
         pair.replica.get("seat").await

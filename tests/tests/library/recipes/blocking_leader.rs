@@ -44,6 +44,7 @@ fn send_batch(guard: &Guard) -> Result<(), BoxError> {
 #[tokio::test(start_paused = true)]
 async fn a_blocking_batch_that_fails_panics_or_hangs_gives_an_error_and_frees_its_key() {
     let redlock = Redlock::in_memory();
+
     let _closed = GATE.lock().await;
     for cause in ["the database is down", "panicked"] {
         let error = lead_blocking(&redlock).await.unwrap_err();
@@ -53,8 +54,10 @@ async fn a_blocking_batch_that_fails_panics_or_hangs_gives_an_error_and_frees_it
     let leader = tokio::spawn(async move { lead_blocking(&leader).await });
     let is_held = async || redlock.inspect("mailer:batch").await.unwrap().held;
     pass_seconds(590).await;
+
     assert!(is_held().await, "a slow batch keeps its lock");
     assert!(!leader.is_finished(), "a slow batch keeps its lock");
+
     pass_seconds(25).await;
     assert!(!is_held().await);
     assert!(leader.is_finished());

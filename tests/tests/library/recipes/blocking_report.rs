@@ -27,10 +27,12 @@ fn print_report(_guard: &Guard) {
 #[tokio::test(start_paused = true)]
 async fn a_blocking_report_that_hangs_keeps_its_key_for_an_hour_and_no_longer() {
     let redlock = Redlock::in_memory();
+
     let _closed = GATE.lock().await;
     start_report(&redlock).await.unwrap();
     pass_seconds(3590).await;
     assert!(redlock.inspect("report").await.unwrap().held);
+
     pass_seconds(25).await;
     assert!(!redlock.inspect("report").await.unwrap().held);
 }

@@ -100,6 +100,7 @@ async fn a_shutdown_silently_ends_a_mailer_that_leads_waits_or_pauses() {
         for call in ["close", "shutdown", "finish_jobs"] {
             WORK.set(work);
             let redlock = Redlock::in_memory();
+
             let mailers = [(); 2].map(|()| tokio::spawn(run_mailer(redlock.clone())));
             sleep(SECOND).await;
             LOG.take();
@@ -113,6 +114,7 @@ async fn a_shutdown_silently_ends_a_mailer_that_leads_waits_or_pauses() {
             for mailer in mailers {
                 timeout(SECOND / 10, mailer).await.expect(call).unwrap();
             }
+
             assert_eq!(LOG.take(), [""; 0], "{call}");
         }
     }

@@ -123,8 +123,10 @@ async fn a_nightly_report_that_fails_or_panics_gives_an_error_and_is_not_repeate
         WORK.set(fault);
         let error = nightly_report(&redlock, "monday").await.unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
+
         WORK.set(Work::Takes(SECOND));
         assert!(!nightly_report(&redlock, "monday").await.unwrap());
+
         sleep(HOUR).await;
         assert!(nightly_report(&redlock, "tuesday").await.unwrap());
     }
@@ -169,6 +171,7 @@ async fn the_report_runs_once_during_each_deployment_that_changes_its_key() {
         for is_at_once in [true, false] {
             let case = format!("{one:?}-{other:?}-{is_at_once}:");
             let [first, second] = [(); 2].map(|()| instance(&fleet, &case));
+
             FINISHED.set(0);
             if is_at_once {
                 tokio::join!(one.report(&first), other.report(&second));
@@ -176,6 +179,7 @@ async fn the_report_runs_once_during_each_deployment_that_changes_its_key() {
                 one.report(&first).await;
                 other.report(&second).await;
             }
+
             assert_eq!(FINISHED.get(), expected_runs, "{case}");
         }
     }
@@ -184,8 +188,10 @@ async fn the_report_runs_once_during_each_deployment_that_changes_its_key() {
 #[tokio::test(start_paused = true)]
 async fn a_nightly_report_is_stopped_if_it_hangs_and_not_if_it_is_slow() {
     let redlock = Redlock::in_memory();
+
     WORK.set(Work::Takes(3 * HOUR));
     assert!(nightly_report(&redlock, "monday").await.unwrap());
+
     WORK.set(Work::Hangs);
     let error = timeout(5 * HOUR, nightly_report(&redlock, "tuesday")).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("max_hold"), "{error}");
@@ -199,6 +205,7 @@ async fn the_hourly_job_runs_again_after_a_run_that_hangs() {
     sleep(PERIOD / 2).await;
     WORK.set(Work::Takes(SECOND));
     sleep(2 * PERIOD).await;
+
     assert!(FINISHED.get() > 0);
     assert_eq!(LOG.take().len(), 1);
 }

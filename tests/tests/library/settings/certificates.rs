@@ -42,6 +42,7 @@ async fn the_command_in_the_error_of_a_self_signed_certificate_makes_a_usable_on
     );
     let server = server_with(folder.path()).await;
     let redlock = client(url(&server));
+
     let error = eventually(HANG, "the reason", async || {
         let error = redlock.try_lock("order").await.unwrap_err().to_string();
         if error.contains("that of a certificate authority") { Ok(error) } else { Err(error) }
@@ -66,6 +67,7 @@ async fn a_byte_order_mark_is_no_part_of_a_password_or_certificate() {
         format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
     };
     let marked = |text: &str| format!("\u{feff}{text}").into_bytes();
+
     let pem = server.ca_pem();
     for (pem, secret) in [
         (marked(pem), marked("s3cret\r\n")),
@@ -88,9 +90,11 @@ async fn a_byte_order_mark_is_no_part_of_a_password_or_certificate() {
 fn a_private_key_in_the_place_of_a_certificate_is_not_shown() {
     let folder = tempfile::tempdir().unwrap();
     let files = Certificates::create_in(folder.path()).unwrap();
+
     let key = fs::read_to_string(files.key_path()).unwrap();
     let joined = folder.path().join("joined.key");
     let secret = key.lines().nth(1).unwrap();
+
     // Some tools store a file as one line. The error of a PEM parser has the bytes of that line.
     for content in
         [key.replace('\n', ""), key.replace('\n', " "), key.replace('\n', "\\n"), key.clone()]

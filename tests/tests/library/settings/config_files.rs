@@ -24,10 +24,13 @@ async fn a_deserialized_configuration_is_applied() {
     }))
     .unwrap();
     let redlock = Redlock::new(config);
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     let guard = redlock.lock("order").await.unwrap();
     assert_eq!(guard.token().label(), "reader");
     assert!(guard.remaining() < millis(3_000_000));
+
     for server in &fleet {
         let left = eventually(HANG, "the key", async || server.pttl("shop:order").await).await;
         assert!(left > millis(3_000_000) && left <= millis(4_000_000), "{left:?}");
@@ -51,11 +54,14 @@ async fn a_deserialized_cluster_uses_its_ring() {
     }))
     .unwrap();
     let redlock = Redlock::new(config);
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     // The expected groups come from another implementation of this ring.
     let guards = redlock.lock_all(["foo", "example_key:42"]).await.unwrap();
     assert_eq!(fleet[0].keys().await, ["foo"]);
     assert_eq!(fleet[1].keys().await, ["example_key:42"]);
+
     drop(guards);
     fleet.eventually_empty(HANG).await;
 }
@@ -101,6 +107,7 @@ fn a_commented_line_of_the_documented_file_is_valid_too() {
         .filter(|line| line.ends_with(']'))
         .collect();
     assert_eq!(other.len(), 3, "{text}");
+
     for line in other {
         file(line).unwrap();
     }
@@ -123,6 +130,7 @@ fn a_file_is_read_as_any_editor_saves_it() {
     let utf16 = |unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
         format!("\u{feff}{lines}").encode_utf16().flat_map(unit).collect()
     };
+
     for content in [
         lines.clone().into_bytes(),
         format!("\u{feff}{text}").into_bytes(),

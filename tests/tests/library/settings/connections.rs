@@ -24,6 +24,7 @@ async fn pool_size_is_the_number_of_connections_per_server() {
             let guards = guards.await.into_iter().collect::<Result<Vec<_>, _>>().unwrap();
             // While a server connects, it has a few connections more.
             eventually(HANG, "every vote", async || fleet.total_keys().await == 3 * 64).await;
+
             for server in &fleet {
                 eventually(HANG, "every connection", async || {
                     let open = connections(server).await;
@@ -32,6 +33,7 @@ async fn pool_size_is_the_number_of_connections_per_server() {
                 })
                 .await;
             }
+
             let released = join_all(guards.into_iter().map(|guard| guard.release())).await;
             assert!(released.iter().all(|released| *released == Released::Released));
         }

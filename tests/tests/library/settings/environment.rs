@@ -48,7 +48,9 @@ async fn the_environment_variable_can_name_files_with_passwords_and_certificates
             password.display()
         )
     });
+
     let output = with_servers(Some(urls.collect::<Vec<_>>().join(","))).await;
+
     assert!(output.contains("locked"), "{output}");
 }
 
@@ -56,13 +58,17 @@ async fn the_environment_variable_can_name_files_with_passwords_and_certificates
 async fn the_environment_variable_separates_groups_with_semicolons() {
     let eu = Fleet::start(3).await;
     let us = Fleet::start(1).await;
+
     let output =
         with_servers(Some(format!("{};{}", eu.urls().join(","), us.urls().join(",")))).await;
     assert!(output.contains("locked"), "{output}");
+
     let in_us = us[0].keys().await;
     assert!((1..20).contains(&in_us.len()), "{in_us:?}");
+
     let in_eu: Vec<String> = eu.keys().await.into_values().flatten().collect();
     assert!(!in_us.iter().any(|key| in_eu.contains(key)), "{in_us:?} and {in_eu:?}");
+
     let mut everywhere = [in_us, in_eu].concat();
     everywhere.sort();
     everywhere.dedup();

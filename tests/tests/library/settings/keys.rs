@@ -18,6 +18,7 @@ async fn ttl_is_the_time_to_live_on_the_servers() {
         let began = Instant::now();
         let guard = request.await.unwrap();
         let key = String::from_utf8(guard.key().as_bytes().to_vec()).unwrap();
+
         for server in &fleet {
             let left = eventually(HANG, "the key", async || server.pttl(&key).await).await;
             // The key was set after `began`, and the server rounds to milliseconds.
@@ -58,6 +59,7 @@ async fn drift_factor_shortens_the_validity_but_not_the_ttl_on_the_servers() {
 #[tokio::test]
 async fn key_prefix_is_added_to_keys_on_the_servers_only() {
     let fleet = Fleet::start(3).await;
+
     let guards = [
         build(settings(&fleet)).lock("order").await.unwrap(),
         build(settings(&fleet).key_prefix("shop:")).lock("order").await.unwrap(),
@@ -67,6 +69,7 @@ async fn key_prefix_is_added_to_keys_on_the_servers_only() {
         fleet.keys().await.values().all(|keys| keys == &["bank:order", "order", "shop:order"])
     })
     .await;
+
     assert!(guards.iter().all(|guard| guard.key().as_bytes() == b"order"));
 }
 
@@ -82,6 +85,7 @@ async fn label_identifies_the_holder_of_a_lock() {
         let value = eventually(HANG, "the key", async || fleet[0].get("order").await).await;
         assert_eq!(value, guard.token().as_str());
         assert!(value.starts_with(&format!("{label}:")), "{value}");
+
         let error = rival.try_lock("order").await.unwrap_err();
         assert_eq!(error.holder(), Some(label));
         assert!(

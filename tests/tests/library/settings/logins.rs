@@ -19,8 +19,10 @@ async fn locks(server: Server) -> String {
 async fn a_plus_sign_in_a_password_is_not_decoded_as_a_space() {
     let acl = "user locker on >a+b ~* +@all";
     let server = RedisServer::options().unix_socket().acl(acl).start().await;
+
     let tcp = format!("redis://locker:a+b@127.0.0.1:{}", server.port());
     assert_eq!(locks(Server::from(tcp)).await, "Released");
+
     for scheme in ["unix", "redis+unix"] {
         let path = server.unix_path().display();
         for password in ["a+b", "a%2Bb"] {
@@ -35,6 +37,7 @@ async fn an_acl_user_without_a_password_can_log_in() {
     let options = RedisServer::options().unix_socket().acl("user default off");
     let server = options.acl("user locker on nopass ~* +@all").start().await;
     let port = server.port();
+
     for named in [
         Server::from(format!("redis://locker@127.0.0.1:{port}")),
         Server::from(format!("redis://locker:@127.0.0.1:{port}")),
@@ -43,6 +46,7 @@ async fn an_acl_user_without_a_password_can_log_in() {
     ] {
         assert_eq!(locks(named.clone()).await, "Released", "{named:?}");
     }
+
     let anonymous = locks(Server::new("127.0.0.1").port(port)).await;
     assert!(anonymous.contains("authentication failed"), "{anonymous}");
 }
@@ -51,9 +55,11 @@ async fn an_acl_user_without_a_password_can_log_in() {
 async fn a_password_in_place_of_the_user_is_reported_without_the_password() {
     let server = RedisServer::options().password("s3cret").start().await;
     let misplaced = format!("redis://s3cret@127.0.0.1:{}", server.port());
+
     let refused = locks(Server::from(&misplaced)).await;
     assert!(refused.contains("in a URL, write a colon before the password"), "{refused}");
     assert!(!refused.contains("s3cret"), "{refused}");
+
     let placed = misplaced.replace("s3cret@", ":s3cret@");
     assert_eq!(locks(Server::from(placed)).await, "Released");
 }

@@ -130,11 +130,13 @@ fn build(settings: ConfigBuilder) -> Redlock {
 #[tokio::test]
 async fn the_memory_backend_behaves_like_redis() {
     let fleet = Fleet::start(3).await;
+
     let memory = build(Config::memory());
     let redis = build(Config::servers(fleet.urls()));
     assert_eq!(provision(&redis).await, Provisioned::New);
     assert_eq!(locks(&memory).await, locks(&redis).await);
     assert_eq!(tokens(&memory).await, tokens(&redis).await);
+
     let (in_memory, on_redis) = tokio::join!(ends(&memory), ends(&redis));
     assert_eq!(in_memory, on_redis);
     assert_eq!(several(&memory).await, several(&redis).await);

@@ -49,6 +49,7 @@ async fn a_process_that_took_quotes_off_is_refused_and_told_how_to_share_the_loc
         let guard = old.lock("order").wait(HANG).await.unwrap();
         let refusal = refusal(&build(written(&server.url(), prefix))).await;
         assert!(refusal.contains(&format!("as {kept} in this process")), "{refusal}");
+
         let sharing = build(written(&server.url(), kept));
         is_ready(&sharing).await;
         assert!(sharing.try_lock("order").await.unwrap_err().is_contended(), "{prefix}");
@@ -62,8 +63,10 @@ async fn a_refused_process_locks_after_the_keys_of_the_quoted_prefix_were_delete
     using(&server, "\"shop:\"").await.close(HANG).await;
     let new = build(written(&server.url(), "\"shop:\""));
     let keys = ["\"shop:\"{redlock}:node", "\"shop:\"{redlock}:fence"];
+
     let text = refusal(&new).await;
     assert!(keys.iter().all(|key| text.contains(key)), "{text}");
+
     server.run(&["DEL", keys[0], keys[1]]).await;
     provision(&new).await;
     is_ready(&new).await;

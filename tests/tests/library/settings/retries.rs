@@ -119,14 +119,17 @@ fn client_of_closing_server(fake: &FakeServer, base: Duration, cap: Duration) ->
 #[tokio::test]
 async fn reconnection_interval_is_the_pause_between_connection_attempts() {
     let fakes = [FakeServer::closing(), FakeServer::closing(), FakeServer::closing()];
+
     let often = client_of_closing_server(&fakes[0], millis(1), millis(10));
     let rarely = client_of_closing_server(&fakes[1], millis(3_600_000), millis(3_600_000));
     let ever_less = client_of_closing_server(&fakes[2], millis(1), millis(3_600_000));
+
     for (redlock, cap) in [(&often, 10), (&rarely, 3_600_000), (&ever_less, 3_600_000)] {
         let error = redlock.try_lock("order").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert_eq!(error.retry_after(), Some(millis(cap)));
     }
+
     // Connection attempts continue without any request. Bounds in connections and not in time hold
     // on slow machines as well. Each attempt makes four connections.
     eventually(HANG, "many connections", async || fakes[0].connections() >= 540).await;
@@ -139,6 +142,7 @@ async fn reconnection_interval_is_the_pause_between_connection_attempts() {
 async fn a_restarted_server_votes_within_the_cap_of_reconnection_interval() {
     let fleet = Fleet::start(1).await;
     let redlock = build(settings(&fleet).reconnection_interval(millis(5), millis(50)));
+
     redlock.lock("order").await.unwrap().release().await;
     fleet.kill(0);
     eventually(HANG, "the loss to be noticed", async || {

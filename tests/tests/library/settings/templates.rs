@@ -43,6 +43,7 @@ fn a_placeholder_in_a_variable_is_refused() {
 fn a_prefix_in_single_quotes_or_in_code_is_refused_only_for_a_certain_placeholder() {
     let quoted = |prefix| with("REDLOCK_KEY_PREFIX", &format!("'{prefix}'"));
     let in_code = |prefix| Config::servers(["redis://a"]).key_prefix(prefix).build();
+
     for prefix in CERTAIN {
         assert_refused(quoted(prefix), "REDLOCK_KEY_PREFIX");
         assert_refused(in_code(prefix), "key_prefix");

@@ -73,6 +73,7 @@ async fn old_and_new_processes_lock_after_each_primary_has_come_back_at_another_
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().relays().full_coverage().start().await;
     let running = process(&cluster.url());
+
     locks(&running).await;
     for node in 0..3 {
         cluster.restart_at_new_address(node).await;
@@ -81,6 +82,7 @@ async fn old_and_new_processes_lock_after_each_primary_has_come_back_at_another_
     }
     let owner = cluster.owner(PREFIX).await;
     let own_view: String = cluster[owner].try_run("CLUSTER NODES").await.unwrap();
+
     assert!(!own_view.contains(&cluster.address(owner)), "{own_view}");
     // The first view that a process gets depends on its seed.
     let new: Vec<_> = (0..12).map(|n| process(&cluster.url_with_seeds([n % 3]))).collect();
@@ -92,6 +94,7 @@ async fn nodes_with_published_ports_are_reached_at_the_seeds_also_after_a_restar
     needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let redlock = process(&with_published_ports(&cluster).await);
+
     locks(&redlock).await;
     let owner = cluster.owner(PREFIX).await;
     cluster.kill(owner);
@@ -110,6 +113,7 @@ async fn a_forwarded_port_that_leads_to_another_node_is_refused_while_the_owner_
     with_published_ports(&cluster).await;
     let tunnel = Proxy::in_front_of(&cluster[0]).await;
     let first = process(&format!("redis+cluster://127.0.0.1:{}", tunnel.port()));
+
     let _held = first.lock("order").wait(HANG).await.unwrap();
     // The check closes its connections to seeds until it has found the owner, and keeps the next
     // one. The age is in whole seconds, so a connection with an age of 2 has outlasted the deadline
@@ -136,10 +140,12 @@ async fn a_rebuilt_cluster_is_used_with_a_warning_and_a_restarted_one_without() 
     let (cluster, rebuilt) = tokio::join!(one_shard(), one_shard());
     let tunnel = Proxy::in_front_of(&cluster[0]).await;
     let redlock = process(&format!("redis+cluster://127.0.0.1:{}", tunnel.port()));
+
     locks(&redlock).await;
     cluster.kill(0);
     cluster.restart(0).await;
     locks(&redlock).await;
+
     assert_eq!(log.lines(WARNING), [""; 0]);
 
     cluster.kill(0);

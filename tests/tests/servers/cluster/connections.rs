@@ -65,12 +65,15 @@ async fn locks_of_both_modes_are_on_the_owner_of_the_slot_of_their_prefix() {
         });
         provision(&one).await;
         all_vote(&other).await;
+
         let guard = one.lock("order:{7}").wait(HANG).await.unwrap();
         let owner = &cluster[cluster.owner(prefix).await];
         assert!(owner.keys().await.contains(&format!("{prefix}order:{{7}}")));
         assert_eq!(other.try_lock("order:{7}").await.unwrap_err().kind(), ErrorKind::Contended);
+
         let token = guard.fencing_token();
         assert_eq!(guard.release().await, Released::Released);
+
         let next = other.lock("order:{7}").wait(HANG).await.unwrap();
         assert_eq!(next.fencing_token() > token, safety == Safety::Guarded);
     }
@@ -97,6 +100,7 @@ async fn a_seed_may_be_down_or_a_replica_and_the_primaries_may_change() {
             && connections_after(&cluster[third], "cluster|nodes").await == 0
     })
     .await;
+
     // The owner and the new primary are the only majority that is left.
     for node in [seed, other, third] {
         cluster.kill(node);
@@ -104,6 +108,7 @@ async fn a_seed_may_be_down_or_a_replica_and_the_primaries_may_change() {
     cluster[owner].run(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     locks_and_releases(&redlock).await;
     cluster.kill(promoted);
+
     eventually(HANG, "the locks to stop without a majority", async || {
         let error = redlock.try_lock("order").await.err().map(|error| error.to_string());
         error.is_some_and(|error| error.contains("no majority of the primaries"))
@@ -127,6 +132,7 @@ async fn the_documented_user_locks_over_tls_on_the_announced_host_names() {
     let provided = Server::from(&url).credentials(async || {
         Ok::<_, Infallible>(Credentials::new("s3cret").expires_in(Duration::from_secs(1)))
     });
+
     let owner = cluster.owner("{app}:").await;
     for server in [from_file, provided] {
         let redlock = redlock(guarded_config([server]).key_prefix("{app}:"));
@@ -157,8 +163,10 @@ async fn a_node_that_announces_only_an_ip_address_may_have_the_certificate_of_a_
     let ca = cluster.ca_path().display();
     let url = format!("rediss+cluster://localhost:{port}?ca={ca}");
     let redlock = redlock(plain_config([url]));
+
     locks_and_releases(&redlock).await;
     let facts = facts(&redlock).await;
+
     assert!(facts.contains(&("owner", format!("127.0.0.2:{port}"))), "{facts:?}");
 }
 
@@ -170,8 +178,10 @@ async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_na
     let other = (cluster.owner(DEFAULT).await + 1) % 3;
     let redlock = redlock(guarded_config([cluster.url()]));
     provision(&redlock).await;
+
     let facts = facts(&redlock).await;
     assert!(facts.iter().any(|(_, fact)| fact.contains(SETTING)), "{facts:?}");
+
     cluster.kill(other);
     cluster.set_node_timeout(Duration::from_secs(2)).await;
     eventually(HANG, "the locks to stop", async || {
@@ -194,6 +204,7 @@ async fn a_dead_shard_stops_all_locks_under_full_coverage_and_facts_and_error_na
 async fn the_error_for_the_wrong_kind_of_url_has_the_right_one() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::options().shards(1).replicas(1).password("s3cret").start().await;
+
     // From Valkey 9 on, a cluster can have databases, and a node only says that it lacks this one.
     let refusal = cluster[0].try_run::<()>("SELECT 1").await.unwrap_err();
     let has_databases = refusal.to_string().contains("out of range");
@@ -235,6 +246,7 @@ async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
         }
         checks
     };
+
     let counting = eventually(HANG, "a watcher, and one check on each primary", async || {
         let watchers = connections_after(owner, "pttl").await;
         let checks = checks().await;
@@ -249,6 +261,7 @@ async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
         locked = waiter.lock("order").wait(2 * HANG).into_future() => panic!("{locked:?}"),
     }
     assert_eq!(guard.release().await, Released::Released);
+
     drop((holder, waiter, reader));
     eventually(HANG, "the check to end", async || checks().await == [0; 3]).await;
     locks_and_releases(&Redlock::new(config)).await;
@@ -261,17 +274,20 @@ async fn a_lock_on_a_cluster_is_renewed_while_the_runtime_is_blocked() {
     let ttl = Duration::from_secs(5);
     let redlock = redlock(Config::servers([cluster.url()]).max_ttl(ttl));
     provision(&redlock).await;
+
     let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
     let owner = redis::Client::open(cluster.node_url(cluster.owner(DEFAULT).await)).unwrap();
     let mut owner = owner.get_connection().unwrap();
     // Blocks the only thread of the runtime, for longer than a lease and than a confirmation of the
     // owner.
     let blocked_at = Instant::now();
+
     while blocked_at.elapsed() < ttl + Duration::from_secs(2) {
         let is_locked: bool = redis::cmd("EXISTS").arg("{locks}:order").query(&mut owner).unwrap();
         assert!(is_locked, "after {:?}", blocked_at.elapsed());
         std::thread::sleep(Duration::from_millis(100));
     }
+
     assert_eq!(guard.release().await, Released::Released);
 }
 
@@ -282,8 +298,10 @@ async fn a_cluster_of_one_shard_with_a_replica_logs_one_warning() {
     let log = Log::listen(Level::WARN);
     let one_shard = || RedisCluster::options().shards(1);
     let (alone, replicated) = tokio::join!(one_shard().start(), one_shard().replicas(1).start());
+
     locks_and_releases(&redlock(plain_config([alone.url()]))).await;
     assert_eq!(log.lines("has one shard"), [""; 0]);
+
     let redlock = redlock(plain_config([replicated.url()]).pool_size(4));
     locks_and_releases(&redlock).await;
     replicated[0].run(&["CLIENT", "KILL", "TYPE", "normal"]).await;
@@ -302,6 +320,7 @@ async fn clusters_are_the_groups_of_a_ring_and_refuse_a_process_that_confuses_th
     };
     let right = ring(&eu, &us);
     provision(&right).await;
+
     for (key, cluster) in [("order:1001", &eu), ("order:44", &us)] {
         let _guard = right.lock(key).wait(HANG).await.unwrap();
         assert_eq!(cluster[0].keys().await, [format!("{DEFAULT}{key}")]);

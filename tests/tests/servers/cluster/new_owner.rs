@@ -29,6 +29,7 @@ async fn a_crash_gives_no_second_holder_although_the_replica_lacks_the_lock() {
     needs(Optional::Redis7);
     let (cluster, owner, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
+
     cluster.hold_replication();
     let crash = async {
         cluster.kill(owner);
@@ -37,6 +38,7 @@ async fn a_crash_gives_no_second_holder_although_the_replica_lacks_the_lock() {
         cluster.set_node_timeout(HANG).await;
     };
     let outcome = contest.survive(contest.hold().await, crash).await;
+
     assert!(outcome.plain_has_two_holders);
     contest.continues_on(&cluster, replica).await;
 }
@@ -46,6 +48,7 @@ async fn a_planned_failover_gives_no_second_holder_in_either_mode() {
     needs(Optional::Redis7);
     let (cluster, _, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
+
     let failover = async {
         // With a long node timeout, a failover that a busy machine has spoiled could not be
         // repeated.
@@ -54,6 +57,7 @@ async fn a_planned_failover_gives_no_second_holder_in_either_mode() {
         cluster.set_node_timeout(HANG).await;
     };
     let outcome = contest.survive(contest.hold().await, failover).await;
+
     assert!(!outcome.plain_has_two_holders);
     contest.continues_on(&cluster, replica).await;
 }
@@ -64,8 +68,10 @@ async fn a_takeover_from_a_primary_that_is_cut_off_gives_no_second_holder() {
     needs(Optional::Redis7);
     let (cluster, owner, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
+
     cluster.partition(&[owner]);
     let outcome = contest.survive(contest.hold().await, cluster.take_over(replica)).await;
+
     assert!(outcome.plain_has_two_holders);
     contest.continues_on(&cluster, replica).await;
 }
@@ -76,12 +82,14 @@ async fn a_holder_that_reaches_only_the_previous_owner_loses_its_lock_before_the
     needs(Optional::Redis7);
     let (cluster, owner, replica) = with_replicas().await;
     let contest = Contest::with_holder_at(&cluster, &cluster.url_on_cut_off_side()).await;
+
     cluster.hold_replication();
     let takeover = async {
         cluster.partition(&[owner]);
         cluster.take_over(replica).await;
     };
     let outcome = contest.survive(contest.hold().await, takeover).await;
+
     assert!(outcome.renewed_was_lost, "{outcome:?}");
     assert!(outcome.plain_has_two_holders, "{outcome:?}");
     cluster.heal();
@@ -95,10 +103,12 @@ async fn a_former_owner_that_is_promoted_before_it_has_copied_anything_gives_no_
     needs(Optional::Redis7);
     let (cluster, first, replica) = with_replicas().await;
     let contest = Contest::on(&cluster).await;
+
     contest.continues_on(&cluster, first).await;
     cluster.hold_replication();
     cluster.take_over(replica).await;
     assert_eq!(cluster.replica_of(replica).await, first);
+
     let outcome = contest.survive(contest.hold().await, cluster.take_over(first)).await;
     assert!(outcome.plain_has_two_holders);
     contest.continues_on(&cluster, first).await;
@@ -112,6 +122,7 @@ async fn a_slot_that_goes_to_another_primary_without_its_keys_gives_no_second_ho
     needs(Optional::Redis7);
     let (cluster, owner, other) = without_replicas().await;
     let contest = Contest::on(&cluster).await;
+
     eventually(HANG, "the other primary to have run for long", async || {
         let info: String = cluster[other].try_run("INFO server").await.unwrap();
         let uptime = info.lines().find_map(|line| line.strip_prefix("uptime_in_seconds:"));
@@ -123,6 +134,7 @@ async fn a_slot_that_goes_to_another_primary_without_its_keys_gives_no_second_ho
         cluster.reassign(PREFIX, other).await;
     };
     let outcome = contest.survive(contest.hold().await, loss).await;
+
     assert!(outcome.plain_has_two_holders);
     contest.continues_on(&cluster, other).await;
 }
@@ -142,6 +154,7 @@ async fn a_slot_that_migrates_key_by_key_gives_no_second_holder_in_either_mode()
     needs(Optional::Redis7);
     let (cluster, _, target) = without_replicas().await;
     let contest = Contest::on(&cluster).await;
+
     let migration = async {
         let migration = cluster.begin_migration(PREFIX, target).await;
         // The locks move first, so the source still has its record and its counters without them.
@@ -152,6 +165,7 @@ async fn a_slot_that_migrates_key_by_key_gives_no_second_holder_in_either_mode()
         migration.finish().await;
     };
     let outcome = contest.survive(contest.hold().await, migration).await;
+
     assert!(!outcome.plain_has_two_holders);
     contest.continues_on(&cluster, target).await;
 }

@@ -53,9 +53,11 @@ async fn releases_at_the_same_time_are_one_call_to_each_server() {
         let fleet = Fleet::start(3).await;
         let fakes = by_script(&fleet);
         let redlock = redlock(fakes.iter().map(FakeServer::url), safety).await;
+
         let guards = lock_many(&redlock, &fleet).await;
         drop(guards);
         fleet.eventually_empty(HANG).await;
+
         let commands = fleet.commands().await;
         assert_eq!(commands["del"], 3, "{commands:?}");
         assert_eq!(commands["evalsha"], 3, "{commands:?}");
@@ -69,13 +71,16 @@ async fn releases_at_the_same_time_are_one_call_to_each_server() {
 async fn several_free_keys_are_locked_by_two_calls_to_each_server() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(fleet.urls(), Safety::Guarded).await;
+
     drop(lock_many(&redlock, &fleet).await);
     fleet.eventually_empty(HANG).await;
+
     fleet.reset_stats().await;
     let keys = (0..5).map(|number| format!("app:{number}"));
     let _guards = redlock.lock_all(keys).wait(HANG).await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == 15).await;
     let commands = fleet.commands().await;
+
     // The votes of a call share one witness.
     assert_eq!(commands["set"], 15, "{commands:?}");
     assert_eq!(commands["zadd"], 6, "{commands:?}");
@@ -113,6 +118,7 @@ async fn a_key_of_another_program_does_not_block_other_releases_of_its_batch() {
         let fleet = Fleet::start(3).await;
         let fakes = by_script(&fleet);
         let redlock = redlock(fakes.iter().map(FakeServer::url), safety).await;
+
         let guards = lock_many(&redlock, &fleet).await;
         for server in &fleet {
             let mut push = redis::cmd("RPUSH");
@@ -122,6 +128,7 @@ async fn a_key_of_another_program_does_not_block_other_releases_of_its_batch() {
         release_with(&redlock, "list", guards).await;
         eventually(HANG, "the list is left", async || fleet.total_keys().await == 3).await;
         let commands = fleet.commands().await;
+
         assert_eq!(commands["evalsha"], 3, "{commands:?}");
         assert_eq!(commands.get("eval"), None, "{commands:?}");
     }
@@ -152,6 +159,8 @@ async fn a_release_ends_even_if_a_server_forgets_the_script_every_time() {
     };
     let fakes: Vec<_> = fleet.iter().map(forgetful).collect();
     let redlock = redlock(fakes.iter().map(FakeServer::url), Safety::Plain).await;
+
     let guard = redlock.lock("order").await.unwrap();
+
     assert_eq!(timeout(HANG, guard.release()).await.unwrap(), Released::Indeterminate);
 }

@@ -140,7 +140,9 @@ async fn a_release_uses_the_script_if_delex_is_forbidden_or_behaves_differently(
             })
         };
         let fakes: Vec<_> = fleet.iter().map(on).collect();
+
         let commands = commands_of_a_release(&fleet, &fakes).await;
+
         assert_eq!(commands, [["EVALSHA"], ["EVALSHA"], ["EVALSHA"]], "{strange:?}");
     }
 }
@@ -155,7 +157,9 @@ async fn a_release_uses_the_script_if_the_user_may_not_list_commands() {
         })
     };
     let fakes: Vec<_> = fleet.iter().map(on).collect();
+
     let commands = commands_of_a_release(&fleet, &fakes).await;
+
     assert_eq!(commands, [["EVALSHA"], ["EVALSHA"], ["EVALSHA"]]);
 }
 
@@ -185,21 +189,26 @@ async fn background_releases_and_cancelled_acquisitions_use_the_native_command()
     let fleet = Fleet::start(3).await;
     let fakes = Offers::DELIFEQ.on(&fleet);
     let redlock = redlock(fakes.iter().map(FakeServer::url)).await;
+
     let before: Vec<_> = fakes.iter().map(|fake| fake.commands().len()).collect();
     for _ in 0..20 {
         drop(redlock.try_lock("order").await.unwrap());
         let cancelled = redlock.lock("order").into_future();
         assert!(futures_util::FutureExt::now_or_never(cancelled).is_none());
     }
+
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     fleet.eventually_empty(HANG).await;
+
     for (fake, before) in fakes.iter().zip(before) {
         let commands = fake.commands().split_off(before);
         let count = |name: &str| commands.iter().filter(|command| *command == name).count();
+
         // A release that is sent with the next acquisition is a single call.
         let together = count("EVAL");
         let alone = count("SET");
         let released = count("DELIFEQ");
+
         assert_eq!(alone + together, 40);
         assert_eq!(released + together, 40);
         assert_eq!(count("EVALSHA"), 0);

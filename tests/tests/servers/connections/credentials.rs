@@ -95,6 +95,7 @@ async fn no_lock_fails_while_the_password_is_rotated_three_times() {
         })
     });
     let both = connected(servers.collect()).await;
+
     let held = both[0].lock("held").renew(true).await.unwrap();
     let load = Load::start(&both);
 
@@ -198,6 +199,7 @@ async fn open_connections_log_in_again_before_the_server_closes_them() {
         tokens.ended.load(Ordering::Relaxed) >= issued
     })
     .await;
+
     for (at_first, mut admin) in at_first {
         let now = users(&mut admin).await;
         assert!(now.keys().eq(at_first.keys()), "replaced: {at_first:?}, {now:?}");
@@ -240,7 +242,9 @@ async fn the_provider_is_called_again_after_the_server_refused_its_credentials()
         let credentials = Credentials::new(*provided.lock());
         async { Ok::<_, io::Error>(credentials) }
     }));
+
     is_refused(&redlock, &["authentication failed", "provider is called again", "WRONGPASS"]).await;
+
     *password.lock() = "s3cret-new";
     all_answer(&redlock).await;
     assert_eq!(redlock.lock("order").await.unwrap().release().await, Released::Released);
@@ -276,6 +280,7 @@ async fn the_end_of_a_runtime_releases_keys_over_a_new_connection_with_credentia
         ("REDLOCK_PASSWORD_FILE", path.to_str().unwrap()),
         ("REDLOCK_PROVIDED_PASSWORD", "s3cret"),
     ];
+
     for (variable, value) in logins {
         let mut main = clock.command(env!("CARGO_BIN_EXE_exit_with_lock"));
         // Nothing runs on this runtime after `main`, so its end has to send the release.

@@ -101,6 +101,7 @@ async fn the_database_of_a_customizer_can_be_set_for_a_user_who_may_not_ask_for_
     let url = format!("redis://locker:change-me@127.0.0.1:{}/", server.port());
     let redlock = |server| Redlock::new(plain_config([server]).key_prefix("app:").build().unwrap());
     let pooled = redlock(Server::from(pool(&url, Some(2))).database(2));
+
     let _held = locked(&pooled).await;
     refusal(&redlock(Server::from(format!("{url}2"))), "locked by").await;
 }
@@ -118,6 +119,7 @@ async fn a_pool_leaves_the_trace_of_its_locks_for_the_database_that_it_uses() {
                 .unwrap()
                 .to_owned()
         };
+
         locked(&plain(pool(&format!("{}{path}", server.url()), selected))).await.release().await;
         let of_pool = cached().await;
         // Earlier versions look for the trace of database 0, because they do not see the `SELECT`.
@@ -148,6 +150,7 @@ async fn the_error_for_a_pool_with_another_database_than_the_one_that_is_set_nam
 #[tokio::test]
 async fn errors_name_a_pool_in_words_and_no_majority_of_its_server() {
     let server = RedisServer::start().await;
+
     // Without a history of its commands, a new server has to wait for the whole quarantine.
     server.run(&["SCRIPT", "FLUSH"]).await;
     let pooled = guarded(pool(&server.url(), None));
@@ -156,6 +159,7 @@ async fn errors_name_a_pool_in_words_and_no_majority_of_its_server() {
     let differs = refusal(&Redlock::new(other), "used by processes with a Redis pool,").await;
     server.kill();
     let down = refusal(&pooled, "the server did not vote").await;
+
     for error in [quarantined, differs, down] {
         assert!(!error.contains("majority") && !error.contains("pool:0"), "{error}");
     }
@@ -170,12 +174,14 @@ async fn the_stored_name_of_a_pool_never_changes() {
         let pooled = set.into_iter().fold(Server::from(pool(&url, None)), Server::database);
         provision(&guarded(pooled)).await;
         let pool = pool(&url, None);
+
         let mut redis =
             eventually(HANG, "a connection", async || pool.dedicated_connection().await).await;
         redis.set_response_timeout(HANG);
         let keys: Vec<String> = cmd("KEYS").arg("*node").query_async(&mut redis).await.unwrap();
         let config: String =
             cmd("HGET").arg(&keys).arg("config").query_async(&mut redis).await.unwrap();
+
         assert_eq!(config, format!("ring xxh3, servers {stored}"));
     }
 }
@@ -187,8 +193,10 @@ async fn a_pool_that_selects_another_database_than_its_name_has_keeps_it_and_log
     let log = Log::listen(Level::WARN);
     let server = RedisServer::start().await;
     let pooled = plain(Server::from(server.url()).pool(pool(&server.url(), Some(2))));
+
     let _held = locked(&pooled).await;
     refusal(&plain(format!("{}2", server.url())), "locked by").await;
+
     assert_eq!(log.lines("`.database(2)`").len(), 1, "{}", log.text());
 }
 
@@ -200,8 +208,10 @@ async fn a_login_or_tls_beside_a_pool_logs_a_warning_without_the_secret() {
     let named = || Server::from(server.url());
     let build =
         |named: Server| Config::servers([named.pool(pool(&server.url(), None))]).build().unwrap();
+
     build(named());
     assert_eq!(log.text(), "");
+
     for (named, ignored) in [
         (named().auth("s3cret"), "password"),
         (Server::from("redis://s3cret:s3cret@127.0.0.1"), "username, password"),
@@ -214,6 +224,7 @@ async fn a_login_or_tls_beside_a_pool_logs_a_warning_without_the_secret() {
         let end = format!("ignored={ignored}");
         assert!(lines.last().is_some_and(|line| line.ends_with(&end)), "{lines:?}");
     }
+
     assert_eq!(log.lines("have no effect").len(), 5);
     assert!(!log.text().contains("s3cret"), "{}", log.text());
 }
@@ -221,6 +232,7 @@ async fn a_login_or_tls_beside_a_pool_logs_a_warning_without_the_secret() {
 #[tokio::test]
 async fn variables_beside_a_pool_log_a_warning_with_their_names() {
     const CHILD: &str = "REDLOCK_TEST_HAS_VARIABLES";
+
     if env::var_os(CHILD).is_none() {
         let mut child = Command::new(env::current_exe().unwrap());
         child.args(["variables_beside_a_pool_log_a_warning_with_their_names"]).env_clear().envs([
@@ -236,6 +248,7 @@ async fn variables_beside_a_pool_log_a_warning_with_their_names() {
         assert!(output.contains(" 1 passed"), "{output}");
         return;
     }
+
     let log = Log::listen(Level::WARN);
     let fake = redlock_tests::FakeServer::silent();
     let _redlock = Redlock::from(pool(&fake.url(), None));

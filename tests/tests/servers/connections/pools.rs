@@ -23,10 +23,12 @@ async fn locks_over_a_pool_and_over_an_address_exclude_each_other() {
     provision(&over_pool).await;
     let over_address = Redlock::new(Config::servers([&*server.url()]).build().unwrap());
     provision(&over_address).await;
+
     for (first, second) in [(&over_pool, &over_address), (&over_address, &over_pool)] {
         let held = first.lock("order").await.unwrap();
         let token = held.fencing_token();
         assert!(second.try_lock("order").await.unwrap_err().is_contended());
+
         held.release().await;
         let next = second.lock("order").await.unwrap();
         assert!(next.fencing_token() > token);
@@ -50,8 +52,10 @@ async fn pools_and_addresses_can_be_servers_of_one_group() {
     provision(&mixed).await;
     let others = redlock(Config::servers(urls.iter().map(|url| &**url)));
     provision(&others).await;
+
     let held = mixed.lock("order").await.unwrap();
     assert!(others.try_lock("order").await.unwrap_err().is_contended());
+
     fleet.kill(2);
     assert!(held.extend(Duration::from_secs(10)).await.is_ok());
 }
@@ -63,8 +67,10 @@ async fn a_lock_takes_no_connection_out_of_the_pool() {
     let redlock = Redlock::from(pool.clone());
     let only = pool.get().await.unwrap();
     provision(&redlock).await;
+
     let held = redlock.lock("order").await.unwrap();
     drop(only);
+
     assert!(pool.get().await.is_ok());
     held.release().await;
 }
@@ -80,6 +86,7 @@ async fn many_releases_use_only_the_rights_of_the_pools_user() {
     let server_pool = Server::from(pool(&url).await);
     let redlock = Redlock::new(Config::servers([server_pool]).key_prefix("app:").build().unwrap());
     provision(&redlock).await;
+
     server.run(&["ACL", "LOG", "RESET"]).await;
     server.run(&["CLIENT", "KILL", "USER", "locker"]).await;
     eventually(HANG, "a lock on a new connection", async || redlock.try_lock("order").await)
@@ -93,6 +100,7 @@ async fn many_releases_use_only_the_rights_of_the_pools_user() {
     let mut refused: Vec<Value> = cmd("ACL").arg("LOG").query_async(&mut redis).await.unwrap();
     // The crate `redis` sends this on each new connection.
     refused.retain(|entry| !format!("{entry:?}").contains("client|setinfo"));
+
     assert_eq!(refused, []);
 }
 
@@ -111,6 +119,7 @@ async fn permits_health_and_closing_work_over_a_pool() {
     provision(&redlock).await;
     let permit = || redlock.try_lock("api").permits(2);
     let held = [permit().await.unwrap(), permit().await.unwrap()];
+
     assert!(permit().await.unwrap_err().is_contended());
     assert!(redlock.health().await.unwrap()[0].has_majority());
     assert_eq!(redlock.close(HANG).await.unreleased, 0);

@@ -90,7 +90,9 @@ async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
     output.value(&builder);
     let config = builder.build().unwrap();
     let [redlock, rival] = [config.clone(), config.clone()].map(Redlock::new);
+
     output.value(&(named(ENCODED), config, &redlock));
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
     all_answer(&redlock).await;
     all_vote(&rival).await;
@@ -102,11 +104,13 @@ async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
     let contended = output.error(rival.try_lock(KEY).await);
     assert!(contended.is_contended(), "{contended}");
     assert!(output.error(redlock.try_lock(KEY).await).is_contended());
+
     guard.extend(HANG).await.unwrap();
     for server in &servers {
         server.delete(&format!("clinic:{KEY}")).await;
     }
     assert_eq!(output.error(guard.extend(HANG).await).kind(), ErrorKind::Lost);
+
     output.value(&guard);
     output.value(&guard.release().await);
     output.error(redlock.lock("").await);
@@ -166,6 +170,7 @@ fn errors_of_invalid_configurations_contain_no_secret() {
     let mut refuse = |error: &dyn std::error::Error| {
         output.errors.push_str(&format!("{error}\n{error:?}\n"));
     };
+
     for url in &urls {
         refuse(&Config::servers([url]).build().unwrap_err());
         refuse(&Config::cluster([[url]]).build().unwrap_err());
@@ -190,6 +195,7 @@ fn errors_of_invalid_configurations_contain_no_secret() {
         output.value(&Server::from(&url));
         output.value(&Config::servers([url]));
     }
+
     assert!(output.errors.lines().count() > 60, "{}", output.errors);
     output.has_none_of("", &[]);
 }

@@ -58,6 +58,7 @@ async fn a_quarantine_costs_at_most_three_scripts_a_second_while_locks_are_refus
     // Once the quarantine is due, the state is read quickly until it has ended. How long that takes
     // depends on the machine, so those reads are not counted.
     let scripts = Cell::new(0);
+
     let _guard = eventually(HANG, "a lock", async || {
         let calls = server.command_stats().await;
         if began.elapsed() < QUARANTINE {

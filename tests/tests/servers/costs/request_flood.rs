@@ -27,9 +27,11 @@ async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers(
     let held = redlock.lock("order").await.unwrap();
     let mut waiters: Vec<_> =
         (0..WAITERS).map(|_| redlock.lock("order").wait(LONG_TTL).into_future()).collect();
+
     for waiter in &mut waiters {
         assert!(waiter.now_or_never().is_none(), "it waits");
     }
+
     fleet.reset_stats().await;
     let before = resident();
     let is_slow = |_: &usize| {
@@ -39,11 +41,14 @@ async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers(
         assert_eq!(error.kind(), ErrorKind::Contended);
         began.elapsed() >= Duration::from_secs(1)
     };
+
     let slow = (0..FLOOD).filter(is_slow).count();
     // A busy machine may stall during a few of them.
     assert!(slow <= 3, "{slow} of {FLOOD} refusals took longer than a second");
+
     let grown = resident().saturating_sub(before);
     assert!(grown < 64, "{grown} MiB for {FLOOD} refusals");
+
     let commands = fleet.commands().await;
     assert!(!commands.contains_key("evalsha"), "the servers received attempts: {commands:?}");
 

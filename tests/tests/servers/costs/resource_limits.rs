@@ -24,14 +24,17 @@ async fn ten_thousand_keys_can_be_locked_and_released_at_once() {
     const KEYS: usize = 10_000;
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet).await;
+
     let locks = (0..KEYS).map(|number| {
         let redlock = redlock.clone();
         tokio::spawn(async move { redlock.lock(format!("order:{number}")).wait(HANG).await })
     });
     let guards = join_all(locks.collect::<Vec<_>>()).await;
     let guards: Vec<_> = guards.into_iter().map(|guard| guard.unwrap().unwrap()).collect();
+
     assert!(guards.iter().all(|guard| !guard.is_lost()));
     assert!(fleet.total_keys().await >= 2 * KEYS);
+
     let released = join_all(guards.into_iter().map(redlock_core::Guard::release)).await;
     assert!(released.iter().all(|released| *released == Released::Released));
     fleet.eventually_empty(HANG).await;
@@ -70,7 +73,9 @@ async fn an_endless_reply_does_not_extend_the_deadline() {
         .max_retry(0)
         .server_deadline(Duration::from_millis(200));
     let redlock = Redlock::new(config.build().unwrap());
+
     let locked = timeout(HANG, redlock.lock("order").into_future()).await;
     let error = locked.expect("the deadline passes").unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }

@@ -75,6 +75,7 @@ async fn the_quarantine_after_a_restart_with_a_wrong_clock_restarts_when_the_clo
     let fleet = fleet().await;
     let holder = with_skew_check(&fleet);
     provision(&holder).await;
+
     let guard = holder.lock("order").await.unwrap();
     eventually(HANG, "all three to have the key", async || fleet.total_keys().await == 3).await;
     fleet[2].delete("order").await;
@@ -91,6 +92,7 @@ async fn the_quarantine_after_a_restart_with_a_wrong_clock_restarts_when_the_clo
     fleet[0].set_clock(0);
     let rival = with_skew_check(&fleet);
     let ready_in = quarantined_first(&rival).await;
+
     assert!(ready_in > LONG_TTL - HANG, "{ready_in:?}");
     assert!(!guard.is_lost());
 }
@@ -104,6 +106,7 @@ async fn a_wrong_clock_is_detected_in_an_answer_that_arrives_after_the_decision(
     let make = || settings(&urls, LONG_TTL).fleet("clocks").max_clock_skew(SKEW).build().unwrap();
     let holder = Redlock::new(make());
     provision(&holder).await;
+
     let guard = holder.lock("order").await.unwrap();
     eventually(HANG, "all three to have the key", async || fleet.total_keys().await == 3).await;
     fleet[2].delete("order").await;
@@ -121,6 +124,7 @@ async fn a_wrong_clock_is_detected_in_an_answer_that_arrives_after_the_decision(
     fleet[0].set_clock(0);
     let rival = Redlock::new(make());
     let ready_in = quarantined_first(&rival).await;
+
     assert!(ready_in > LONG_TTL - HANG, "{ready_in:?}");
     assert!(!guard.is_lost());
 }
@@ -153,6 +157,7 @@ async fn a_server_with_a_wrong_clock_prevents_no_lock_and_confirms_no_extension(
         let fleet = fleet().await;
         let redlock = with_skew_check(&fleet);
         provision(&redlock).await;
+
         fleet[0].set_clock(ahead);
         let guard =
             eventually(HANG, "a lock of the others", async || redlock.try_lock("order").await)
@@ -161,6 +166,7 @@ async fn a_server_with_a_wrong_clock_prevents_no_lock_and_confirms_no_extension(
         eventually(HANG, "an extension to fail", async || guard.extend(LONG_TTL).await.is_err())
             .await;
         let error = redlock.try_lock("another").await.unwrap_err();
+
         assert!(error.is_unavailable(), "{error}");
         assert!(!guard.is_lost(), "the old validity remains");
     }
@@ -190,10 +196,12 @@ async fn a_client_with_a_wrong_clock_gets_no_lock_and_does_not_affect_other_clie
     let wrong = Redlock::new(wrong);
     let behind =
         |answer: &ServerAnswer| matches!(answer, ServerAnswer::Skewed { ahead: false, .. });
+
     eventually(HANG, "all three to disagree", async || {
         let error = wrong.try_lock("order").await.unwrap_err();
         error.is_unavailable() && error.servers().iter().filter(|n| behind(&n.answer)).count() == 3
     })
     .await;
+
     eventually(HANG, "a lock", async || right.try_lock("order").await).await.release().await;
 }

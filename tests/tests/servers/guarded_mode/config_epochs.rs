@@ -45,12 +45,14 @@ async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epo
     let owner = cluster.owner(PREFIX).await;
     let holder = Redlock::new(config(&cluster));
     provision(&holder).await;
+
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     eventually(HANG, "an extension at the start of a quarantine", async || {
         raise_epoch(&cluster, owner).await;
         guard.extend(LONG_TTL).await
     })
     .await;
+
     assert!(Redlock::new(config(&cluster)).try_lock("free").await.unwrap_err().is_unavailable());
 }
 
@@ -81,6 +83,7 @@ async fn a_process_that_continues_with_an_old_config_epoch_begins_no_quarantine(
     let attempt = move || {
         runtime.block_on(async move { suspended.try_lock("after").ttl(2 * LONG_TTL).await.is_ok() })
     };
+
     assert!(!spawn_blocking(attempt).await.unwrap());
     assert_eq!(field_of_record(&cluster, owner, "number").await, quarantine);
 }

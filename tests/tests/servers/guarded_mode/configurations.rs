@@ -31,11 +31,14 @@ async fn a_different_list_of_servers_under_the_same_epoch_is_refused() {
     let three = fleet.urls()[..3].to_vec();
     let five = fleet.urls();
     let first = Redlock::new(settings(&three, LONG_TTL).build().unwrap());
+
     assert_eq!(provision(&first).await, Provisioned::New);
+
     let _held = first.lock("order").await.unwrap();
     let second = Redlock::new(settings(&five, LONG_TTL).build().unwrap());
     let reason = refusal(&second).await;
     assert!(reason.contains("use the same settings"), "{reason}");
+
     let error = second.provision().await.unwrap_err();
     assert!(error.to_string().contains("use the same settings"), "{error}");
 }
@@ -48,16 +51,19 @@ async fn a_list_that_adds_two_servers_to_one_in_use_gets_no_lock() {
     provision(&first).await;
     let _held = first.lock("order").renew(true).wait(HANG).await.unwrap();
     let second = Redlock::new(settings(&fleet.urls(), SHORT).build().unwrap());
+
     for flushes in [false, true] {
         if flushes {
             fleet[0].run(&["FLUSHALL"]).await;
         }
         let began = Instant::now();
+
         while began.elapsed() < 3 * SHORT {
             let error = second.try_lock("order").await.unwrap_err();
             assert!(error.is_unavailable(), "{error}");
             sleep(SHORT / 10).await;
         }
+
         // The new servers answer first.
         let error = eventually(HANG, "the reason", async || {
             let error = second.try_lock("order").await.unwrap_err();
@@ -91,6 +97,7 @@ async fn a_different_ttl_max_ttl_or_spelling_of_localhost_is_the_same_configurat
         settings(&fleet.urls(), LONG_TTL).ttl(2 * LONG_TTL).max_ttl(2 * LONG_TTL),
         settings(&by_name, LONG_TTL),
     ];
+
     for (number, other) in others.into_iter().enumerate() {
         let other = Redlock::new(other.build().unwrap());
         let guard = other.lock(format!("order:{number}")).await.unwrap();
@@ -104,6 +111,7 @@ async fn a_quarantine_lasts_as_long_as_the_longest_max_ttl_of_any_process() {
     let fleet = Fleet::start(3).await;
     let old = provisioned(&fleet, SHORT).await;
     let new = redlock(&fleet, Duration::from_secs(40));
+
     // A lock needs only two servers.
     let guard = eventually(HANG, "a lock that the third server knows", async || {
         let guard = new.lock("order").await.ok()?;
@@ -113,6 +121,7 @@ async fn a_quarantine_lasts_as_long_as_the_longest_max_ttl_of_any_process() {
     for server in [0, 1] {
         redis::cmd("FLUSHALL").exec_async(&mut fleet[server].connection().await).await.unwrap();
     }
+
     // The third server knows the longer `max_ttl`, but the process that opens the other two does
     // not.
     drop(old.try_lock("another").await);
@@ -124,6 +133,7 @@ async fn a_quarantine_lasts_as_long_as_the_longest_max_ttl_of_any_process() {
         longest.is_some_and(|longest| longest > 40_000)
     })
     .await;
+
     assert!(old.try_lock("order").await.is_err());
     drop(guard);
 }
@@ -137,7 +147,9 @@ async fn the_order_of_servers_and_local_settings_are_no_part_of_the_configuratio
     urls.reverse();
     let other = settings(&urls, LONG_TTL / 2).max_ttl(LONG_TTL).pool_size(3).label("other");
     let other = Redlock::new(other.build().unwrap());
+
     let error = other.try_lock("order").await.unwrap_err();
+
     assert_eq!(error.holder(), Some("guarded"), "{error}");
     guard.release().await;
     other.lock("order").await.unwrap().release().await;
@@ -151,9 +163,11 @@ async fn a_later_epoch_quarantines_the_servers_and_locks_out_the_earlier_epoch()
     let _held = old.lock("order").await.unwrap();
     let new = settings(&fleet.urls(), SHORT).epoch(1);
     let new = Redlock::new(new.build().unwrap());
+
     // Locks of the old epoch last up to its own `max_ttl`.
     let ready_in = quarantined(&new).await;
     assert!(ready_in > Duration::from_secs(9), "{ready_in:?}");
+
     let reason = refusal(&old).await;
     assert!(reason.contains("EPOCH 1") && reason.contains("out of date"), "{reason}");
 }
@@ -163,7 +177,9 @@ async fn clients_of_a_named_fleet_may_use_different_addresses() {
     let fleet = Fleet::start(3).await;
     let by_address = settings(&fleet.urls(), LONG_TTL).fleet("shop");
     let by_address = Redlock::new(by_address.build().unwrap());
+
     assert_eq!(provision(&by_address).await, Provisioned::New);
+
     let _held = by_address.lock("order").await.unwrap();
     let by_name = fleet.iter().map(|server| format!("redis://localhost:{}", server.port()));
     let by_name = Config::servers(by_name)

@@ -78,8 +78,10 @@ async fn both_processes_and_the_facts_name_a_lock_that_is_longer_than_the_max_tt
     let service = provisioned(&fleet, SHORT).await;
     let job = super::settings(&fleet.urls(), SHORT).max_ttl(LONG_TTL);
     let job = Redlock::new(job.build().unwrap());
+
     lock(&service, SHORT).await;
     lock(&job, SHORT).await;
+
     assert!(warnings().is_empty(), "short locks are safe: {}", log.text());
     assert!(!facts(&service).await.contains_key("different max_ttl"));
 

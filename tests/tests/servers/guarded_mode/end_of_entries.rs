@@ -86,7 +86,9 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
         is_denied(&idle).await;
         server.try_run::<u64>(&format!("HLEN {RECORD}")).await.unwrap()
     };
+
     let (deleted, blanked) = tokio::join!(fields_left(" +hdel"), fields_left(""));
+
     assert!(deleted < 32, "{deleted} and {blanked} fields");
     assert!(blanked > 2048, "{deleted} and {blanked} fields");
 }
@@ -141,7 +143,9 @@ async fn a_server_that_no_longer_keeps_entries_drops_that_of_a_long_hold() {
     let redlock = process(&server.url(), SHORT);
     provision(&redlock).await;
     let entry = "9999999999999 finished:1 job\n";
+
     server.run(&["HSET", RECORD, "entries:0000", entry, "swept", "0 0 0"]).await;
+
     eventually(HANG, "a record without the entry", async || {
         !server.try_run::<bool>(&format!("HEXISTS {RECORD} entries:0000")).await.unwrap()
     })
@@ -179,6 +183,7 @@ async fn a_job_whose_key_was_evicted_is_not_repeated_after_a_failover() {
     let run = async |redlock: &Redlock, job: &str| {
         redlock.lock(job).min_hold(LONG_TTL).server_wait(SHORT / 2).run(async |_| ()).await
     };
+
     first.lock("job").min_hold(LONG_TTL).wait(HANG).run(async |_| ()).await.unwrap();
     let token = first.lock("order").wait(HANG).await.unwrap().into_token();
     first.close(HANG).await;

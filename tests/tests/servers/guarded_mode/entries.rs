@@ -129,6 +129,7 @@ async fn each_kind_of_lock_outlasts_its_eviction_on_a_cluster() {
                 .unwrap(),
         )
     };
+
     let owner = cluster.iter().skip(cluster.owner("{app}:").await).take(1).collect();
     Cache::of(owner, process(), process()).await.follows_each_kind_of_lock().await;
 }
@@ -137,6 +138,7 @@ async fn each_kind_of_lock_outlasts_its_eviction_on_a_cluster() {
 async fn the_standby_renews_an_evicted_lock() {
     let fleet = Fleet::start(1).await;
     let cache = Cache::on(&fleet, SHORT).await;
+
     let guard = cache.holder.lock("order").renew(true).wait(HANG).await.unwrap();
     cache.evict().await;
     let valid_until = guard.valid_until();
@@ -146,6 +148,7 @@ async fn the_standby_renews_an_evicted_lock() {
         assert!(std::time::Instant::now() < deadline, "{:?}", guard.state());
         thread::sleep(Duration::from_millis(10));
     }
+
     assert!(!guard.is_lost());
     cache.keeps("order").await;
 }
@@ -162,6 +165,7 @@ async fn an_idle_connection_releases_an_evicted_lock() {
         idle.lock(key).wait(HANG).await.unwrap().release().await;
     }
     let cache = Cache::of(fleet.iter().collect(), holder, idle).await;
+
     for key in keys {
         let token = cache.holder.lock(&key).wait(HANG).await.unwrap().into_token();
         cache.evict().await;
@@ -175,6 +179,7 @@ async fn a_process_that_accepts_evictions_keeps_the_entries_that_others_have_beg
     let mut cache = Cache::on(&fleet, LONG_TTL).await;
     let accepting =
         settings(&fleet.urls(), LONG_TTL).check(ServerCheck::Eviction, CheckPolicy::Warn);
+
     cache.rival = Redlock::new(accepting.build().unwrap());
     for key in ["of the first", "of the second"] {
         let _token = cache.holder.lock(key).wait(HANG).await.unwrap().into_token();
@@ -188,15 +193,18 @@ async fn a_server_that_is_out_of_memory_extends_and_releases_evicted_locks_and_n
 {
     let fleet = Fleet::start(1).await;
     let Cache { holder, rival, .. } = Cache::on(&fleet, LONG_TTL).await;
+
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     fleet[0].config_set("maxmemory-policy", "volatile-lru").await;
     fleet[0].config_set("maxmemory", "1").await;
     let is_evicted = async || fleet[0].get("order").await.is_none();
     eventually(HANG, "the eviction", is_evicted).await;
     assert!(rival.try_lock("other").await.unwrap_err().to_string().contains("OOM"));
+
     guard.extend(LONG_TTL).await.unwrap();
     eventually(HANG, "the eviction", is_evicted).await;
     assert_eq!(guard.release().await, Released::Released);
+
     fleet[0].config_set("maxmemory", "0").await;
     // The wait is shorter than a quarantine.
     rival.lock("order").wait(HANG).await.unwrap().release().await;
@@ -217,6 +225,7 @@ async fn the_entries_of_crashed_holders_are_dropped_by_the_next_write_of_their_f
             .filter(|line| line.contains(" key "))
             .count()
     };
+
     // The entries of these keys have the same field.
     for key in ["key 2423", "key 2996", "key 3762"] {
         // Like a crash, `min_hold` leaves the entry to end by itself.
@@ -233,8 +242,10 @@ async fn a_server_that_has_not_evicted_gets_no_entries() {
     let server = RedisServer::options().maxmemory(32 << 20, "volatile-lru").start().await;
     let redlock = Redlock::new(settings(&[server.url()], LONG_TTL).build().unwrap());
     provision(&redlock).await;
+
     let guard = redlock.lock("order").wait(HANG).await.unwrap();
     guard.extend(LONG_TTL).await.unwrap();
     let fields: Vec<String> = server.try_run("HKEYS {redlock}:node").await.unwrap();
+
     assert!(!fields.concat().contains("entries"), "{fields:?}");
 }

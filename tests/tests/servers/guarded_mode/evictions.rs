@@ -70,8 +70,10 @@ async fn a_server_with_an_eviction_policy_grants_locks_by_default_while_it_is_no
         let server = evicting(policy).await;
         let holder = process(&server.url(), LONG_TTL).await;
         let rival = process(&server.url(), LONG_TTL).await;
+
         let guard = lock(&holder, false).await;
         assert!(guard.fencing_token().is_some());
+
         denied(&rival, "order", LockError::is_contended).await;
         assert_eq!(guard.release().await, Released::Released);
     }
@@ -132,8 +134,10 @@ async fn a_cache_that_stays_full_pauses_once_keeps_held_locks_and_is_logged_befo
     // This policy evicts the lock first.
     let server = evicting("volatile-ttl").await;
     let redlock = process(&server.url(), SHORT).await;
+
     let guard = lock(&redlock, true).await;
     assert!(log.lines("memory limit").is_empty(), "{}", log.text());
+
     while server.used_memory().await < LIMIT / 100 * 85 {
         cache(&server).await;
     }
@@ -157,6 +161,7 @@ async fn a_cache_that_stays_full_pauses_once_keeps_held_locks_and_is_logged_befo
     .await;
     evict().await;
     denied(&rival, "order", LockError::is_contended).await;
+
     assert!(!guard.is_lost(), "{:?}", guard.state());
     // Each of the two processes logs once.
     for event in ["near its memory limit", "its locks outlast evictions"] {
@@ -173,9 +178,11 @@ async fn a_process_that_accepts_evictions_gets_an_evicted_lock_without_a_quarant
             Redlock::new(settings.build().unwrap())
         });
         provision(&holder).await;
+
         let guard = lock(&holder, false).await;
         evict_all(&server).await;
         let _second = lock(&rival, false).await;
+
         assert!(!guard.is_lost());
     }
 }
@@ -188,6 +195,7 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
         settings(&[server.url()], LONG_TTL).check(ServerCheck::Eviction, CheckPolicy::Warn);
     let accepting = Redlock::new(accepting.build().unwrap());
     let watching = process(&server.url(), LONG_TTL).await;
+
     for _ in 0..2 {
         let _evicted = lock(&accepting, false).await;
         evict_all(&server).await;
@@ -204,6 +212,7 @@ async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction
     let server = evicting("volatile-lru").await;
     let holder = process(&server.url(), LONG_TTL).await;
     let rival = process(&server.url(), LONG_TTL).await;
+
     let guard = lock(&holder, false).await;
     // As if keys without a time to live had filled the server.
     server.config_set("maxmemory", "1").await;
@@ -213,6 +222,7 @@ async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction
         denied(&rival, "order", names_eviction).await;
         eventually(HANG, "an extension", async || guard.extend(LONG_TTL).await).await;
     }
+
     assert!(!guard.is_lost(), "{:?}", guard.state());
 }
 
@@ -237,9 +247,11 @@ async fn a_server_whose_evictions_would_go_unnoticed_is_refused_with_the_setting
         .await;
         let accepting = settings().check(ServerCheck::Eviction, CheckPolicy::Warn);
         let accepting = Redlock::new(accepting.build().unwrap());
+
         if safety == Safety::Guarded {
             provision(&accepting).await;
         }
+
         assert_eq!(lock(&accepting, false).await.release().await, Released::Released);
     }
 }
@@ -265,11 +277,13 @@ async fn only_a_server_with_a_memory_limit_is_asked_for_its_evictions_with_each_
         }
         reads.load(Ordering::Relaxed) - before
     };
+
     let began = Instant::now();
     let connections = counting.connections();
     let without_limit = reads_of_locks().await;
     // One read in 50 ms, and two for each connection: in its handshake, and with its first vote.
     let new_connections = (counting.connections() - connections) as u128;
+
     let most = began.elapsed().as_millis() / 50 + 2 * (1 + new_connections);
     assert!(u128::from(without_limit) <= most, "{without_limit} reads, and not {most}");
 

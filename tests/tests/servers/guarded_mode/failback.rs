@@ -194,6 +194,7 @@ async fn a_renewed_lease_survives_consecutive_failbacks() {
     let holder = provisioned(&deployment.fleet, LEASE).await;
     let rival = redlock(&deployment.fleet, LEASE);
     all_answer(&rival).await;
+
     deployment.promote_replicas().await;
     let guard = holder.lock("order").renew(true).await.unwrap();
     for server in [0, 1] {
@@ -210,8 +211,10 @@ async fn a_renewed_lease_survives_consecutive_failbacks() {
         .await;
         held_everywhere(&guard, &deployment.fleet).await;
     }
+
     let token = guard.fencing_token();
     assert_eq!(guard.release().await, Released::Released);
+
     let next = rival.lock("order").await.unwrap();
     assert!(next.fencing_token() > token);
     assert_eq!(next.fence_basis(), Some(FenceBasis::Majority));
@@ -230,9 +233,12 @@ async fn a_failback_without_a_full_synchronization_allows_no_second_lock() {
         Redlock::new(config.build().unwrap())
     };
     let idle = redlock(&primary);
+
     assert_eq!(provision(&idle).await, Provisioned::New);
+
     idle.try_lock("order").await.unwrap().release().await;
     replica.follow(primary.port()).await;
+
     // The first replica changes the replication id, which costs a quarantine.
     drop(
         eventually(HANG, "the primary to vote again", async || idle.try_lock("order").await).await,
@@ -247,6 +253,7 @@ async fn a_failback_without_a_full_synchronization_allows_no_second_lock() {
     primary.follow(replica.port()).await;
     let stats: String =
         redis::cmd("INFO").arg("stats").query_async(&mut replica.connection().await).await.unwrap();
+
     assert!(stats.contains("sync_partial_ok:1"), "{stats}");
     replica.run(&["ACL", "SETUSER", "default", "-psync"]).await;
     replica.run(&["CLIENT", "KILL", "TYPE", "replica"]).await;

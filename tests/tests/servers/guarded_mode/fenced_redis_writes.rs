@@ -63,6 +63,7 @@ async fn fenced_writes_compare_tokens_as_numbers_up_to_the_largest_token() {
     let mut allowed = async |token: u64| {
         write(&mut store, FencingToken::new(token), &[("cents", "1")]).await.unwrap()
     };
+
     for token in [0, 9, 10, LARGEST - 1, LARGEST] {
         assert!(allowed(token).await, "{token}");
     }
@@ -75,11 +76,13 @@ async fn fenced_writes_compare_tokens_as_numbers_up_to_the_largest_token() {
 async fn a_fenced_write_with_an_invalid_token_or_to_another_type_writes_nothing() {
     let server = RedisServer::start().await;
     let mut store = server.connection().await;
+
     for token in ["", "nan", "inf", "-1", "1e9", "0x10"] {
         let error = write(&mut store, token, &[("cents", "1")]).await.unwrap_err().to_string();
         assert!(error.contains("the fencing token is not a number"), "{token}: {error}");
     }
     assert!(server.keys().await.is_empty());
+
     let set: RedisResult<()> = store.set("balance", "a string").await;
     set.unwrap();
     let error = write(&mut store, 1, &[("cents", "1")]).await.unwrap_err();

@@ -42,11 +42,13 @@ async fn later_locks_have_larger_fencing_tokens_even_with_wrong_clocks() {
     let holders =
         [right, wrong_by(&fleet, DAY), wrong_by(&fleet, -DAY), wrong_by(&fleet, i64::MIN)];
     let mut last = 0;
+
     for round in 0..40 {
         let next = token(&holders[round % 4], "order").await;
         assert!(next > last, "{next} after {last}");
         last = next;
     }
+
     assert!(last < 1 << 53, "{last} does not survive JSON");
 }
 
@@ -59,8 +61,10 @@ async fn provisioned_servers_continue_above_the_tokens_of_the_servers_that_they_
         let fleet = Fleet::start(servers).await;
         provisioned(&fleet, LONG_TTL).await.close(HANG).await;
         let job = redlock(&fleet, LONG_TTL);
+
         let first = token(&job, "order").await;
         assert!(first > last, "{first} after {last}");
+
         last = token(&job, "order").await;
         // A token may be ahead of the clock by the time of a round trip.
         let has_passed = async || SystemClock::new().unix_micros() > last + 500_000;
@@ -72,14 +76,17 @@ async fn provisioned_servers_continue_above_the_tokens_of_the_servers_that_they_
 async fn a_lock_of_a_frequently_used_key_needs_one_round_trip() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, LONG_TTL).await;
+
     token(&redlock, "order").await;
     fleet.eventually_empty(HANG).await;
+
     fleet.reset_stats().await;
     for _ in 0..20 {
         token(&redlock, "order").await;
     }
     redlock.close(HANG).await;
     let commands = fleet.commands().await;
+
     // A lock is a SET and a ZADD on each of three servers. A release is a script with a GET, or the
     // compare-and-delete command of newer servers. A second ZADD would be a second round trip. Two
     // locks in a batch share one.
@@ -101,7 +108,9 @@ async fn concurrent_tasks_and_handles_never_get_the_same_fencing_token() {
         }
         tokens
     };
+
     let tokens = join_all(handles.map(one_after_another)).await;
+
     for own in &tokens {
         assert!(own.is_sorted_by(|earlier, later| earlier < later), "{own:?}");
     }
@@ -121,7 +130,9 @@ async fn after_a_loss_of_counters_only_the_first_lock_is_ordered_by_clocks() {
         (token, basis)
     };
     let (first, clock) = basis().await;
+
     assert_eq!(clock, FenceBasis::Clock);
+
     // A majority took part in that lock, but the third server may have answered late.
     let second = eventually(HANG, "a lock that only needs a majority", async || {
         let (token, basis) = basis().await;
@@ -149,6 +160,7 @@ async fn after_a_loss_of_counters_only_the_first_lock_is_ordered_by_clocks() {
 async fn no_lock_is_granted_while_neither_a_majority_has_its_counters_nor_a_majority_lost_them() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, SHORT).await;
+
     let first = token(&redlock, "order").await;
     fleet.pause(2);
     fleet.restart(0).await;
@@ -156,6 +168,7 @@ async fn no_lock_is_granted_while_neither_a_majority_has_its_counters_nor_a_majo
     // the first.
     let error = redlock.lock("order").wait(3 * SHORT).await.unwrap_err();
     assert!(error.is_unavailable(), "{error}");
+
     fleet.resume(2);
     let next = eventually(HANG, "the third to be back", async || {
         let guard = redlock.try_lock("order").await.map_err(|error| error.to_string())?;
@@ -178,9 +191,11 @@ async fn the_data_on_a_server_besides_locks_is_bounded() {
         join_all((0..200).map(|number| lock(200 * batch + number))).await;
     }
     let mut connection = fleet[0].connection().await;
+
     let counters: usize =
         redis::cmd("ZCARD").arg("{redlock}:fence").query_async(&mut connection).await.unwrap();
     assert_eq!(counters, 1024);
+
     let mut bytes = 0;
     for key in ["{redlock}:node", "{redlock}:fence"] {
         let mut usage = redis::cmd("MEMORY");

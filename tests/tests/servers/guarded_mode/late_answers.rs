@@ -24,6 +24,7 @@ async fn a_late_request_for_the_state_puts_no_token_ahead_of_the_clock() {
     let server = RedisServer::start().await;
     let proxy = Proxy::in_front_of(&server).await;
     let redlock = patient(&proxy).await;
+
     proxy.delay_requests(Duration::from_secs(3));
     // A longer time to live is announced by a request for the state.
     let _late = redlock.lock("long").ttl(2 * LONG_TTL).wait(HANG).await.unwrap();
@@ -31,6 +32,7 @@ async fn a_late_request_for_the_state_puts_no_token_ahead_of_the_clock() {
     let guard = redlock.lock("order").wait(HANG).await.unwrap();
     let token = Duration::from_micros(guard.fencing_token().unwrap().get());
     let ahead = token.saturating_sub(SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
+
     assert!(ahead < Duration::from_secs(1), "{ahead:?}");
 }
 
@@ -40,6 +42,7 @@ async fn a_vote_that_is_read_long_after_a_restart_begins_no_second_quarantine() 
     let server = RedisServer::options().own_clock().start().await;
     let proxy = Proxy::in_front_of(&server).await;
     let redlock = patient(&proxy).await;
+
     proxy.delay_replies(Duration::from_secs(6));
     let restart = async {
         eventually(HANG, "the vote", async || server.get("order").await).await;
@@ -50,6 +53,7 @@ async fn a_vote_that_is_read_long_after_a_restart_begins_no_second_quarantine() 
     };
     let (_late, ()) = tokio::join!(redlock.try_lock("order").into_future(), restart);
     super::quarantined(&redlock).await;
+
     assert_eq!(server.try_run::<String>("HGET {redlock}:node why").await.unwrap(), "new");
 }
 
@@ -61,7 +65,9 @@ async fn a_slow_server_is_not_quarantined_for_its_clock() {
     };
     cluster.server(0).delay(Duration::from_millis(200));
     let redlock = cluster.redlock_with(set).unwrap();
+
     redlock.try_lock("order").await.unwrap().release().await;
     sleep(Duration::from_secs(5)).await;
+
     assert!(cluster.server(0).votes());
 }

@@ -73,5 +73,6 @@ async fn a_backup_costs_nothing_after_a_primary_was_told_to_be_one() {
     redlock_tests::all_vote(&super::redlock(&fleet, LONG_TTL)).await;
     back_up(&fleet[0]).await;
     redlock_tests::all_vote(&super::redlock(&fleet, LONG_TTL)).await;
+
     assert_eq!(incarnation(&fleet[0]).await, before);
 }

@@ -13,8 +13,10 @@ use super::{SHORT, provisioned, quarantined, redlock, settings};
 async fn new_servers_do_not_vote_for_one_max_ttl() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet, LONG_TTL);
+
     let ready_in = quarantined(&redlock).await;
     assert!(ready_in > LONG_TTL - HANG && ready_in <= LONG_TTL + LONG_TTL / 50, "{ready_in:?}");
+
     let error = redlock.try_lock("order").await.unwrap_err();
     assert!(error.retry_after().unwrap() > LONG_TTL - HANG, "{error}");
     assert_eq!(fleet.total_keys().await, 0);
@@ -108,12 +110,14 @@ async fn servers_with_the_data_of_another_server_allow_no_second_lock() {
 async fn one_server_without_its_data_prevents_no_lock_and_votes_after_its_quarantine() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, SHORT).await;
+
     redlock.try_lock("order").await.unwrap().release().await;
     fleet.restart(2).await;
     let guard =
         eventually(HANG, "a lock of the other two", async || redlock.try_lock("order").await).await;
     let earlier = guard.fencing_token();
     assert_eq!(guard.release().await, Released::Released);
+
     // After the quarantine, the other two restore its counters without any traffic.
     eventually(HANG, "the server to vote again", async || {
         let mut connection = fleet[2].connection().await;
@@ -126,6 +130,7 @@ async fn one_server_without_its_data_prevents_no_lock_and_votes_after_its_quaran
     fleet.kill(0);
     let guard =
         eventually(HANG, "a lock of the other two", async || redlock.try_lock("order").await).await;
+
     assert!(guard.fencing_token() > earlier);
     assert_eq!(guard.fence_basis(), Some(FenceBasis::Majority));
     assert_eq!(guard.release().await, Released::Released);
@@ -138,7 +143,9 @@ async fn durable_servers_are_quarantined_after_a_data_loss_but_not_after_a_resta
     let fleet = Fleet::start_with(3, options).await;
     let config = settings(&fleet.urls(), LONG_TTL).durable(true);
     let redlock = Redlock::new(config.build().unwrap());
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     let guard = redlock.lock("order").await.unwrap();
     for server in 0..3 {
         fleet.restart(server).await;
@@ -148,6 +155,7 @@ async fn durable_servers_are_quarantined_after_a_data_loss_but_not_after_a_resta
         if error.is_contended() { Ok(error) } else { Err(error.to_string()) }
     });
     assert!(error.await.is_contended());
+
     guard.release().await;
     for server in &fleet {
         redis::cmd("FLUSHALL").exec_async(&mut server.connection().await).await.unwrap();
@@ -159,16 +167,19 @@ async fn durable_servers_are_quarantined_after_a_data_loss_but_not_after_a_resta
 async fn full_servers_refuse_new_locks_but_extend_and_release_held_ones() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, LONG_TTL).await;
+
     let guard = redlock.lock("order").await.unwrap();
     eventually(HANG, "all three to have the key", async || fleet.total_keys().await == 3).await;
     for server in &fleet {
         server.config_set("maxmemory", "1").await;
     }
     let error = redlock.try_lock("other").await.unwrap_err();
+
     assert!(error.to_string().contains("OOM"), "{error}");
     assert!(guard.extend(LONG_TTL).await.is_ok());
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
+
     for server in &fleet {
         server.config_set("maxmemory", "0").await;
     }
@@ -179,6 +190,7 @@ async fn full_servers_refuse_new_locks_but_extend_and_release_held_ones() {
 async fn locks_work_on_servers_that_forget_their_scripts() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, LONG_TTL).await;
+
     for round in 0..20 {
         for server in &fleet {
             server.flush_scripts().await;
@@ -189,6 +201,7 @@ async fn locks_work_on_servers_that_forget_their_scripts() {
         }
         assert_eq!(guard.release().await, Released::Released);
     }
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -208,10 +221,12 @@ async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = unused().await;
     let redlock = redlock(&fleet, LONG_TTL);
+
     // A quarantine would outlast this wait.
     let guard = eventually(HANG, "a lock", async || redlock.try_lock("order").await).await;
     // Servers that replaced others under the same names would look the same.
     assert_eq!(guard.fence_basis(), Some(FenceBasis::Clock));
+
     guard.release().await;
     // A used server does not qualify.
     redis::cmd("FLUSHALL").exec_async(&mut fleet[0].connection().await).await.unwrap();
@@ -225,6 +240,7 @@ async fn unused_servers_vote_immediately_if_they_are_older_than_any_lock() {
 async fn one_server_that_granted_locks_keeps_its_whole_group_in_quarantine() {
     let fleet = unused().await;
     let alone = Redlock::new(settings(&fleet.urls()[1..2], SHORT).build().unwrap());
+
     eventually(HANG, "a lock", async || alone.try_lock("order").await).await.release().await;
     drop(alone);
     fleet[1].run(&["FLUSHALL"]).await;
@@ -232,6 +248,7 @@ async fn one_server_that_granted_locks_keeps_its_whole_group_in_quarantine() {
     let began = Instant::now();
     quarantined(&redlock).await;
     eventually(HANG, "a lock", async || redlock.try_lock("order").await).await.release().await;
+
     assert!(began.elapsed() >= SHORT, "{:?}", began.elapsed());
 }
 
@@ -254,8 +271,10 @@ async fn deleting_or_renaming_counters_or_records_causes_a_quarantine() {
         // Processes that know the incarnation continue only while its counters exist. For other
         // processes a server without a record does not vote.
         let rival = self::redlock(&fleet, LONG_TTL);
+
         quarantined(&rival).await;
         quarantined(&redlock).await;
+
         assert!(!guard.is_lost(), "{command}");
     }
 }
@@ -301,9 +320,11 @@ async fn open(server: &RedisServer, change: (&str, &str)) {
 async fn a_server_that_lost_a_part_of_its_record_begins_a_quarantine() {
     let server = RedisServer::start().await;
     let kept = ["replid", "earlier", "run", "earlier", "epoch", "0", "config", "ring ketama"];
+
     server.run(&[&["HSET", "record"], &kept[..]].concat()).await;
     let unchanged = ("KEYS[1]", "KEYS[1]");
     let state = state(&server, unchanged, &[("command", "read")]).await;
+
     assert_eq!(state[0], "closed");
     assert_eq!(state[7], "new");
 }
@@ -318,7 +339,9 @@ async fn a_durable_server_whose_default_user_has_no_rights_keeps_a_lock_that_was
     let fleet = Fleet::start_with(1, options).await;
     let url = fleet.urls()[0].replace("redis://", "redis://locker:locker@");
     let redlock = Redlock::new(settings(&[url], LONG_TTL).durable(true).build().unwrap());
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     let first = redlock.lock("order").await.unwrap();
     let waiting = tokio::spawn(redlock.lock("order").wait(HANG).into_future());
     tokio::task::yield_now().await;
@@ -334,10 +357,12 @@ const DATE: [(&str, &str); 2] = [("command", "date"), ("quarantine", "7")];
 async fn a_server_like_dragonfly_that_does_not_name_its_run_is_quarantined_after_a_restart() {
     let unnamed = ("info_field(server_info, 'run_id')", "''");
     let server = RedisServer::start().await;
+
     open(&server, unnamed).await;
     server.run(&["SAVE"]).await;
     server.restart().await;
     let state = state(&server, unnamed, &DATE).await;
+
     assert_eq!(state[0], "closed");
     assert_eq!(state[8], "");
 }
@@ -348,11 +373,13 @@ async fn a_replica_that_a_managed_service_promotes_without_a_command_is_not_take
     let uncounted = ("calls('replicaof') + calls('slaveof')", "0");
     let primary = RedisServer::start().await;
     let replica = RedisServer::start().await;
+
     open(&primary, uncounted).await;
     replica.follow(primary.port()).await;
     eventually(HANG, "a copy", async || replica.keys().await.len() == 2).await;
     replica.promote().await;
     let state = state(&replica, uncounted, &DATE).await;
+
     assert_eq!(state[0], "closed");
     assert_eq!(state[8], "");
 }

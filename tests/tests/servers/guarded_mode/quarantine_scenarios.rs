@@ -98,6 +98,7 @@ fn servers_get_every_line_of_the_script_and_no_comment() {
     let file = include_str!("../../../../crates/redlock-core/src/quarantine/quarantine.lua");
     assert!(!file.contains("--["), "only comments of one line are removed");
     assert_eq!(script().lines().count(), file.lines().count());
+
     // The first line has the functions for entries.
     for (sent, written) in script().lines().zip(file.lines()).skip(1) {
         let removed = written.strip_prefix(sent).expect(written).trim_start();

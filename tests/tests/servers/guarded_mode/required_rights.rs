@@ -48,13 +48,17 @@ fn redlock(fleet: &Fleet) -> Redlock {
 async fn the_documented_rights_are_sufficient_in_the_guarded_mode() {
     let fleet = fleet(&rights()).await;
     let redlock = redlock(&fleet);
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     let guard = redlock.lock("order").await.unwrap();
     assert!(guard.fencing_token().is_some());
     assert!(guard.extend(LONG_TTL).await.is_ok());
     assert!(redlock.inspect("order").await.unwrap().held);
+
     let rival = self::redlock(&fleet);
     assert!(rival.try_lock("order").await.unwrap_err().is_contended());
+
     let waiting = tokio::spawn(rival.lock("order").wait(HANG).into_future());
     eventually(HANG, "a server with key notifications", async || {
         let mut clients = Vec::new();
@@ -68,8 +72,10 @@ async fn the_documented_rights_are_sufficient_in_the_guarded_mode() {
     for server in &fleet {
         server.flush_scripts().await;
     }
+
     assert_eq!(guard.release().await, Released::Released);
     assert_eq!(waiting.await.unwrap().unwrap().release().await, Released::Released);
+
     // A lost connection leaves pending releases, which are sent on the next one.
     let guard = redlock.lock("order").await.unwrap();
     for server in &fleet {
@@ -79,6 +85,7 @@ async fn the_documented_rights_are_sufficient_in_the_guarded_mode() {
     }
     drop(guard);
     fleet.eventually_empty(HANG).await;
+
     for server in &fleet {
         let log: Vec<redis::Value> =
             redis::cmd("ACL").arg("LOG").query_async(&mut server.connection().await).await.unwrap();
@@ -93,15 +100,18 @@ async fn the_error_names_a_missing_right_in_the_guarded_mode() {
         let rights: Vec<_> = rights().into_iter().filter(|right| *right != missing).collect();
         let fleet = fleet(&rights).await;
         let redlock = redlock(&fleet);
+
         let error =
             redlock.provision().await.err().unwrap_or_else(|| panic!("{missing} is not needed"));
         assert!(error.is_unavailable(), "{missing}: {error}");
+
         let right = missing.trim_start_matches('+');
         let error = eventually(HANG, "the right to be named", async || {
             let error = redlock.provision().await.err().ok_or("it is not needed")?.to_string();
             if error.contains(right) { Ok(error) } else { Err(format!("{missing}: {error}")) }
         })
         .await;
+
         assert!(error.contains("refuses a command that locks need"), "{missing}: {error}");
         assert_eq!(error.contains("REDLOCK_SAFETY=plain"), missing == "+info", "{error}");
     }

@@ -36,6 +36,7 @@ async fn a_renewed_lease_survives_a_rolling_restart_of_all_servers() {
     let fleet = Fleet::start(3).await;
     let holder = provisioned(&fleet, SHORT).await;
     let rival = redlock(&fleet, SHORT);
+
     vote(&rival, 3).await;
     let guard = holder.lock("order").renew(true).await.unwrap();
     for restart in 0..6 {
@@ -50,6 +51,7 @@ async fn a_renewed_lease_survives_a_rolling_restart_of_all_servers() {
         // The lease survives the next restart only after a renewal has set the key again.
         held_everywhere(&guard, &fleet).await;
     }
+
     eventually(HANG, "the lease to be held", async || guard.state() == LeaseState::Held).await;
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
@@ -78,6 +80,7 @@ async fn all_can_be_locked(redlock: &Redlock, when: &str) -> (u64, FenceBasis) {
 async fn any_server_may_fail_2_seconds_after_a_restarted_one_votes_again() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, SHORT).await;
+
     let (mut last, _) = all_can_be_locked(&redlock, "at first").await;
     fleet.restart(2).await;
     for (restarted, killed) in [(2, 0), (0, 1), (1, 2), (2, 1), (1, 0)] {
@@ -86,6 +89,7 @@ async fn any_server_may_fail_2_seconds_after_a_restarted_one_votes_again() {
         fleet.kill(killed);
         let when = format!("{restarted} was restarted, {killed} is away");
         let (next, basis) = all_can_be_locked(&redlock, &when).await;
+
         assert!(next > last, "{when}: {next} after {last}");
         assert_eq!(basis, FenceBasis::Majority, "{when}");
         last = next;
@@ -97,6 +101,7 @@ async fn any_server_may_fail_2_seconds_after_a_restarted_one_votes_again() {
 async fn any_server_may_fail_2_seconds_after_two_restarted_ones_vote_again() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, SHORT).await;
+
     let (mut last, _) = all_can_be_locked(&redlock, "at first").await;
     for killed in [0, 1, 2] {
         fleet.restart(0).await;
@@ -106,6 +111,7 @@ async fn any_server_may_fail_2_seconds_after_two_restarted_ones_vote_again() {
         sleep(PROMISED).await;
         fleet.kill(killed);
         let when = format!("0 and 1 were restarted, {killed} is away");
+
         for expected in [FenceBasis::Clock, FenceBasis::Majority] {
             let (next, basis) = all_can_be_locked(&redlock, &when).await;
             assert!(next > last, "{when}: {next} after {last}");
@@ -113,6 +119,7 @@ async fn any_server_may_fail_2_seconds_after_two_restarted_ones_vote_again() {
             last = next;
             fleet.eventually_empty(HANG).await;
         }
+
         fleet.restart(killed).await;
         is_restored(&fleet, killed).await;
         vote(&redlock, 3).await;

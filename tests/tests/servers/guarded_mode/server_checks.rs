@@ -42,10 +42,12 @@ async fn one_server_under_two_names_has_one_vote_in_the_guarded_mode() {
     let duplicate = format!("redis://localhost:{}/", fleet[0].port());
     let urls = [fleet[0].url(), duplicate, fleet[1].url()];
     let redlock = Redlock::new(settings(&urls, LONG_TTL).build().unwrap());
+
     let refused = eventually(HANG, "the second name to be refused", async || {
         let error = redlock.provision().await.err()?.to_string();
         error.contains("it is the same server as").then_some(error)
     })
     .await;
+
     assert!(refused.contains("name independent servers"), "{refused}");
 }

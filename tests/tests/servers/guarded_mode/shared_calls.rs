@@ -30,26 +30,32 @@ async fn locks_that_are_taken_together_share_a_script_and_outlast_their_eviction
     let keys = keys();
     let rival = Redlock::new(settings(&[server.url()], LONG_TTL).build().unwrap());
     all_vote(&rival).await;
+
     for evicts in [false, true] {
         server.run(&["CONFIG", "RESETSTAT"]).await;
         let guards =
             join_all(keys.iter().map(async |key| holder.try_lock(key).await.unwrap())).await;
         let calls = server.command_stats().await;
         assert!(calls["evalsha"] < 20 && calls["hset"] < 20, "{calls:?}");
+
         if evicts {
             server.evict_all().await;
         }
+
         for error in
             join_all(keys.iter().map(async |key| rival.try_lock(key).await.unwrap_err())).await
         {
             assert!(error.is_contended(), "{error}");
         }
+
         server.run(&["CONFIG", "RESETSTAT"]).await;
         let released = join_all(guards.into_iter().map(async |guard| guard.release().await)).await;
         assert!(released.iter().all(|one| *one == Released::Released), "{released:?}");
+
         let calls = server.command_stats().await;
         assert!(calls["evalsha"] < 20, "{calls:?}");
     }
+
     for key in &keys {
         rival.try_lock(key).await.unwrap().release().await;
     }
@@ -61,6 +67,7 @@ async fn a_key_that_is_forbidden_or_taken_denies_no_other_lock_of_its_batch() {
     let server = RedisServer::options().acl(user).start().await;
     let url = format!("redis://locker:s3cret@127.0.0.1:{}/", server.port());
     let redlock = with_entries(&server, &url).await;
+
     server.run(&["HSET", "app:hash", "of", "another program"]).await;
     for odd in ["other:forbidden", "app:hash"] {
         let mut keys = keys();
@@ -80,12 +87,15 @@ async fn a_full_server_grants_no_lock_of_a_batch() {
     let server = RedisServer::start().await;
     let redlock = with_entries(&server, &server.url()).await;
     let keys = keys();
+
     server.config_set("maxmemory", "1").await;
     server.run(&["CONFIG", "RESETSTAT"]).await;
     let locks = join_all(keys.iter().map(async |key| redlock.try_lock(key).await)).await;
     assert!(locks.iter().all(Result::is_err));
+
     let calls = server.command_stats().await;
     assert_eq!(calls.get("set").copied().unwrap_or(0), 0, "{calls:?}");
+
     server.config_set("maxmemory", "0").await;
     for key in &keys {
         let _guard = eventually(HANG, "a lock", async || redlock.try_lock(key).await).await;

@@ -170,7 +170,9 @@ async fn backups_cost_nothing() {
         }
         fleet.iter().for_each(|server| set_ahead(server, 1));
         let redlock = redlock(&fleet.urls());
+
         gets_a_lock("before a backup", &redlock).await;
+
         let held = redlock.lock("held").renew(true).await.unwrap();
         let (first, counter) = incarnation(&fleet[0]).await;
         let ids = async || {
@@ -189,8 +191,10 @@ async fn backups_cost_nothing() {
             // has left.
             with_backlog.push(replication_id(server).await);
         }
+
         assert!(before.iter().zip(&with_backlog).all(|(before, now)| before != now));
         gets_a_lock(&format!("backup, {count} servers"), &redlock).await;
+
         eventually(HANG, "the backlogs to be freed", async || {
             let now = ids().await;
             now.iter().zip(&with_backlog).all(|(now, before)| now != before)
@@ -198,10 +202,12 @@ async fn backups_cost_nothing() {
         .await;
         gets_a_lock(&format!("the end of its backlog, {count} servers"), &redlock).await;
         assert!(!held.is_lost());
+
         held.release().await;
         let (now, raised) = incarnation(&fleet[0]).await;
         assert_eq!(now, first, "{now} {raised}, and {first} {counter} before");
         assert!(raised >= counter, "{now} {raised}, and {first} {counter} before");
+
         if were_replicas {
             promote(&fleet[0]).await;
             is_in_one_quarantine("a second promotion", &redlock).await;
@@ -214,7 +220,9 @@ async fn no_lock_fails_while_a_backup_attaches() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     let redlock = redlock(&fleet.urls());
+
     gets_a_lock("before a backup", &redlock).await;
+
     let before = replication_id(&fleet[0]).await;
     let backup = RedisServer::start().await;
     let locks = async {
@@ -237,6 +245,7 @@ async fn an_extension_a_hand_off_and_a_check_work_after_a_backup_has_attached() 
     let backups =
         [RedisServer::start().await, RedisServer::start().await, RedisServer::start().await];
     let mut users = Vec::new();
+
     for server in &fleet {
         let user = redlock(&[server.url()]);
         gets_a_lock("before a backup", &user).await;
@@ -251,6 +260,7 @@ async fn an_extension_a_hand_off_and_a_check_work_after_a_backup_has_attached() 
             .await;
     }
     extended.extend(MAX_TTL).await.unwrap();
+
     assert!(!users[1].adopt("order", &left).await.unwrap().is_lost());
     users[2].ready().await.unwrap();
 }
@@ -280,12 +290,15 @@ async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(2).await;
     let urls = fleet.urls();
+
     gets_a_lock("first use", &redlock(&urls[1..])).await;
+
     let address = Proxy::in_front_of(&fleet[0]).await;
     let clock = Arc::new(Sleeper::default());
     let laptop = settings(&[address.url()]).clock(Arc::clone(&clock)).build().unwrap();
     let laptop = Redlock::new(laptop);
     gets_a_lock("before the sleep", &laptop).await;
+
     clock.has_slept.store(true, Ordering::Relaxed);
     address.lead_to(&[&fleet[1]]).await;
     gets_a_lock("after the sleep", &laptop).await;
@@ -297,16 +310,20 @@ async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
 async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
+
     // A server with a replica can't prove that it has granted no lock.
     gets_a_lock("first use", &redlock(&fleet.urls())).await;
+
     let replica = RedisServer::options().own_clock().start().await;
     set_ahead(&replica, 1);
     replica.follow(fleet[0].port()).await;
     let name = Proxy::in_front_of(&fleet[0]).await;
     let busy = redlock(&[name.url()]);
     let idle = redlock(&[name.url()]);
+
     gets_a_lock("before a failover", &busy).await;
     gets_a_lock("another process", &idle).await;
+
     replica.promote().await;
     name.lead_new_connections_to(&[&replica]);
     fleet[0].follow(replica.port()).await;
@@ -326,6 +343,7 @@ async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later(
     let (began, ()) = tokio::join!(notices_first, only_reads);
     is_in_one_quarantine("the idle process", &idle).await;
     assert_eq!(quarantine_began(&replica).await, began, "a second quarantine");
+
     set_ahead(&replica, 2);
     gets_a_lock("after the quarantine", &busy).await;
 }
@@ -348,7 +366,9 @@ async fn a_refused_process_takes_no_server_from_a_service_after_an_empty_restart
     let first = Proxy::in_front_of(&fleet[0]).await;
     let urls = [first.url(), fleet[1].url(), fleet[2].url()];
     let service = Redlock::new(short(&urls).build().unwrap());
+
     gets_a_lock("before an empty restart", &service).await;
+
     let first_of_outdated = Proxy::in_front_of(&fleet[0]).await;
     first_of_outdated.refuse().await;
     let urls = [first_of_outdated.url(), fleet[1].url(), fleet[2].url()];
@@ -380,7 +400,9 @@ async fn a_restart_under_running_services_costs_one_max_ttl_from_its_start_on() 
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     let redlock = redlock(&fleet.urls());
+
     gets_a_lock("before a restart", &redlock).await;
+
     fleet.restart(0).await;
     is_in_one_quarantine("restart while services run", &redlock).await;
     set_ahead(&fleet[0], 2);
@@ -394,9 +416,11 @@ async fn one_server_has_any_name_and_commands_that_look_change_nothing() {
     let tunnel = Proxy::in_front_of(&fleet[0]).await;
     let looks = settings(&[tunnel.url()]).epoch(7).build().unwrap().only_looks();
     let looks = Redlock::new(looks);
+
     let health = looks.health().await.unwrap();
     assert!(health[0].has_majority(), "{health:?}");
     assert!(!looks.inspect("order").await.unwrap().held);
+
     looks.close(HANG).await;
     let mut connection = fleet[0].connection().await;
     let keys: Vec<String> = redis::cmd("KEYS").arg("*").query_async(&mut connection).await.unwrap();
@@ -427,9 +451,11 @@ async fn a_flush_begins_a_quarantine_although_no_process_may_load_scripts() {
     let fleet = servers_in_use(1).await;
     fleet[0].run(&["ACL", "SETUSER", "default", "-script|load"]).await;
     let [holder, rival] = [(); 2].map(|()| Redlock::new(short(&fleet.urls()).build().unwrap()));
+
     let guard = eventually(HANG, "a lock", async || holder.try_lock("order").await).await;
     fleet[0].run(&["FLUSHALL"]).await;
     let next = eventually(HANG, "the next lock", async || rival.try_lock("order").await).await;
+
     assert!(guard.is_lost());
     next.release().await;
 }
@@ -452,7 +478,9 @@ async fn a_new_server_and_its_service_need_one_short_max_ttl() {
 async fn a_long_max_ttl_of_a_process_without_long_locks_costs_nothing() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
+
     gets_a_lock("before a long max_ttl", &redlock(&fleet.urls())).await;
+
     let hour = Duration::from_secs(3_600);
     let process = Redlock::new(settings(&fleet.urls()).max_ttl(hour).build().unwrap());
     eventually(HANG, "a lock", async || process.try_lock("order").await).await.release().await;

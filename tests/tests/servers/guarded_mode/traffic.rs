@@ -58,10 +58,12 @@ async fn reads_of_the_state_extensions_and_reclaims_do_not_send_the_script() {
     let extend = async || {
         eventually(HANG, "an extension", async || guard.extend(max_ttl).await).await;
     };
+
     let open = bytes_per_call(&fleet[0], 3, extend).await;
     fleet[0].run(&["FLUSHALL"]).await;
     quarantined(&redlock).await;
     let closed = bytes_per_call(&fleet[0], 10, extend).await;
+
     assert!(open.max(closed) < MOST_BYTES_PER_CALL, "open: {open}, in quarantine: {closed}");
 }
 
@@ -71,6 +73,7 @@ async fn a_server_that_forgets_the_script_reports_its_state_and_keeps_the_holder
     // An idle process reads the state after a tenth of this time.
     let ttl = Duration::from_secs(60);
     let redlock = provisioned(&fleet, ttl).await;
+
     let guard = redlock.lock("order").wait(HANG).await.unwrap();
     fleet[0].flush_scripts().await;
     redlock.health().await.unwrap();
@@ -80,6 +83,7 @@ async fn a_server_that_forgets_the_script_reports_its_state_and_keeps_the_holder
     fleet[0].flush_scripts().await;
     guard.extend(ttl).await.unwrap();
     assert_eq!(fleet[0].get("order").await.as_deref(), Some(guard.token().as_str()));
+
     fleet[0].flush_scripts().await;
     eventually(HANG, "an idle connection to send the script again", async || {
         let memory: InfoDict = fleet[0].try_run("INFO memory").await.unwrap();
@@ -95,8 +99,10 @@ async fn a_longer_lock_is_announced_to_a_server_that_has_forgotten_the_script() 
     let redlock =
         Redlock::new(settings(&fleet.urls(), LONG_TTL).ttl(LONG_TTL / 6).build().unwrap());
     provision(&redlock).await;
+
     fleet[0].flush_scripts().await;
     let _guard = redlock.try_lock("order").ttl(LONG_TTL).await.unwrap();
     let longest: u64 = fleet[0].try_run("HGET {redlock}:node longest").await.unwrap();
+
     assert!(Duration::from_millis(longest) >= LONG_TTL, "{longest}");
 }

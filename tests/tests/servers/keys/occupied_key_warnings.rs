@@ -21,6 +21,7 @@ async fn each_key_of_another_program_causes_one_warning_that_names_key_prefix() 
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
         all_answer(&redlock).await;
+
         for server in &fleet {
             for key in ["shop:secret:1", "shop:secret:2"] {
                 server.run(&["SET", key, "s3cr3t value"]).await;
@@ -29,6 +30,7 @@ async fn each_key_of_another_program_causes_one_warning_that_names_key_prefix() 
             server.set_foreign("shop:expires", "s3cr3t value", Duration::from_secs(1200)).await;
         }
         let held = redlock.lock("held").await.unwrap();
+
         for key in ["secret:1", "secret:2", "secret:list", "expires", "held"] {
             let requests = (0..5).map(|_| redlock.lock(key).into_future());
             assert!(join_all(requests).await.iter().all(Result::is_err));
@@ -39,6 +41,7 @@ async fn each_key_of_another_program_causes_one_warning_that_names_key_prefix() 
         let lines = log.lines("another program");
         let (values, lists): (Vec<_>, Vec<_>) =
             lines.iter().partition(|line| line.contains("is not a token of this library"));
+
         assert_eq!(values.len(), 2, "{safety:?}: {lines:#?}");
         assert_eq!(lists.len(), 1, "{safety:?}: {lines:#?}");
         for line in &lines {

@@ -55,10 +55,12 @@ async fn a_large_foreign_value_does_not_affect_other_keys() {
         let redlock = Redlock::new(config.max_retry(1).build().unwrap());
         provision(&redlock).await;
         all_answer(&redlock).await;
+
         // More than a connection accepts.
         fleet[0].set_foreign(KEY, &"x".repeat(20 << 20), LONG_TTL).await;
         let waits = redlock.lock(KEY).wait(Duration::from_secs(1)).await.unwrap_err();
         assert_eq!(waits.kind(), ErrorKind::Contended, "{waits}");
+
         for _ in 0..10 {
             redlock.lock("other").await.unwrap().release().await;
         }
@@ -71,9 +73,11 @@ async fn no_retry_time_is_reported_for_a_foreign_value_that_never_expires() {
         for on in [2, 3] {
             let fleet = Fleet::start(3).await;
             let redlock = redlock(&fleet, safety).await;
+
             for server in fleet.iter().take(on) {
                 set_without_expiry(server).await;
             }
+
             for (number, error) in errors(&redlock).await.into_iter().enumerate() {
                 let context = format!("{safety:?}, on {on}, {number}: {error}");
                 assert_eq!(error.kind(), ErrorKind::Contended, "{context}");
@@ -81,6 +85,7 @@ async fn no_retry_time_is_reported_for_a_foreign_value_that_never_expires() {
                 assert_eq!(error.holder(), None, "{context}");
                 assert!(context.contains("never expires; set `key_prefix`"), "{context}");
             }
+
             let inspection = redlock.inspect(KEY).await.unwrap();
             assert!(inspection.held, "{safety:?}, on {on}");
             assert_eq!(inspection.free_in, None, "on {on}");
@@ -96,9 +101,11 @@ async fn a_foreign_value_on_one_of_three_servers_costs_one_vote_and_hides_no_ret
             let fleet = Fleet::start(3).await;
             let rival = redlock(&fleet, safety).await;
             let redlock = redlock(&fleet, safety).await;
+
             set_without_expiry(&fleet[foreign]).await;
             let guard = redlock.lock(KEY).label("holder").await.unwrap();
             let left = guard.remaining();
+
             for (number, error) in errors(&rival).await.into_iter().enumerate() {
                 let context = format!("{safety:?}, on {foreign}, {number}: {error}");
                 assert_eq!(error.kind(), ErrorKind::Contended);
@@ -106,6 +113,7 @@ async fn a_foreign_value_on_one_of_three_servers_costs_one_vote_and_hides_no_ret
                 let free_in = error.retry_after().expect(&context);
                 assert!(free_in > left / 3 && free_in <= Duration::from_secs(20), "{context}");
             }
+
             let inspection = rival.inspect(KEY).await.unwrap();
             assert!(inspection.held, "{inspection:?}");
             assert!(inspection.free_in > Some(left / 3), "{inspection:?}");
@@ -128,13 +136,16 @@ async fn the_retry_time_for_foreign_values_is_when_a_majority_has_expired() {
         let error = redlock.try_lock(KEY).await.unwrap_err();
         // Two answers are a majority of three.
         let any_two = Duration::from_secs(150)..=Duration::from_secs(300);
+
         assert!(any_two.contains(&promised(&error)), "{safety:?}: {error}");
+
         // One value expires, one never does, and the third server is free.
         fleet[0].delete(KEY).await;
         set_without_expiry(&fleet[2]).await;
         let error = redlock.try_lock(KEY).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Contended);
         assert!(second_expires.contains(&promised(&error)), "{safety:?}: {error}");
+
         let inspection = redlock.inspect(KEY).await.unwrap();
         assert!(inspection.held);
         assert!(second_expires.contains(&inspection.free_in.unwrap()));
@@ -146,9 +157,11 @@ async fn a_foreign_list_and_a_dead_server_make_a_key_unavailable_and_not_contend
     for safety in MODES {
         let fleet = Fleet::start(3).await;
         let redlock = redlock(&fleet, safety).await;
+
         fleet[0].run(&["RPUSH", KEY, "of another program"]).await;
         redlock.lock(KEY).await.unwrap().release().await;
         fleet.kill(1);
+
         for error in errors(&redlock).await {
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{safety:?}: {error}");
             // With the dead server the key could be locked.

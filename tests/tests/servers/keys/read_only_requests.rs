@@ -46,6 +46,7 @@ async fn inspections_and_health_checks_do_not_change_keys_of_other_programs() {
         let fleet = Fleet::start(3).await;
         let redlock = redlock(&fleet, safety);
         provision(&redlock).await;
+
         redlock.lock("mine").await.unwrap().release().await;
         for server in &fleet {
             for value in VALUES {
@@ -55,11 +56,13 @@ async fn inspections_and_health_checks_do_not_change_keys_of_other_programs() {
             }
         }
         let before = contents(&fleet).await;
+
         for value in VALUES {
             let inspection = redlock.inspect(format!("theirs:{value}")).await.unwrap();
             assert!(inspection.held, "{value:?} in the mode {safety:?}");
             assert_eq!(inspection.holder, None);
         }
+
         redlock.ready().await.unwrap();
         redlock.health().await.unwrap();
         provision(&redlock).await;
@@ -77,8 +80,10 @@ async fn readiness_checks_in_the_plain_mode_delete_no_key() {
     }
     let before = contents(&fleet).await;
     let redlock = redlock(&fleet, Safety::Plain);
+
     redlock.ready().await.unwrap();
     redlock.health().await.unwrap();
+
     assert_eq!(contents(&fleet).await, before);
 }
 

@@ -54,6 +54,7 @@ async fn locks_with_names_like_reserved_keys_do_not_disturb_new_connections() {
         }
         let locker = redlock(&fleet, safety, "");
         let mut guards: Vec<Guard> = Vec::new();
+
         for name in NAMES {
             guards.push(locker.lock(Key::hashed(name)).await.unwrap());
         }
@@ -80,6 +81,7 @@ async fn a_new_connection_keeps_foreign_data_under_similar_names() {
             }
         }
         let newcomer = redlock(&fleet, safety, "");
+
         newcomer.lock("another").await.unwrap().release().await;
         newcomer.close(HANG).await;
         for server in &fleet {

@@ -27,10 +27,12 @@ async fn two_processes(safety: Safety) -> (Fleet, Redlock, Redlock) {
 #[tokio::test]
 async fn an_adopted_lock_is_renewed_and_has_a_larger_fencing_token() {
     let (_fleet, sender, receiver) = two_processes(Safety::Guarded).await;
+
     let guard = sender.lock("order").await.unwrap();
     let before = guard.fencing_token();
     let adopted = receiver.adopt("order", &guard.into_token()).await.unwrap();
     assert!(adopted.fencing_token() > before);
+
     tokio::time::sleep(TTL * 3 / 2).await;
     assert!(!adopted.is_lost());
     assert_eq!(sender.try_lock("order").await.unwrap_err().kind(), ErrorKind::Contended);
@@ -45,6 +47,7 @@ async fn a_token_that_is_sent_twice_is_adopted_once() {
         for number in 0..20 {
             let key = format!("order:{number}");
             let token = sender.lock(&*key).await.unwrap().into_token();
+
             // A majority grants the lock. If the third server has no token yet, each of the two may
             // get one vote.
             eventually(HANG, "the token on every server", async || {
@@ -61,6 +64,7 @@ async fn a_token_that_is_sent_twice_is_adopted_once() {
                 (Ok(adopted), Err(error)) | (Err(error), Ok(adopted)) => (adopted, error),
                 both => panic!("{safety:?}: {both:?}"),
             };
+
             assert_eq!(error.kind(), ErrorKind::Lost, "{safety:?}: {error}");
             assert_eq!(adopted.release().await, Released::Released);
         }
@@ -70,9 +74,11 @@ async fn a_token_that_is_sent_twice_is_adopted_once() {
 #[tokio::test]
 async fn a_lock_that_has_run_out_is_not_adopted() {
     let (_fleet, sender, receiver) = two_processes(Safety::Guarded).await;
+
     let token = sender.lock("order").await.unwrap().into_token();
     tokio::time::sleep(TTL + TTL / 10).await;
     assert_eq!(receiver.adopt("order", &token).await.unwrap_err().kind(), ErrorKind::Lost);
+
     let unknown: Token = "another".parse().unwrap();
     assert_eq!(receiver.adopt("order", &unknown).await.unwrap_err().kind(), ErrorKind::Lost);
     receiver.try_lock("order").await.unwrap().release().await;

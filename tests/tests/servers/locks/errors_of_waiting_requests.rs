@@ -53,8 +53,10 @@ async fn all_waiting_requests_report_a_quarantine() {
     let fleet = Fleet::start(3).await;
     let redlock = Redlock::new(settings(&fleet, Safety::Guarded).build().unwrap());
     all_answer(&redlock).await;
+
     let errors = errors_of_five_requests(&redlock).await;
     all_report(&errors, "quarantined", "quarantine");
+
     for error in errors {
         assert!(error.is_quarantined(), "{error}");
         assert!(error.retry_after() > Some(WAIT), "{:?}", error.retry_after());
@@ -118,6 +120,7 @@ async fn requests_that_waited_during_an_outage_get_their_locks_within_two_pauses
     cluster.servers().for_each(|server| server.pause());
     let wait = |key| redlock.lock(format!("order:{key}")).wait(HANG).into_future();
     let waiting = join_all((0..20).map(wait));
+
     let restores = async {
         tokio::time::sleep(Duration::from_secs(30)).await;
         cluster.heal();
@@ -125,6 +128,7 @@ async fn requests_that_waited_during_an_outage_get_their_locks_within_two_pauses
     };
     let (locks, restored) = tokio::join!(async { (waiting.await, Instant::now()) }, restores);
     assert!(locks.0.iter().all(Result::is_ok), "{locks:?}");
+
     // The servers connect after one pause, and the requests try again after another one.
     let (_, pause) = redlock.config().reconnection_interval();
     let latest = restored + 2 * pause + redlock.config().server_deadline();
@@ -136,8 +140,10 @@ async fn a_full_wait_queue_reports_the_quarantine_and_not_a_holder() {
     let fleet = Fleet::start(3).await;
     let config = settings(&fleet, Safety::Guarded).max_waiters(2).build().unwrap();
     let redlock = Redlock::new(config);
+
     let quarantined = redlock.try_lock("order").await.unwrap_err();
     assert!(quarantined.is_quarantined(), "{quarantined}");
+
     let first = tokio::spawn(redlock.lock("order").wait(HANG).into_future());
     // An answer without waiting proves that the first attempt has failed.
     eventually(HANG, "the first to have failed", async || {
@@ -150,6 +156,7 @@ async fn a_full_wait_queue_reports_the_quarantine_and_not_a_holder() {
     tokio::task::yield_now().await;
     let error = redlock.lock("order").wait(HANG).await.unwrap_err();
     assert!(error.is_quarantined(), "{error}");
+
     for task in waiting.into_iter().chain([first]) {
         task.abort();
     }
@@ -161,6 +168,7 @@ async fn queued_requests_report_the_holder_in_another_process_and_its_remaining_
         let fleet = Fleet::start(3).await;
         let here = redlock(&fleet, safety).await;
         let there = redlock(&fleet, safety).await;
+
         let held = there.lock("order").label("there").await.unwrap();
         let patient = tokio::spawn(here.lock("order").wait(HANG).into_future());
         eventually(HANG, "the first waiter to know the holder", async || {
@@ -173,6 +181,7 @@ async fn queued_requests_report_the_holder_in_another_process_and_its_remaining_
             let wait = if number % 2 == 0 { Duration::ZERO } else { WAIT / 4 };
             here.lock("order").wait(wait).into_future()
         });
+
         for error in join_all(requests).await.into_iter().map(Result::unwrap_err) {
             assert_eq!(error.kind(), ErrorKind::Contended);
             assert_eq!(error.holder(), Some("there"));
@@ -189,12 +198,14 @@ async fn a_request_with_a_short_wait_still_reports_the_outcome_of_the_first_atte
     let fleet = Fleet::start(3).await;
     for safety in MODES {
         let redlock = redlock(&fleet, safety).await;
+
         redlock.lock("order").await.unwrap().release().await;
         fleet.iter().for_each(RedisServer::pause);
         let requests = [0, 1, 20, 100].map(|wait| {
             let wait = Duration::from_millis(wait);
             redlock.lock("order").wait(wait).into_future()
         });
+
         for error in join_all(requests).await.into_iter().map(Result::unwrap_err) {
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{safety:?}: {error}");
         }

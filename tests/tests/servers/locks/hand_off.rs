@@ -105,6 +105,7 @@ async fn a_hand_off_costs_one_command_per_server() {
 async fn each_hand_off_creates_a_new_token_and_a_larger_fencing_token() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet, Safety::Guarded).await;
+
     let mut guard = lock_everywhere(&redlock, &fleet).await;
     for _ in 0..20 {
         let next = waiter(&redlock);
@@ -112,6 +113,7 @@ async fn each_hand_off_creates_a_new_token_and_a_larger_fencing_token() {
         let fence = guard.fencing_token().unwrap();
         drop(guard);
         guard = timeout(HANG, next).await.unwrap().unwrap();
+
         assert_ne!(*guard.token(), token);
         assert!(guard.fencing_token().unwrap() > fence);
         held_everywhere(&guard, &fleet).await;
@@ -127,12 +129,15 @@ async fn a_hand_off_uses_the_ttl_and_the_label_of_the_next_holder() {
         let redlock = redlock(&fleet, safety).await;
         let first = lock_everywhere(&redlock, &fleet).await;
         let short = Duration::from_secs(20);
+
         let request = redlock.lock("order").wait(HANG).ttl(short).label("two");
         let next = queued(request.into_future());
         assert_eq!(first.release().await, Released::Released);
+
         let next = next.await.unwrap();
         assert!(next.remaining() <= short && next.remaining() > Duration::ZERO);
         assert_eq!(next.token().label(), "two");
+
         held_everywhere(&next, &fleet).await;
         for server in &fleet {
             assert!(server.pttl("order").await.unwrap() <= short, "{safety:?}");
@@ -153,6 +158,7 @@ async fn another_process_gets_a_key_that_this_one_holds_for_a_second_at_a_time()
         sleep(Duration::from_secs(1)).await;
         drop(guard);
     };
+
     // This process leaves short holds to others after 16 of them, which would be too late here.
     let waits = async {
         sleep(Duration::from_millis(500)).await;
@@ -197,6 +203,7 @@ async fn another_process_cannot_acquire_the_key_during_a_hand_off() {
                 })
                 .await;
             };
+
             let next = queued(ours.lock(&key).wait(HANG).into_future());
             more_attempts().await;
             drop(guard);
@@ -219,11 +226,13 @@ async fn a_waiter_that_is_dropped_during_a_hand_off_leaves_no_key() {
             let first = lock_everywhere(&redlock, &fleet).await;
             let leaves = waiter(&redlock);
             let stays = waiter(&redlock);
+
             // Posts commands for both waiters, because neither has been polled since.
             drop(first);
             drop(leaves);
             let guard = timeout(HANG, stays).await.expect("the waiter acquires the lock").unwrap();
             let leaves = waiter(&redlock);
+
             assert_eq!(guard.release().await, Released::Released);
             drop(leaves);
             eventually_free(&fleet).await;
@@ -241,8 +250,10 @@ async fn a_silent_server_neither_blocks_hand_offs_nor_keeps_a_key() {
         provision(&redlock).await;
         let first = lock_everywhere(&redlock, &fleet).await;
         let waiters: Vec<_> = (0..4).map(|_| waiter(&redlock)).collect();
+
         fleet.pause(2);
         assert_eq!(first.release().await, Released::Released);
+
         for waiter in waiters {
             let guard = timeout(HANG, waiter).await.expect("the waiter acquires the lock").unwrap();
             assert_eq!(guard.release().await, Released::Released);
@@ -258,12 +269,14 @@ async fn a_hand_off_works_on_servers_that_forgot_their_scripts() {
     let fleet = Fleet::start(3).await;
     for safety in [Safety::Plain, Safety::Guarded] {
         let redlock = redlock(&fleet, safety).await;
+
         let first = lock_everywhere(&redlock, &fleet).await;
         let next = waiter(&redlock);
         for server in &fleet {
             server.flush_scripts().await;
         }
         assert_eq!(first.release().await, Released::Released);
+
         let next = timeout(HANG, next).await.expect("the waiter acquires the lock").unwrap();
         assert_eq!(next.release().await, Released::Released);
         eventually_free(&fleet).await;
@@ -276,6 +289,7 @@ async fn close_hands_no_lock_to_waiters() {
     let redlock = redlock(&fleet, Safety::Plain).await;
     let _first = lock_everywhere(&redlock, &fleet).await;
     let waiters: Vec<_> = (0..5).map(|_| tokio::spawn(waiter(&redlock))).collect();
+
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     for waiter in waiters {
         assert_eq!(waiter.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
@@ -294,6 +308,7 @@ async fn a_process_that_hands_off_a_key_yields_to_another_process() {
     all_vote(&other).await;
     let over = Arc::new(AtomicBool::new(false));
     let locked = Arc::new(AtomicUsize::new(0));
+
     let tasks: Vec<_> = (0..8)
         .map(|_| {
             let busy = busy.clone();
@@ -345,5 +360,6 @@ async fn two_processes_that_lock_a_key_repeatedly_both_make_progress() {
         ended.unwrap();
     }
     let counts = [0, 1].map(|process: usize| locked[process].load(Ordering::Relaxed));
+
     assert!(counts.iter().all(|n| *n >= ENOUGH), "{counts:?}");
 }

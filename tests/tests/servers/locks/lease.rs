@@ -47,15 +47,18 @@ async fn everything_arrived(redlock: &Redlock) {
 async fn an_extension_sets_the_time_to_live_on_every_server() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
+
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
     for ttl in [2 * LONG_TTL, LONG_TTL / 2] {
         let began = Instant::now();
         let validity = guard.extend(ttl).await.unwrap();
+
         assert!(
             validity <= ttl - ttl / 100 && validity + began.elapsed() > ttl - ttl / 50,
             "{validity:?} of {ttl:?}"
         );
+
         eventually(HANG, "the new time to live on every server", async || {
             for server in fleet.iter() {
                 let left = server.pttl("k").await.expect("the key is there");
@@ -68,6 +71,7 @@ async fn an_extension_sets_the_time_to_live_on_every_server() {
         .await;
         assert!(guard.remaining() <= validity);
     }
+
     assert_eq!(guard.release().await, Released::Released);
 }
 
@@ -75,15 +79,18 @@ async fn an_extension_sets_the_time_to_live_on_every_server() {
 async fn a_key_of_another_program_is_neither_extended_nor_deleted() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
+
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
     for server in fleet.iter() {
         server.set_foreign("k", "another program", LONG_TTL).await;
     }
     let error = guard.extend(2 * LONG_TTL).await.unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Lost);
     assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::TakenOver);
     assert_eq!(guard.release().await, Released::AlreadyExpired);
+
     everything_arrived(&redlock).await;
     for server in fleet.iter() {
         assert_eq!(server.get("k").await.as_deref(), Some("another program"));
@@ -95,17 +102,21 @@ async fn a_key_of_another_program_is_neither_extended_nor_deleted() {
 async fn an_extension_does_not_restore_a_deleted_key() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
+
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
+
     // One server without the key is a minority.
     fleet[2].delete("k").await;
     guard.extend(LONG_TTL).await.unwrap();
     fleet[1].delete("k").await;
     let error = guard.extend(LONG_TTL).await.unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert_eq!(guard.state(), LeaseState::Lost(LostReason::TakenOver));
     assert!(guard.remaining().is_zero());
     assert_eq!(guard.release().await, Released::AlreadyExpired);
+
     everything_arrived(&redlock).await;
     assert_eq!(fleet.total_keys().await, 0, "no extension has set the key, the release left none");
 }
@@ -114,14 +125,17 @@ async fn an_extension_does_not_restore_a_deleted_key() {
 async fn an_extension_without_a_majority_keeps_the_old_validity() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
+
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
     fleet.pause(0);
     fleet.pause(1);
     let error = guard.extend(10 * LONG_TTL).await.unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(!guard.is_lost());
     assert!(guard.remaining() < LONG_TTL);
+
     fleet.resume(0);
     fleet.resume(1);
     eventually(HANG, "an extension", async || guard.extend(LONG_TTL).await).await;
@@ -133,11 +147,13 @@ async fn an_extension_without_a_majority_keeps_the_old_validity() {
 async fn a_shorter_extension_applies_immediately_even_if_its_future_is_dropped() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
+
     let guard = redlock.lock("k").await.unwrap();
     everywhere(&fleet).await;
     fleet.iter().for_each(RedisServer::pause);
     assert!(guard.extend(SHORT).now_or_never().is_none());
     assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::Expired);
+
     fleet.iter().for_each(RedisServer::resume);
     drop(guard);
     fleet.eventually_empty(HANG).await;
@@ -148,17 +164,21 @@ async fn a_renewed_lease_lasts_until_max_hold() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
     let max_hold = 2 * SHORT;
+
     let start = Instant::now();
     let guard = redlock.lock("k").ttl(SHORT).renew(true).max_hold(max_hold).await.unwrap();
     let other = self::redlock(&fleet.urls(), "other");
     let waiting = other.lock("k").wait(HANG).into_future();
     let waiting = tokio::spawn(async { (waiting.await.unwrap(), Instant::now()) });
+
     // This deadline is the claim: the renewals end at `max_hold`.
     assert_eq!(timeout(max_hold + SHORT * 4 / 3, guard.lost()).await.unwrap(), LostReason::MaxHold);
     assert!(start.elapsed() >= max_hold, "lost after {:?}", start.elapsed());
     assert_eq!(guard.release().await, Released::AlreadyExpired);
+
     let (next, acquired) = waiting.await.unwrap();
     assert!(acquired >= start + max_hold, "acquired by another after {:?}", acquired - start);
+
     next.release().await;
     fleet.eventually_empty(HANG).await;
 }
@@ -168,7 +188,9 @@ async fn a_lease_ends_at_max_hold_even_if_its_ttl_is_longer() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
     let max_hold = Duration::from_millis(500);
+
     let guard = redlock.lock("k").max_hold(max_hold).await.unwrap();
+
     assert!(guard.remaining() <= max_hold);
     // On a slow machine the lock may already be lost.
     if let Ok(validity) = guard.extend(LONG_TTL).await {
@@ -183,6 +205,7 @@ async fn a_lease_ends_at_max_hold_even_if_its_ttl_is_longer() {
 async fn a_renewed_lease_is_lost_when_its_key_is_deleted() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
+
     let guard = redlock.lock("k").ttl(SHORT).renew(true).await.unwrap();
     everywhere(&fleet).await;
     eventually(HANG, "the loss", async || {
@@ -191,6 +214,7 @@ async fn a_renewed_lease_is_lost_when_its_key_is_deleted() {
         guard.is_lost()
     })
     .await;
+
     assert_eq!(guard.lost().await, LostReason::TakenOver);
 }
 
@@ -203,6 +227,7 @@ async fn a_lease_expires_on_time_even_if_no_server_answers() {
     }
     let urls: Vec<String> = proxies.iter().map(Proxy::url).collect();
     let redlock = redlock(&urls, "lease");
+
     for (key, silence) in [
         ("hung", &(|| (0..3).for_each(|server| fleet.pause(server))) as &dyn Fn()),
         ("swallowed", &|| proxies.iter().for_each(Proxy::blackhole)),
@@ -222,13 +247,16 @@ async fn an_expired_guard_does_not_release_the_next_lock() {
     let fleet = Fleet::start(3).await;
     let other = redlock(&fleet.urls(), "other");
     let redlock = on(&fleet).await;
+
     let stale = redlock.lock("k").ttl(SHORT).await.unwrap();
     let successor = other.lock("k").wait(HANG).await.unwrap();
     // On one server the old key may have expired later. Two of three servers are enough.
     assert!(stale.is_lost());
+
     let error = stale.extend(LONG_TTL).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     assert_eq!(stale.release().await, Released::AlreadyExpired);
+
     everything_arrived(&redlock).await;
     assert_eq!(successor.extend(LONG_TTL).await.map(|_| ()).map_err(|error| error.kind()), Ok(()));
     assert!(fleet.total_keys().await >= 2);
@@ -283,6 +311,7 @@ async fn with_lock_drops_the_work_when_the_lock_is_lost() {
         std::future::pending::<()>().await;
     });
     let error = timeout(HANG, work).await.unwrap().unwrap_err();
+
     assert_eq!(error.kind(), ErrorKind::Lost);
     assert!(dropped.await.is_err(), "the work was dropped");
 }
@@ -312,7 +341,9 @@ async fn lock_all_avoids_deadlocks_and_locks_all_keys_or_none() {
             }
         }
     };
+
     tokio::join!(lock_often(keys), lock_often(backwards));
+
     fleet.eventually_empty(HANG).await;
 
     let held = one.lock("b").await.unwrap();

@@ -91,7 +91,9 @@ async fn locks_exclude_each_other_while_servers_hang_in_turn() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
+
     run(&fleet, "sound", hang_in_turn).await.assert_exclusive();
+
     fleet.eventually_empty(HANG).await;
 }
 

@@ -31,6 +31,7 @@ async fn connected<S: AsRef<str>>(urls: &[S]) -> Redlock {
 async fn fifty_thousand_locks_leave_no_key() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     let tasks = (0..64).map(|task| {
         let redlock = redlock.clone();
         tokio::spawn(async move {
@@ -46,6 +47,7 @@ async fn fifty_thousand_locks_leave_no_key() {
     for task in join_all(tasks).await {
         task.unwrap();
     }
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -55,12 +57,14 @@ async fn fifty_thousand_locks_leave_no_key() {
 async fn a_server_that_copied_and_extended_a_lock_keeps_no_key() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     fleet[2].follow(fleet[0].port()).await;
     let guard = redlock.lock("copied").await.unwrap();
     eventually(HANG, "a copy of the key", async || fleet[2].get("copied").await.is_some()).await;
     fleet[2].promote().await;
     all_answer(&redlock).await;
     guard.extend(LONG_TTL).await.unwrap();
+
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
 }
@@ -97,11 +101,13 @@ async fn an_acquisition_dropped_at_any_await_point_leaves_no_key() {
         (times, ended)
     }));
     let mut ready = [0; 11];
+
     for (times, ended) in ended.await {
         ready[times] += usize::from(ended);
     }
     assert!(ready[1] < 10, "hardly ever has a server answered before the first await: {ready:?}");
     assert!(ready[10] > 10, "a future that is polled often ends: {ready:?}");
+
     taken.release().await;
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     assert_eq!(other.close(HANG).await.unreleased, 0);
@@ -151,7 +157,9 @@ async fn many_contended_acquisitions_dropped_in_the_middle_leave_no_key() {
             .redlock_with(|config| config.safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL))
             .unwrap()
     };
+
     let dropped = drop_at_random_times(process(), process()).await;
+
     assert!((100..1_600).contains(&dropped), "{dropped} of 1600 were dropped in the middle");
     assert!(cluster.servers().all(|server| server.holders().is_empty()));
 }
@@ -160,11 +168,13 @@ async fn many_contended_acquisitions_dropped_in_the_middle_leave_no_key() {
 async fn an_acquisition_on_a_minority_leaves_no_key() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     for server in [0, 1] {
         fleet[server].set_foreign("k", "another program", LONG_TTL).await;
     }
     let error = redlock.lock("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Contended);
+
     eventually(HANG, "the free server to be free again", async || fleet[2].keys().await.is_empty())
         .await;
     for server in [0, 1] {
@@ -188,10 +198,12 @@ async fn a_panic_while_a_lock_is_held_leaves_no_key() {
 async fn close_releases_held_dropped_and_requested_locks() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     let held = join_all((0..20).map(|key| redlock.lock(format!("held:{key}")).into_future())).await;
     let dropped = join_all((0..20).map(|key| redlock.lock(format!("dropped:{key}")).into_future()));
     drop(dropped.await);
     let waiting = tokio::spawn(redlock.lock("held:0").wait(HANG).into_future());
+
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     assert_eq!(fleet.total_keys().await, 0);
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
@@ -206,6 +218,7 @@ async fn close_releases_a_lock_after_its_holder_has_stopped() {
     let rival = connected(&fleet.urls()).await;
     let guard = closed.lock("order").await.unwrap();
     let works = Arc::new(AtomicBool::new(true));
+
     let holder = tokio::task::spawn_blocking({
         let works = Arc::clone(&works);
         move || {
@@ -221,6 +234,7 @@ async fn close_releases_a_lock_after_its_holder_has_stopped() {
         let _next = rival.lock("order").wait(HANG).await.unwrap();
         assert!(!works.load(Ordering::SeqCst), "two have the lock");
     });
+
     assert_eq!(closed.close(HANG).await.unreleased, 0);
     holder.await.unwrap();
     next.await.unwrap();
@@ -232,6 +246,7 @@ async fn close_releases_locks_that_are_being_acquired() {
     for _ in 0..60 {
         let redlock = connected(&fleet.urls()).await;
         let (begun, mut beginnings) = tokio::sync::mpsc::channel(1);
+
         let tasks: Vec<_> = (0..32)
             .map(|task| {
                 let redlock = redlock.clone();
@@ -250,8 +265,10 @@ async fn close_releases_locks_that_are_being_acquired() {
             })
             .collect();
         beginnings.recv().await.unwrap();
+
         assert_eq!(redlock.close(HANG).await.unreleased, 0);
         assert_eq!(fleet.total_keys().await, 0);
+
         for task in join_all(tasks).await {
             let (kind, guards) = task.unwrap();
             assert_eq!(kind, ErrorKind::Closed);
@@ -264,9 +281,11 @@ async fn close_releases_locks_that_are_being_acquired() {
 async fn close_reports_the_locks_that_it_could_not_release() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     let _guard = redlock.lock("k").await.unwrap();
     eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     fleet.pause(1);
+
     assert_eq!(redlock.close(Duration::from_secs(5)).await.unreleased, 1);
     fleet.resume(1);
 }
@@ -279,10 +298,12 @@ async fn close_does_not_wait_for_a_server_that_died_long_ago() {
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
     let redlock = Redlock::new(config.server_deadline(Duration::from_secs(2)).build().unwrap());
     all_answer(&redlock).await;
+
     let guard = redlock.lock("k").wait(HANG).await.unwrap();
     fleet.kill(1);
     guard.release().await;
     let closed = timeout(HANG, redlock.close(Duration::MAX)).await.expect("it ends");
+
     assert_eq!(closed.unreleased, 0);
 }
 
@@ -291,11 +312,13 @@ async fn close_does_not_wait_for_a_server_that_never_had_the_lock() {
     let fleet = Fleet::start(3).await;
     fleet.kill(1);
     let redlock = redlock(&fleet.urls());
+
     let guard = redlock.lock("k").wait(HANG).await.unwrap();
     guard.extend(LONG_TTL).await.unwrap();
     guard.extend(LONG_TTL).await.unwrap();
     guard.release().await;
     let closed = timeout(HANG, redlock.close(Duration::MAX)).await.expect("it ends");
+
     assert_eq!(closed.unreleased, 0);
 }
 
@@ -305,11 +328,13 @@ fn a_guard_dropped_after_its_runtime_leaves_a_key_that_expires() {
     let fleet = outer.block_on(Fleet::start(3));
     let urls = fleet.urls();
     let inner = tokio::runtime::Runtime::new().unwrap();
+
     let guard = inner.block_on(async {
         let redlock = connected(&urls).await;
         redlock.lock("k").ttl(Duration::from_secs(12)).await.unwrap()
     });
     inner.shutdown_timeout(HANG);
+
     // A drop without a runtime must neither panic nor hang.
     drop(guard);
     outer.block_on(fleet.eventually_empty(HANG));
@@ -326,11 +351,13 @@ fn a_release_without_a_runtime_returns_immediately_and_is_sent_with_the_next_loc
         eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
         (redlock, guard)
     });
+
     inner.shutdown_timeout(HANG);
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(futures_util::FutureExt::now_or_never(guard.release())));
     let released = receiver.recv_timeout(HANG).expect("no hang");
     assert_eq!(released, Some(Released::Indeterminate));
+
     outer.block_on(async {
         eventually(HANG, "the key to be free", async || redlock.try_lock("k").await)
             .await
@@ -344,11 +371,13 @@ fn a_release_without_a_runtime_returns_immediately_and_is_sent_with_the_next_loc
 async fn a_server_that_hangs_during_a_release_keeps_no_key() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     let guard = redlock.lock("k").await.unwrap();
     eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     fleet.pause(1);
     guard.release().await;
     assert!(fleet.keys().await.values().all(Vec::is_empty), "the others are free at once");
+
     fleet.resume(1);
     fleet.eventually_empty(HANG).await;
 }
@@ -357,14 +386,17 @@ async fn a_server_that_hangs_during_a_release_keeps_no_key() {
 async fn a_server_that_hangs_during_acquisitions_and_releases_keeps_no_key() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
+
     fleet.pause(1);
     for number in 0..20 {
         redlock.lock(format!("key:{number}")).await.unwrap().release().await;
     }
+
     // The resumed server finds the commands in its sockets, including those of abandoned
     // connections.
     fleet.resume(1);
     redlock.lock("last").wait(HANG).await.unwrap().release().await;
+
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     fleet.eventually_empty(HANG).await;
 }
@@ -384,11 +416,13 @@ async fn proxied() -> (Fleet, Vec<Proxy>, Vec<String>) {
 async fn an_acquisition_with_lost_replies_leaves_no_key() {
     let (fleet, proxies, urls) = proxied().await;
     let redlock = connected(&urls).await;
+
     for proxy in &proxies[..2] {
         proxy.drop_replies();
     }
     let error = redlock.try_lock("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
+
     eventually(HANG, "both servers to set the key", async || {
         proxies[..2].iter().all(|proxy| proxy.dropped_replies() > 0)
     })
@@ -397,6 +431,7 @@ async fn an_acquisition_with_lost_replies_leaves_no_key() {
         proxy.pass();
     }
     fleet.eventually_empty(HANG).await;
+
     redlock.lock("k").wait(HANG).await.unwrap().release().await;
     fleet.eventually_empty(HANG).await;
 }
@@ -405,11 +440,13 @@ async fn an_acquisition_with_lost_replies_leaves_no_key() {
 async fn commands_that_arrive_after_a_timeout_leave_no_key() {
     let (fleet, proxies, urls) = proxied().await;
     let redlock = connected(&urls).await;
+
     for proxy in &proxies {
         proxy.hold_open_connections();
     }
     let error = redlock.try_lock("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
+
     // New connections pass: the lock is acquired and released while the old commands are in flight.
     redlock.lock("k").wait(HANG).await.unwrap().release().await;
     for proxy in &proxies {
@@ -424,12 +461,14 @@ async fn commands_that_arrive_after_a_timeout_leave_no_key() {
 async fn connections_that_break_during_acquisitions_leave_no_key() {
     let (fleet, proxies, urls) = proxied().await;
     let redlock = connected(&urls).await;
+
     for number in 0..20 {
         let locking = tokio::spawn(redlock.lock(format!("key:{number}")).into_future());
         proxies[number % 3].cut().await;
         proxies[(number + 1) % 3].cut().await;
         drop(locking.await.unwrap());
     }
+
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     fleet.eventually_empty(HANG).await;
 }
@@ -438,6 +477,7 @@ async fn connections_that_break_during_acquisitions_leave_no_key() {
 async fn a_release_into_a_broken_network_leaves_no_key() {
     let (fleet, proxies, urls) = proxied().await;
     let redlock = connected(&urls).await;
+
     let guard = redlock.lock("k").await.unwrap();
     eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     for proxy in &proxies {
@@ -445,6 +485,7 @@ async fn a_release_into_a_broken_network_leaves_no_key() {
     }
     drop(guard);
     assert_eq!(redlock.try_lock("other").await.unwrap_err().kind(), ErrorKind::Unavailable);
+
     for proxy in &proxies {
         proxy.pass();
     }

@@ -39,6 +39,7 @@ async fn three_processes_never_have_more_holders_than_permits() {
     let holders = Arc::new(AtomicUsize::new(0));
     let most = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
+
     for _ in 0..3 {
         let redlock = process(&fleet).await;
         for _ in 0..6 {
@@ -60,6 +61,7 @@ async fn three_processes_never_have_more_holders_than_permits() {
     while let Some(task) = tasks.join_next().await {
         task.unwrap();
     }
+
     assert_eq!(most.load(Ordering::SeqCst), 3);
     fleet.eventually_empty(HANG).await;
 }
@@ -69,12 +71,14 @@ async fn the_last_free_permit_is_found_by_one_look_at_all_of_them() {
     let fleet = Fleet::start(3).await;
     let redlock = process(&fleet).await;
     let other = process(&fleet).await;
+
     let mut held = all_permits(&other, 8).await;
     held.pop().unwrap().release().await;
     eventually(HANG, "every answer", async || fleet.total_keys().await == 7 * 3).await;
     fleet.reset_stats().await;
     let _guard = redlock.try_lock("provider").permits(8).await.unwrap();
     let commands = fleet.commands().await;
+
     // At most one permit of another process is tried.
     assert!(commands["set"] <= 2 * 3, "{commands:?}");
 }
@@ -87,11 +91,13 @@ async fn requests_send_no_command_while_their_process_holds_all_permits() {
     let _held = all_permits(&redlock, 3).await;
     eventually(HANG, "every answer", async || fleet.total_keys().await == 3 * 3).await;
     fleet.reset_stats().await;
+
     for _ in 0..20 {
         let denied = redlock.try_lock("provider").permits(3).await.unwrap_err();
         assert!(denied.is_contended(), "{denied}");
     }
     let commands = fleet.commands().await;
+
     assert!(commands.is_empty(), "{commands:?}");
 }
 
@@ -145,6 +151,7 @@ async fn the_largest_number_of_permits_applies_while_processes_change_it_one_aft
         }
         processes.push(number);
     }
+
     for (old, new) in [(2, 2), (2, 4), (4, 3)] {
         for number in &processes {
             *number.write().await = new;
@@ -152,12 +159,14 @@ async fn the_largest_number_of_permits_applies_while_processes_change_it_one_aft
         }
         let most = holders.lock().restart();
         assert!(most <= u32::max(old, new), "{most} holders while {old} permits became {new}");
+
         let most = eventually(HANG, "a use of all permits", async || {
             let holders = holders.lock();
             (holders.so_far >= 100 && holders.most >= new).then_some(holders.most)
         });
         assert_eq!(most.await, new);
     }
+
     assert!(tasks.try_join_next().is_none(), "a request failed");
 }
 
@@ -166,9 +175,11 @@ async fn each_permit_is_a_lock_with_a_key_of_its_own() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     let mut guards = all_permits(&ours, 2).await;
     guards.push(theirs.try_lock("provider").permits(4).await.unwrap());
     guards.push(ours.try_lock("provider").permits(4).await.unwrap());
+
     let slots: HashSet<u32> = guards.iter().filter_map(|guard| guard.slot()).collect();
     assert_eq!(slots, HashSet::from([0, 1, 2, 3]));
     assert!(guards.iter().all(|guard| guard.key().as_bytes() == b"provider"));
@@ -191,7 +202,9 @@ async fn no_request_waits_longer_than_it_may() {
         assert!(error.is_contended(), "{error}");
         began.elapsed()
     };
+
     let (first, second) = tokio::join!(waited(Duration::ZERO), waited(wait / 20));
+
     assert!(first.max(second) < wait * 5 / 4, "{first:?}, {second:?}");
 }
 
@@ -200,6 +213,7 @@ async fn a_request_without_a_wait_fails_while_all_permits_are_held() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     let _held = all_permits(&ours, 3).await;
     for redlock in [&ours, &theirs] {
         let error = redlock.try_lock("provider").permits(3).await.unwrap_err();
@@ -214,6 +228,7 @@ async fn a_waiting_request_gets_the_first_permit_that_is_released() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     for waits in [&ours, &theirs] {
         let mut held = all_permits(&ours, 3).await;
         let request = waits.lock("provider").permits(3).wait(HANG);
@@ -227,6 +242,7 @@ async fn a_waiting_request_gets_the_first_permit_that_is_released() {
             (waiting.await.unwrap().unwrap(), released.elapsed())
         };
         let (permit, took) = in_step_with(&fleet, passes_on).await;
+
         assert_eq!(permit.slot(), slot);
         assert!(took < Duration::from_secs(20), "{took:?}");
         permit.release().await;
@@ -240,6 +256,7 @@ async fn requests_of_a_process_get_permits_in_the_order_of_their_arrival() {
     let held = all_permits(&redlock, 2).await;
     let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let mut waiting = JoinSet::new();
+
     for number in 0..6 {
         let request = redlock.lock("provider").permits(2).wait(HANG);
         let order = Arc::clone(&order);
@@ -257,6 +274,7 @@ async fn requests_of_a_process_get_permits_in_the_order_of_their_arrival() {
     while let Some(task) = waiting.join_next().await {
         task.unwrap();
     }
+
     assert_eq!(*order.lock(), [0, 1, 2, 3, 4, 5]);
 }
 
@@ -264,10 +282,12 @@ async fn requests_of_a_process_get_permits_in_the_order_of_their_arrival() {
 async fn an_outage_is_not_reported_as_held_permits() {
     let fleet = Fleet::start(3).await;
     let redlock = process(&fleet).await;
+
     let _held = redlock.lock("provider").permits(2).await.unwrap();
     fleet.kill(0);
     fleet.kill(1);
     let error = redlock.try_lock("provider").permits(2).await.unwrap_err();
+
     assert!(error.is_unavailable(), "{error}");
 }
 
@@ -276,10 +296,12 @@ async fn a_permit_can_be_adopted_by_its_key() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     let permit = ours.lock("provider").permits(3).await.unwrap();
     let key = format!("provider#{}", permit.slot().unwrap());
     let token = permit.into_token();
     theirs.adopt(key, &token).await.unwrap().release().await;
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -289,6 +311,7 @@ async fn a_waiting_request_gets_each_of_many_permits() {
     let fleet = Fleet::start(1).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     let mut held: VecDeque<Guard> = all_permits(&theirs, PERMITS).await.into();
     for _ in 0..12 {
         let next = ours.lock("provider").permits(PERMITS).wait(HANG);
@@ -313,6 +336,7 @@ async fn a_request_that_waits_for_a_permit_does_not_report_an_outage_that_is_ove
     let _written = theirs.lock("catalog").write().wait(HANG).await.unwrap();
     let permit = |wait| ours.lock("provider").permits(1).wait(wait);
     let read = |wait| ours.lock("catalog").read().wait(wait);
+
     for request in [&permit as &dyn Fn(_) -> _, &read] {
         fleet.pause(0);
         fleet.pause(1);
@@ -335,6 +359,7 @@ async fn a_process_that_uses_all_permits_without_a_pause_yields_to_another_proce
     let other = process(&fleet).await;
     let locked = Arc::new(AtomicUsize::new(0));
     let mut tasks = JoinSet::new();
+
     for _ in 0..PERMITS {
         let busy = busy.clone();
         let locked = Arc::clone(&locked);
@@ -364,6 +389,7 @@ async fn two_processes_share_a_single_permit() {
             permit.release().await;
         }
     };
+
     work(busy.clone(), 6).await;
     tokio::select! {
         () = work(busy, 80) => panic!("the other process had the permit less than 40 times"),
@@ -379,6 +405,7 @@ async fn the_time_to_a_free_permit_is_current_while_another_request_waits() {
     let config = config.server_deadline(ttl / 4).build().unwrap();
     let ours = Redlock::new(config.clone());
     let theirs = Redlock::new(config);
+
     let _held = theirs.lock("provider").permits(1).renew(true).wait(HANG).await.unwrap();
     let waiting = tokio::spawn(ours.lock("provider").permits(1).wait(LONG_TTL).into_future());
     tokio::time::sleep(ttl + ttl / 8).await;
@@ -395,13 +422,16 @@ async fn a_request_that_waits_for_one_of_100_permits_sends_few_commands() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     let _held = all_permits(&theirs, 100).await;
     let waiting = tokio::spawn(ours.lock("provider").permits(100).wait(HANG).into_future());
+
     // The pauses between attempts grow at first.
     tokio::time::sleep(Duration::from_secs(5)).await;
     fleet.reset_stats().await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     let attempts = fleet.commands().await.get("set").copied().unwrap_or_default();
+
     assert!(attempts < 4 * 3 * 100, "{attempts}");
     waiting.abort();
 }
@@ -414,6 +444,7 @@ async fn a_lock_does_not_read_each_of_100_permits() {
     let processes = [process(&fleet).await, process(&fleet).await];
     fleet.reset_stats().await;
     let mut tasks = JoinSet::new();
+
     for redlock in processes.iter().cycle().take(200) {
         let redlock = redlock.clone();
         tasks.spawn(async move {
@@ -428,5 +459,6 @@ async fn a_lock_does_not_read_each_of_100_permits() {
     // often.
     in_step_with(&fleet, tasks.join_all()).await;
     let commands = fleet.commands().await;
+
     assert!(commands["get"] < 50 * HOLDS, "{commands:?}");
 }

@@ -31,6 +31,7 @@ async fn a_writer_is_alone_among_three_processes() {
     let inside = Arc::new(AtomicI32::new(0));
     let most = Arc::new(AtomicI32::new(0));
     let mut tasks = JoinSet::new();
+
     for _ in 0..3 {
         let redlock = process(&fleet).await;
         for task in 0..5 {
@@ -59,6 +60,7 @@ async fn a_writer_is_alone_among_three_processes() {
             });
         }
     }
+
     while let Some(task) = tasks.join_next().await {
         task.unwrap();
     }
@@ -90,9 +92,11 @@ async fn readers_that_never_pause_do_not_starve_a_writer() {
         }
     }
     let writer = process(&fleet).await;
+
     for _ in 0..3 {
         let before = reads.load(Ordering::Relaxed);
         let busy = async || reads.load(Ordering::Relaxed) > before + 20;
+
         eventually(HANG, "reads between two writers", busy).await;
         let request = writer.lock("catalog").write().wait(HANG).into_future();
         let request = tokio::spawn(request);
@@ -100,9 +104,11 @@ async fn readers_that_never_pause_do_not_starve_a_writer() {
         let before = reads.load(Ordering::Relaxed);
         let guards = request.await.unwrap().unwrap();
         let reads = reads.load(Ordering::Relaxed) - before;
+
         assert!(reads < 100, "{reads} reads while the writer waited");
         guards.release().await;
     }
+
     stop.store(true, Ordering::Relaxed);
     while let Some(reader) = readers.join_next().await {
         reader.unwrap();
@@ -116,6 +122,7 @@ async fn a_writer_that_does_not_wait_takes_nothing_from_readers() {
     let writer = process(&fleet).await;
     let held = readers.try_lock("catalog").read().await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
+
     let writes = {
         let stop = Arc::clone(&stop);
         tokio::spawn(async move {
@@ -132,6 +139,7 @@ async fn a_writer_that_does_not_wait_takes_nothing_from_readers() {
         readers.try_lock("catalog").read().await.expect("a free slot").release().await;
     }
     stop.store(true, Ordering::Relaxed);
+
     assert!(writes.await.unwrap() > 10);
     held.release().await;
 }
@@ -141,11 +149,14 @@ async fn readers_leave_free_slots_to_the_writer_that_has_the_writer_key() {
     let fleet = Fleet::start(1).await;
     let readers = process(&fleet).await;
     let writer = process(&fleet).await;
+
     let mut guards = writer.lock("catalog").label("import").write().await.unwrap().into_iter();
     let writer_key = guards.next().unwrap();
     assert_eq!(readers.inspect("catalog#w").await.unwrap().holder.as_deref(), Some("import"));
+
     let read = || readers.try_lock("catalog").read();
     assert!(read().await.unwrap_err().is_contended());
+
     for slot in guards {
         slot.release().await;
     }
@@ -159,21 +170,25 @@ async fn no_writer_gets_the_key_while_another_becomes_a_reader() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     let theirs = process(&fleet).await;
+
     let first = ours.lock("catalog").write().await.unwrap();
     let fence = first.fencing_token("catalog");
     let next = tokio::spawn(theirs.lock("catalog").write().wait(HANG).into_future());
     eventually(HANG, "the next writer to wait", async || !theirs.waiting().is_empty()).await;
     let reader = first.downgrade();
     assert_eq!(reader.len(), 1);
+
     // The next writer has the lock of writers now, and waits for this reader.
     let waits =
         async || theirs.held().iter().filter(|held| held.key.as_bytes() == b"catalog").count() > 0;
     eventually(HANG, "the next writer to wait for the reader", waits).await;
     assert!(!next.is_finished());
     assert!(!reader.remaining().is_zero());
+
     reader.release().await;
     let next = next.await.unwrap().unwrap();
     assert!(next.fencing_token("catalog") > fence);
+
     next.release().await;
     fleet.eventually_empty(HANG).await;
 }
@@ -187,6 +202,7 @@ async fn servers_refuse_a_process_with_another_number_of_readers() {
     let other = other.server_deadline(Duration::from_secs(4)).build().unwrap();
     let error = Redlock::new(other).try_lock("catalog").read().await.unwrap_err();
     let difference = "`max_readers` is 7 here and 6 on the server";
+
     assert!(error.is_unavailable() && error.to_string().contains(difference), "{error}");
 }
 
@@ -212,6 +228,7 @@ async fn writers_that_never_pause_do_not_starve_a_reader() {
         }
     }
     let reader = process(&fleet).await;
+
     for _ in 0..3 {
         let before = writes.load(Ordering::Relaxed);
         let busy = async || writes.load(Ordering::Relaxed) > before + 5;

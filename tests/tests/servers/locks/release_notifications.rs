@@ -113,6 +113,7 @@ async fn a_waiter_is_notified_of_a_release_by_another_library() {
     foreign_lock(&fleet).await;
     let redlock = redlock(&fleet).await;
     let waiting = wait(&redlock);
+
     watched(&fleet).await;
     foreign_release(&fleet).await;
     drop(acquired(waiting).await);
@@ -125,6 +126,7 @@ async fn a_waiter_is_notified_when_a_lock_expires() {
     foreign_lock(&fleet).await;
     let redlock = redlock(&fleet).await;
     let waiting = wait(&redlock);
+
     watched(&fleet).await;
     for server in &fleet {
         server.set_foreign("order", FOREIGN, Duration::from_millis(50)).await;
@@ -171,7 +173,9 @@ async fn a_waiter_tries_again_if_the_key_has_vanished_during_its_attempt() {
             let redlock = Redlock::new(config.build().unwrap());
             provision(&redlock).await;
             all_vote(&redlock).await;
+
             let locked = timeout(HANG, wait(&redlock)).await;
+
             assert!(matches!(locked, Ok(Ok(Ok(_)))), "{keys:?}, {safety:?}: {locked:?}");
         }
     }
@@ -185,11 +189,13 @@ async fn with_polling_no_waiter_is_notified() {
     all_answer(&redlock).await;
     fleet.reset_stats().await;
     let waiting = wait(&redlock);
+
     eventually(HANG, "the attempt to fail", async || {
         fleet.commands().await.get("pttl").is_some_and(|asked| *asked >= 3)
     })
     .await;
     foreign_release(&fleet).await;
+
     assert!(timeout(Duration::from_millis(500), waiting).await.is_err(), "the waiter was notified");
     assert_eq!(watching(&fleet).await, 0);
 }
@@ -198,11 +204,13 @@ async fn with_polling_no_waiter_is_notified() {
 async fn no_key_is_watched_unless_a_task_waits_for_another_process() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet).await;
+
     for _ in 0..10 {
         drop(redlock.lock("order").await.unwrap());
     }
     let guard = redlock.lock("order").await.unwrap();
     assert_eq!(redlock.try_lock("order").await.unwrap_err().kind(), ErrorKind::Contended);
+
     let waiting = wait(&redlock);
     drop(guard);
     drop(acquired(waiting).await);
@@ -216,6 +224,7 @@ async fn a_broken_notification_connection_is_opened_again() {
     let redlock = redlock(&fleet).await;
     let waiting = wait(&redlock);
     let server = &fleet[watched(&fleet).await];
+
     let mut redis = server.connection().await;
     let clients: String = cmd("CLIENT").arg("LIST").query_async(&mut redis).await.unwrap();
     let watcher = clients.lines().find(|client| client.contains(" flags=t")).unwrap();
@@ -223,6 +232,7 @@ async fn a_broken_notification_connection_is_opened_again() {
     let killed: i64 =
         cmd("CLIENT").arg("KILL").arg("ID").arg(id).query_async(&mut redis).await.unwrap();
     assert_eq!(killed, 1);
+
     eventually(WITHIN_A_MINUTE, "another connection", async || {
         let clients: String = cmd("CLIENT").arg("LIST").query_async(&mut redis).await.unwrap();
         clients.lines().any(|c| c.contains(" flags=t") && !c.starts_with(&format!("id={id} ")))
@@ -240,6 +250,7 @@ async fn a_release_without_a_notification_connection_is_noticed_after_the_reconn
     foreign_lock(&fleet).await;
     let redlock = redlock(&fleet).await;
     let waiting = wait(&redlock);
+
     let i = watched(&fleet).await;
     // The restarted server has lost the key.
     fleet.kill(i);
@@ -274,10 +285,12 @@ async fn a_waiter_polls_servers_without_key_notifications() {
         let urls = fakes.iter().map(FakeServer::url).collect();
         let config = settings(urls).retry_interval(interval, interval).build();
         let waiting = wait(&Redlock::new(config.unwrap()));
+
         eventually(HANG, "the request for notifications", async || {
             asked.load(Ordering::Relaxed) > 0
         })
         .await;
+
         assert!(!waiting.is_finished());
         foreign_release(&fleet).await;
         drop(acquired(waiting).await);
@@ -298,6 +311,7 @@ async fn a_waiter_polls_servers_if_the_user_may_not_use_key_notifications() {
     let config = settings(fleet.iter().map(url).collect()).retry_interval(interval, interval);
     let redlock = Redlock::new(config.build().unwrap());
     let waiting = wait(&redlock);
+
     eventually(HANG, "the attempt to fail", async || {
         let mut redis = fleet[0].connection().await;
         let log: Vec<redis::Value> = cmd("ACL").arg("LOG").query_async(&mut redis).await.unwrap();
@@ -320,6 +334,7 @@ async fn a_waiter_polls_a_server_that_accepts_no_connection_for_notifications() 
     let ask = async |words: &[&str]| {
         cmd(words[0]).arg(&words[1..]).query_async::<String>(&mut redis.clone()).await.unwrap()
     };
+
     ask(&["CONFIG", "SET", "maxclients", "1"]).await;
     let waiting = wait(&redlock);
     eventually(HANG, "25 attempts", async || {
@@ -350,6 +365,7 @@ async fn a_process_that_polls_gets_a_key_that_another_one_locks_again_and_again(
             guard.release().await;
         }
     };
+
     for round in 0..5 {
         let other_got_the_key = async {
             work(&busy, 20).await;
@@ -369,20 +385,24 @@ async fn a_notified_attempt_that_fails_does_not_count_as_a_retry() {
     foreign_lock(&fleet).await;
     let redlock = Redlock::new(settings(fleet.urls()).max_retry(1).build().unwrap());
     all_answer(&redlock).await;
+
     let waiting: Waiting = tokio::spawn(redlock.lock("order").into_future());
     for round in 0..4 {
         let server = &fleet[watched(&fleet).await];
         let asked = async || server.command_stats().await.get("set").copied().unwrap_or_default();
+
         let before = asked().await;
         server.delete("order").await;
         eventually(HANG, "the next attempt", async || asked().await > before).await;
         assert!(!waiting.is_finished(), "round {round}");
+
         eventually(HANG, "the release of the attempt", async || {
             server.get("order").await.is_none()
         })
         .await;
         server.set_foreign("order", FOREIGN, Duration::from_secs(600)).await;
     }
+
     watched(&fleet).await;
     foreign_release(&fleet).await;
     drop(acquired(waiting).await);
@@ -395,9 +415,11 @@ async fn one_waiter_per_process_sends_attempts() {
     fleet.reset_stats().await;
     let redlock = redlock(&fleet).await;
     let waiting: Vec<_> = (0..50).map(|_| wait(&redlock)).collect();
+
     watched(&fleet).await;
     let commands = fleet.commands().await;
     assert_eq!(commands["set"], 3, "{commands:?}");
+
     foreign_release(&fleet).await;
     for waiting in waiting {
         drop(acquired(waiting).await);
@@ -412,10 +434,12 @@ async fn close_and_drop_end_all_key_notifications() {
     let dropped = redlock(&fleet).await;
     let one = wait(&closed);
     let other = wait(&dropped);
+
     watched(&fleet).await;
     eventually(HANG, "both to watch", async || watching(&fleet).await == 2).await;
     closed.close(HANG).await;
     assert_eq!(one.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+
     eventually(WITHIN_A_MINUTE, "one to be gone", async || watching(&fleet).await == 1).await;
     other.abort();
     drop(dropped);
@@ -436,14 +460,17 @@ async fn eight_processes_share_a_contended_key_with_few_commands() {
     }
     fleet.reset_stats().await;
     let clients = processes.iter().flat_map(|process| (0..8).map(move |_| process));
+
     let clients = clients.map(async |process| {
         let guard = timeout(HANG, process.lock("order").wait(HANG)).await.unwrap().unwrap();
         sleep(Duration::from_millis(5)).await;
         guard.release().await;
     });
+
     // Waiters poll, so the number of commands depends on the time.
     assert_eq!(in_step_with(&fleet, join_all(clients)).await.len(), 64);
     fleet.eventually_empty(HANG).await;
+
     let commands = fleet.commands().await;
     let calls = |name: &str| commands.get(name).copied().unwrap_or_default();
     // Scripts read each key that they delete, and set the key in a hand-off.

@@ -57,11 +57,13 @@ async fn health_reports_each_group_separately() {
     let there = Fleet::start(1).await;
     let config = Config::cluster([here.urls(), there.urls()]).safety(Safety::Plain);
     let redlock = Redlock::new(config.build().unwrap());
+
     eventually(HANG, "both groups to vote", async || {
         redlock.health().await.unwrap().iter().all(GroupHealth::has_majority)
     })
     .await;
     there.kill(0);
+
     eventually(HANG, "the second group to be gone", async || {
         let groups = redlock.health().await.unwrap();
         groups[0].has_majority() && !groups[1].has_majority()

@@ -76,8 +76,10 @@ async fn an_unlock_by_token_is_indeterminate_if_a_vote_is_lost_and_a_server_is_s
 async fn an_extension_is_unavailable_and_not_lost_if_a_vote_is_lost_and_a_server_is_silent() {
     for safety in [Safety::Plain, Safety::Guarded] {
         let scene = Scene::new(safety).await;
+
         assert_undecided(&scene.guard.extend(LONG_TTL).await.unwrap_err());
         assert_eq!(scene.guard.state(), LeaseState::Jeopardy);
+
         let token = scene.guard.token().clone();
         assert_undecided(&scene.redlock.extend("k", &token, LONG_TTL).await.unwrap_err());
         assert!(scene.guard.remaining() > Duration::ZERO);
@@ -90,7 +92,9 @@ async fn an_extension_is_unavailable_and_not_lost_if_a_vote_is_lost_and_a_server
 async fn an_inspection_fails_if_a_silent_server_may_decide_whether_the_key_is_held() {
     for safety in [Safety::Plain, Safety::Guarded] {
         let scene = Scene::new(safety).await;
+
         assert_undecided(&scene.redlock.inspect("k").await.unwrap_err());
+
         scene.fleet.resume(1);
         let held = eventually(HANG, "an answer", async || scene.redlock.inspect("k").await).await;
         assert!(held.held, "the silent server held it");
@@ -107,14 +111,17 @@ async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
     let config = config.server_deadline(Duration::from_secs(2));
     let redlock = Redlock::new(config.build().unwrap());
     all_answer(&redlock).await;
+
     for server in &fleet {
         let mut set = redis::cmd("SET");
         let set = set.arg("k").arg("without expiry");
         set.exec_async(&mut server.connection().await).await.unwrap();
     }
     let inspection = redlock.inspect("k").await.unwrap();
+
     assert!(inspection.held);
     assert_eq!(inspection.free_in, None);
+
     let error = redlock.try_lock("k").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Contended);
     assert_eq!(error.retry_after(), None);
@@ -129,6 +136,7 @@ async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
         let config = config.server_deadline(Duration::from_secs(2));
         let redlock = Redlock::new(config.build().unwrap());
         all_answer(&redlock).await;
+
         let guard = redlock.lock("k").await.unwrap();
         eventually(HANG, "all keys", async || fleet.total_keys().await == 3).await;
         if silent {
@@ -136,6 +144,7 @@ async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
             fleet.pause(1);
         }
         redlock.close(Duration::from_secs(4)).await;
+
         let expected = if silent { Released::Indeterminate } else { Released::Released };
         assert_eq!(guard.release().await, expected);
     }

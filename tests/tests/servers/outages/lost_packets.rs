@@ -22,6 +22,7 @@ async fn three_servers() -> (Fleet, Vec<Proxy>, Redlock) {
 async fn a_lock_is_granted_although_tcp_has_to_repeat_its_packets() {
     let (fleet, proxies, redlock) = three_servers().await;
     let accepted = || proxies.iter().map(Proxy::accepted).sum::<u64>();
+
     proxies.iter().for_each(Proxy::hold_open_connections);
     let before = accepted();
     let mut locking = pin!(redlock.try_lock("order").into_future());
@@ -31,5 +32,6 @@ async fn a_lock_is_granted_although_tcp_has_to_repeat_its_packets() {
         locking.await
     });
     let _guard = locked.await.unwrap();
+
     assert_eq!(accepted(), before);
 }

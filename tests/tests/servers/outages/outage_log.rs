@@ -55,6 +55,7 @@ async fn an_outage_logs_one_warning_per_server_and_one_line_at_its_end() {
     let log = Log::listen(Level::INFO);
     let fleet = Fleet::start(3).await;
     let redlock = Redlock::new(settings(&fleet).safety(Safety::Plain).build().unwrap());
+
     for number in 0..16 {
         redlock.lock(format!("order:{number}")).await.unwrap().release().await;
     }
@@ -68,12 +69,14 @@ async fn an_outage_logs_one_warning_per_server_and_one_line_at_its_end() {
     request_unavailable_locks(&redlock).await;
     let begun = of_each(&log, BEGINS, 2).unwrap();
     assert!(begun.iter().all(|line| line.contains("cause=")), "{begun:?}");
+
     fleet.restart(0).await;
     fleet.restart(1).await;
     for line in wait_for_the_end(&log, &redlock, 2).await {
         let refused = line.rsplit_once("refused=").unwrap().1;
         assert!(refused.trim().parse::<usize>().unwrap() >= 50, "{line}");
     }
+
     assert_eq!(log.lines(BEGINS), begun);
     assert_eq!(log.text().lines().count(), 4, "{}", log.text());
 }
@@ -88,22 +91,26 @@ async fn a_quarantine_logs_one_line_per_server_with_its_reason_and_one_at_its_en
     let ttl = Duration::from_secs(12);
     let settings = settings(&fleet).ttl(ttl).max_ttl(ttl).server_deadline(Duration::from_secs(5));
     let redlock = Redlock::new(settings.build().unwrap());
+
     let error = eventually(HANG, "all servers to answer", async || {
         let error = redlock.try_lock("order").await.unwrap_err();
         if error.is_quarantined() { Ok(error) } else { Err(error.to_string()) }
     })
     .await;
     assert!(error.to_string().contains("servers are in quarantine"), "{error}");
+
     request_unavailable_locks(&redlock).await;
     const QUARANTINE: &str = "INFO redlock_core::node::state: server is in quarantine";
     const OPEN: &str = "INFO redlock_core::node::state: server votes again";
     // Two servers are enough for the error above.
     let begun =
         eventually(HANG, "all three quarantines", async || of_each(&log, QUARANTINE, 3)).await;
+
     assert!(
         begun.iter().all(|line| line.contains("reason=it was never used by this")),
         "{begun:?}"
     );
+
     let open = eventually(HANG, "the servers to vote", async || of_each(&log, OPEN, 3)).await;
     assert!(open.iter().all(|line| line.contains("counters=\"set by the clock\"")), "{open:?}");
     assert!(open.iter().all(|line| line.contains("is over, so it can grant locks")), "{open:?}");
@@ -120,7 +127,9 @@ async fn the_cure_for_a_long_quarantine_also_fits_a_pool() {
     let manager = RedisConnectionManager::new(fleet[0].url()).unwrap();
     let _redlock = Redlock::from(Pool::builder().build_unchecked(manager));
     let begun = async || of_each(&log, "server is in quarantine", 1);
+
     let begun = eventually(HANG, "the quarantine", begun).await;
+
     assert!(begun[0].contains("ConfigBuilder::max_ttl"), "{begun:?}");
 }
 
@@ -132,6 +141,7 @@ async fn a_failed_server_check_logs_one_warning_per_server() {
     let settings = settings(&fleet).safety(Safety::Plain);
     let settings = settings.check(ServerCheck::Persistence, CheckPolicy::Warn);
     let redlock = Redlock::new(settings.build().unwrap());
+
     for round in 0..5 {
         for number in 0..16 {
             eventually(HANG, "a lock", async || redlock.try_lock(format!("order:{number}")).await)
@@ -142,8 +152,10 @@ async fn a_failed_server_check_logs_one_warning_per_server() {
         let mut kill = redis::cmd("CLIENT");
         kill.arg("KILL").arg("USER").arg("default");
         let killed: i64 = kill.query_async(&mut fleet[0].connection().await).await.unwrap();
+
         assert!(killed > 0, "no client was connected in round {round}");
     }
+
     assert_eq!(log.lines("server check failed").len(), 1, "{}", log.text());
 }
 
@@ -154,6 +166,7 @@ async fn errors_after_close_are_not_reported_as_an_outage() {
     let fleet = Fleet::start(3).await;
     let redlock = Redlock::new(settings(&fleet).safety(Safety::Plain).build().unwrap());
     let mut held = Vec::new();
+
     for number in 0..16 {
         held.push(redlock.lock(format!("order:{number}")).await.unwrap());
     }
@@ -168,6 +181,7 @@ async fn errors_after_close_are_not_reported_as_an_outage() {
         redlock.extend("order", token, Duration::from_secs(6)).await.unwrap_err(),
         redlock.unlock("order", token).await.unwrap_err(),
     ];
+
     for error in errors {
         assert!(error.is_closed() && !error.is_unavailable(), "{error}");
     }

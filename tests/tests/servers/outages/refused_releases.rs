@@ -103,8 +103,10 @@ async fn a_release_is_sent_again_after_any_error() {
             let fake = refusing(&fleet[1], error, &calls);
             let urls = [fleet[0].url(), fake.url(), fleet[2].url()];
             let redlock = connected(&urls, safety).await;
+
             let guard = locked(&redlock, &fleet, "order").await;
             calls.store(4, Ordering::SeqCst);
+
             assert_eq!(guard.release().await, Released::Released);
             fleet.eventually_empty(HANG).await;
             assert_eq!(redlock.close(HANG).await.unreleased, 0, "{error}");
@@ -119,8 +121,10 @@ async fn a_refused_release_of_one_key_does_not_block_locks_of_other_keys() {
         let redlock = connected(&fleet.urls(), safety).await;
         let guard = locked(&redlock, &fleet, "order:1").await;
         let rights = ["resetkeys", "~{redlock}:*", "~order:2"];
+
         tell(&fleet[1], &[&["ACL", "SETUSER", "default"], &rights[..]].concat()).await;
         assert_eq!(guard.release().await, Released::Released);
+
         eventually(HANG, "two servers to be free", async || fleet.total_keys().await == 1).await;
         // With one of the other servers suspended, its vote is required.
         fleet.pause(2);
@@ -129,6 +133,7 @@ async fn a_refused_release_of_one_key_does_not_block_locks_of_other_keys() {
         }
         fleet.resume(2);
         tell(&fleet[1], &["ACL", "SETUSER", "default", "allkeys"]).await;
+
         fleet.eventually_empty(HANG).await;
         assert_eq!(redlock.close(HANG).await.unreleased, 0, "{safety:?}");
     }

@@ -202,6 +202,7 @@ async fn a_waiting_request_acquires_the_lock_when_the_servers_are_back() {
     let servers = Servers::start(3).await;
     let redlock = servers.redlock(SERVER_DEADLINE);
     all_answer(&redlock).await;
+
     servers.fleet.kill(0);
     servers.fleet.kill(1);
     let waiting = tokio::spawn(redlock.lock("order").wait(HANG).into_future());

@@ -83,6 +83,7 @@ async fn two_slow_servers_behind_one_address_are_refused() {
     let pause = Duration::from_secs(1);
     let config = settings(balancer.url()).reconnection_interval(pause, pause);
     let redlock = Redlock::new(config.build().unwrap());
+
     eventually(HANG, "the refusal", async || {
         let error = redlock.try_lock("order").await.unwrap_err().to_string();
         if error.contains("leads to several servers") { Ok(()) } else { Err(error) }
@@ -105,6 +106,7 @@ async fn waiters_get_the_notifications_of_a_slow_server() {
     let server = RedisServer::start().await;
     let proxy = Proxy::in_front_of(&server).await;
     let redlock = redlock(proxy.url());
+
     is_ready(&redlock).await;
     server.set_foreign("order", "another holder", 2 * HANG).await;
     proxy.delay_handshakes(SLOW);

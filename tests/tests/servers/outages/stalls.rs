@@ -125,8 +125,10 @@ async fn a_late_connection_is_closed_when_only_a_probe_has_seen_another_server()
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     // The next connection is the lane's, and the two after it are its probes.
     let mut ports = [other.port(); 3];
+
     ports[scene.proxy.accepted() as usize % 3] = silent.local_addr().unwrap().port();
     scene.proxy.lead_new_connections_to_ports(&ports);
+
     assert!(!scene.grants_after_a_stall().await);
 }
 

@@ -74,8 +74,10 @@ fn the_error_for_a_client_certificate_of_version_1_says_that_it_needs_an_extensi
     let server = Server::new("a").tls_cert_file(path("redis.crt")).tls_key_file(path("redis.key"));
     // From version 3.2 on, OpenSSL adds extensions by itself.
     let mut text = Command::new("openssl");
+
     let text =
         text.args(["x509", "-noout", "-text", "-in"]).arg(path("redis.crt")).output().unwrap();
+
     if String::from_utf8_lossy(&text.stdout).contains("Version: 1") {
         let error = error_of(server.clone());
         assert!(error.contains("has no extensions") && error.contains("-extfile"), "{error}");
@@ -104,6 +106,7 @@ fn the_command_in_the_error_for_a_file_in_another_format_converts_it() {
         ("crl2pkcs7 -nocrl -certfile ca.crt", &as_ca, "PKCS #7"),
         ("x509 -in ca.crt -trustout", &as_ca, "TRUSTED CERTIFICATE"),
     ];
+
     for (making, server, format) in cases {
         make(folder.path(), &format!("openssl {making} -out FILE"));
         let error = error_of(server("FILE"));
@@ -111,6 +114,7 @@ fn the_command_in_the_error_for_a_file_in_another_format_converts_it() {
         make(folder.path(), error.split('`').nth(1).unwrap());
         Config::servers([server("NEW")]).build().unwrap();
     }
+
     let error = error_of(as_cert("redis.csr"));
     assert!(error.contains("a certificate signing request"), "{error}");
 }

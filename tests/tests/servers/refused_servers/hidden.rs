@@ -107,6 +107,7 @@ async fn the_first_error_has_all_settings_for_an_evicting_cluster_behind_a_proxy
             _ => None,
         }
     });
+
     for (prefix, advised) in [("", "{locks}:"), ("app:", "{app}:"), ("{app}:", "{app}:")] {
         let mut variables = variables(&serverless.url(), prefix);
         let error = follow_advice(&mut variables).await;
@@ -123,7 +124,9 @@ async fn the_first_error_has_all_settings_for_a_server_without_a_replication_sec
         (command.name() == "INFO" && command.args() == ["replication"]).then(|| info(command, &[]))
     });
     let mut variables = variables(&upstash.url(), "app:");
+
     let error = follow_advice(&mut variables).await;
+
     assert!(error.contains("it reports no replication id"), "{error}");
     locks_work(&variables).await;
 }
@@ -136,16 +139,19 @@ async fn a_check_whose_field_is_missing_is_warned_of_once_until_it_is_ignored() 
     let server = without_info_in_scripts().await;
     let cloud = FakeServer::in_front_of(&server, like_redis_cloud);
     let mut variables = variables(&cloud.url(), "app:");
+
     variables.insert("REDLOCK_SAFETY".into(), "plain".into());
     variables.insert("REDLOCK_POOL_SIZE".into(), "3".into());
     for is_ignored in [false, true] {
         let redlock = process(&variables);
+
         for key in 0..30 {
             redlock.lock(format!("each lane {key}")).wait(HANG).await.unwrap().release().await;
         }
         let warnings = log.lines("server checks are skipped");
         assert_eq!(warnings.len(), 1, "{}", log.text());
         assert!(warnings[0].contains("set REDLOCK_CHECKS_EVICTION=ignore."), "{warnings:?}");
+
         let mut reader = KeyReader::connect(redlock.config()).await.remove(0).remove(0).unwrap();
         let facts = reader.facts(redlock.config()).await.unwrap();
         assert_eq!(facts.iter().all(|(name, _)| *name != "skipped checks"), is_ignored);
@@ -173,6 +179,7 @@ async fn no_other_client_is_killed_after_a_restart_that_keeps_the_run_id() {
             redis::cmd("PING").exec_async(&mut stranger).await.unwrap();
         }
     };
+
     spares(like_redis_cloud).await;
     spares(|command| {
         if command.args() == ["INFO"] {
@@ -208,9 +215,11 @@ async fn a_lost_connection_is_killed_by_its_address_behind_a_proxy_with_a_consta
     let network = Proxy::start(cloud.port()).await;
     let redlock = redlock(&[network.url()]);
     all_answer(&redlock).await;
+
     // The server sees an open connection until the network delivers the held bytes.
     network.hold_open_connections();
     redlock.lock("order").wait(HANG).await.unwrap().release().await;
     let id = killed.lock().clone().expect("a kill by id and address");
+
     assert_eq!(server.try_run::<String>(&format!("CLIENT LIST ID {id}")).await.unwrap(), "");
 }

@@ -61,5 +61,6 @@ async fn a_restarted_server_is_not_mistaken_for_a_load_balancer() {
     let settings = settings(&balancer, Safety::Plain);
     let unchecked = settings.check(ServerCheck::Identity, CheckPolicy::Ignore);
     let redlock = Redlock::new(unchecked.build().unwrap());
+
     eventually(HANG, "a lock", async || redlock.try_lock("order").await).await.release().await;
 }

@@ -63,11 +63,13 @@ async fn a_missing_right_to_set_is_reported() {
     let good = Fleet::start(1).await;
     let urls = [0, 1].map(|i| as_user(&servers[i], "locker:s3cret"));
     let redlock = redlock(&[&urls[0], &urls[1], &good[0].url()]);
+
     let error = no_lock(&redlock).await;
     for report in &error.servers()[..2] {
         check_reason(report, "has no permissions to run the 'set' command").unwrap();
         check_reason(report, "; grant this permission to the user").unwrap();
     }
+
     good.eventually_empty(HANG).await;
 }
 
@@ -76,10 +78,12 @@ async fn a_changed_password_applies_to_new_connections_only() {
     let servers = Fleet::start_with(2, RedisServer::options().password("s3cret-old")).await;
     let urls = [0, 1].map(|i| as_user(&servers[i], ":s3cret-old"));
     let connected = redlock(&urls[..1]);
+
     connected.lock("order").await.unwrap().release().await;
     for server in &servers {
         server.config_set("requirepass", "s3cret-new").await;
     }
     connected.try_lock("order").await.unwrap().release().await;
+
     never_votes(urls, "authentication failed").await;
 }

@@ -83,7 +83,9 @@ async fn a_server_without_hello_does_not_get_the_password_into_an_error() {
     // The server requires no password, or Valkey 9 would answer NOAUTH instead of quoting HELLO.
     let url = format!("redis://:s3cret@127.0.0.1:{}", server.port());
     let redlock = Redlock::new(Config::servers([url]).build().unwrap());
+
     let error = redlock.try_lock("order").await.unwrap_err();
+
     for shown in [error.to_string(), format!("{error:?}")] {
         assert!(
             shown.contains("Redis 6 or later is needed") && !shown.contains("s3cret"),
@@ -106,10 +108,12 @@ async fn a_server_with_unexpected_replies_does_not_vote() {
     let fakes = [nonsense(), nonsense()];
     let good = redlock_tests::Fleet::start(1).await;
     let redlock = super::redlock(&[&fakes[0].url(), &fakes[1].url(), &good[0].url()]);
+
     let error = super::no_lock(&redlock).await;
     for report in &error.servers()[..2] {
         super::check_reason(report, "unexpected reply").unwrap();
     }
+
     good.eventually_empty(HANG).await;
 }
 

@@ -16,7 +16,9 @@ async fn a_server_out_of_memory_costs_one_vote() {
     let full = out_of_memory().await;
     let good = Fleet::start(2).await;
     let redlock = redlock(&[full.url(), good[0].url(), good[1].url()]);
+
     let guard = redlock.lock("order").await.unwrap();
+
     assert_eq!(good.total_keys().await, 2);
     assert_eq!(full.get("order").await, None);
     assert_eq!(guard.release().await, Released::Released);
@@ -38,12 +40,14 @@ async fn a_majority_out_of_memory_is_reported_as_unavailable() {
 async fn a_plain_lock_can_be_extended_and_released_on_full_servers() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet.urls());
+
     let guard = redlock.lock("order").await.unwrap();
     eventually(HANG, "the third vote", async || fleet.total_keys().await == 3).await;
     for server in &fleet {
         server.config_set("maxmemory-policy", "noeviction").await;
         server.config_set("maxmemory", "1").await;
     }
+
     assert_eq!(redlock.try_lock("other").await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);
     assert_eq!(guard.release().await, Released::Released);
@@ -84,16 +88,19 @@ async fn the_error_contains_the_message_of_the_server() {
 async fn forgotten_scripts_are_sent_again() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet.urls());
+
     let guard = redlock.lock("order").await.unwrap();
     eventually(HANG, "the third vote", async || fleet.total_keys().await == 3).await;
     for server in &fleet {
         server.flush_scripts().await;
     }
     assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);
+
     for server in &fleet {
         server.flush_scripts().await;
     }
     assert!(redlock.inspect("order").await.unwrap().held);
+
     for server in &fleet {
         server.flush_scripts().await;
     }
@@ -113,12 +120,14 @@ async fn a_key_of_another_program_on_one_server_costs_one_vote_and_is_kept() {
     let fleet = Fleet::start(3).await;
     push_to_a_list(&fleet[0]).await;
     let redlock = redlock(&fleet.urls());
+
     let guard = redlock.lock("order").await.unwrap();
     let inspection = eventually(HANG, "all three to answer", async || {
         let inspection = redlock.inspect("order").await.map_err(|error| error.to_string())?;
         check_reason(&inspection.servers[0], "WRONGTYPE").map(|()| inspection)
     })
     .await;
+
     assert!(inspection.held);
     assert_eq!(guard.release().await, Released::Released);
     eventually(HANG, "only the list to be left", async || {
@@ -136,8 +145,10 @@ async fn a_key_of_another_program_on_all_servers_cannot_be_locked() {
     }
     let redlock = redlock(&fleet.urls());
     let expected = "another program keeps data under this key, set `key_prefix`";
+
     let locked = redlock.try_lock("order").await.map(drop);
     let inspected = redlock.inspect("order").await.map(drop);
+
     for error in [locked.unwrap_err(), inspected.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
         assert!(error.is_occupied() && error.to_string().contains(expected), "{error}");
@@ -156,9 +167,11 @@ async fn an_answer_that_violates_the_protocol_is_no_vote_and_closes_the_connecti
     let first = breaks(0);
     let second = breaks(1);
     let redlock = redlock(&[first.url(), second.url(), servers[2].url()]);
+
     let error = no_lock(&redlock).await;
     check_reason(&error.servers()[0], "failed: ").unwrap();
     check_reason(&error.servers()[1], "failed: ").unwrap();
+
     // The servers may have set the key before the error, so the release waits for a new connection.
     eventually(HANG, "new connections", async || {
         first.connections() >= 2 && second.connections() >= 2

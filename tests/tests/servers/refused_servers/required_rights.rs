@@ -47,9 +47,11 @@ async fn the_documented_rights_are_sufficient_in_the_plain_mode() {
     eventually(HANG, "all three to vote", async || fleet.total_keys().await == 3).await;
     assert_eq!(fleet[0].keys().await, ["app:order"]);
     assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);
+
     let rival = self::redlock(&fleet);
     let error = rival.try_lock("order").await.unwrap_err();
     assert_eq!(error.holder(), Some("least"), "{error}");
+
     let inspection = rival.inspect("order").await.unwrap();
     assert!(inspection.held);
     assert!(inspection.free_in > Some(LONG_TTL * 3 / 2));
@@ -62,12 +64,14 @@ async fn the_documented_rights_are_sufficient_in_the_plain_mode() {
         server.flush_scripts().await;
     }
     assert_eq!(guard.release().await, Released::Released);
+
     for server in &fleet {
         let mut kill = redis::cmd("CLIENT");
         kill.arg("KILL").arg("USER").arg("locker");
         kill.query_async::<i64>(&mut server.connection().await).await.unwrap();
     }
     let guard = eventually(HANG, "new connections", async || redlock.try_lock("order").await).await;
+
     assert_eq!(guard.release().await, Released::Released);
     fleet.eventually_empty(HANG).await;
 }
@@ -76,6 +80,7 @@ async fn the_documented_rights_are_sufficient_in_the_plain_mode() {
 async fn no_key_without_the_prefix_is_accessed() {
     let fleet = servers(&RIGHTS).await;
     let redlock = redlock(&fleet);
+
     redlock.lock("order").await.unwrap().release().await;
     redlock.close(HANG).await;
     for server in &fleet {

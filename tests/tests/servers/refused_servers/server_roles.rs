@@ -50,6 +50,7 @@ async fn a_primary_that_becomes_a_replica_stops_voting() {
     }
     // By a refused write, or by the role that they report after a reconnect.
     let reason = "name an independent primary";
+
     eventually(HANG, "both replicas to be found out", async || {
         let error = no_lock(&redlock).await;
         check_reason(&error.servers()[0], reason)
@@ -128,6 +129,7 @@ async fn a_server_that_is_busy_with_a_script_is_not_reported_as_lacking_rights()
         })
     });
     let reason = "refused: a script of another program blocks it, end that with SCRIPT KILL (BUSY";
+
     never_votes(fakes.each_ref().map(FakeServer::url), reason).await;
 }
 
@@ -137,6 +139,7 @@ async fn one_server_under_two_addresses_has_one_vote_in_the_plain_mode() {
     let other = RedisServer::start().await;
     let by_name = format!("redis://localhost:{}/", duplicate.port());
     let redlock = redlock(&[duplicate.url(), by_name, other.url()]);
+
     let refused = eventually(HANG, "the second address to be refused", async || {
         // The first address and the third server may or may not be a majority yet.
         let guard = redlock.lock("order").await.map_err(|error| error.to_string())?;
@@ -154,6 +157,7 @@ async fn one_server_under_two_addresses_has_one_vote_in_the_plain_mode() {
     })
     .await;
     assert!(refused.contains(&duplicate.port().to_string()), "{refused}");
+
     other.kill();
     let error = redlock.try_lock("order").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "one server gave two votes: {error}");
@@ -164,6 +168,7 @@ async fn one_server_under_three_addresses_is_no_majority() {
     let server = RedisServer::options().unix_socket().start().await;
     let by_name = format!("redis://localhost:{}/", server.port());
     let redlock = redlock(&[server.url(), by_name, server.unix_url()]);
+
     let error = eventually(HANG, "two addresses to be refused", async || {
         let error = no_lock(&redlock).await;
         let same = |report: &&_| check_reason(report, "name independent servers").is_ok();
@@ -171,6 +176,7 @@ async fn one_server_under_three_addresses_is_no_majority() {
         if refused == 2 { Ok(error) } else { Err(error.to_string()) }
     })
     .await;
+
     assert!(error.to_string().contains("it is the same server as"), "{error}");
     eventually(HANG, "the only vote to be taken back", async || server.keys().await.is_empty())
         .await;

@@ -18,6 +18,7 @@ async fn a_refused_server_gets_one_small_connection_per_attempt_and_votes_when_i
     needs(Optional::Redis7); // Redis 6.2 names no subcommands
     let primary = RedisServer::start().await;
     let port = primary.port().to_string();
+
     for (spoil, mend) in [
         (&["REPLICAOF", "127.0.0.1", &port][..], &["REPLICAOF", "NO", "ONE"][..]),
         (&["ACL", "SETUSER", "default", "-pexpire"], &["ACL", "SETUSER", "default", "+pexpire"]),
@@ -38,7 +39,9 @@ async fn a_refused_server_gets_one_small_connection_per_attempt_and_votes_when_i
         let before = after(received(&server).await[0] + 3).await;
         let now = after(before[0] + 30).await;
         let [attempts, logins, bytes] = [0, 1, 2].map(|count| now[count] - before[count]);
+
         let shown = format!("{spoil:?}: {attempts} attempts, {logins} logins, {bytes} bytes");
+
         assert!(logins < 2 * attempts, "{shown}");
         assert!(bytes < 5_000 * attempts, "{shown}");
 

@@ -21,6 +21,7 @@ async fn servers_that_restart_during_a_resharding_accept_the_same_processes_as_b
     let old = connected(settings(1, 0)).await;
     let during = connected(settings(2, 1).previous(groups(&fleet, 1))).await;
     let new = Redlock::new(settings(2, 1).build().unwrap());
+
     restart_all(&fleet, &during, &new).await;
     old.lock("account:1").wait(HANG).await.expect("it is not locked out").release().await;
 
@@ -61,6 +62,7 @@ async fn a_group_that_lost_all_data_after_a_resharding_accepts_the_next_configur
         fleet.restart(server).await;
     }
     all_vote(&during).await;
+
     all_vote(&connected(settings(groups(&fleet, 2), 1)).await).await;
 }
 
@@ -97,6 +99,7 @@ async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
     })
     .await;
     between.close(HANG).await;
+
     // Longer than the quarantine.
     let _ = timeout(2 * LONG, never_locks(&old)).await;
     all_vote(&Redlock::new(during().build().unwrap())).await;
@@ -109,6 +112,7 @@ async fn a_server_that_lost_its_data_opens_after_the_last_process_with_both_grou
     let settings = |count, epoch| settings(groups(&fleet, count), epoch);
     let old = connected(settings(1, 0)).await;
     let during = || settings(2, 1).previous(groups(&fleet, 1));
+
     for is_finished in [false, true] {
         let operator = connected(during()).await;
         all_vote(&operator).await;
@@ -152,6 +156,7 @@ async fn servers_that_lose_their_data_while_a_resharding_ends_refuse_the_previou
     };
     tokio::join!(finish_resharding(&during), losses);
     let next = Redlock::new(new().build().unwrap());
+
     for key in (0..KEYS).map(|key| format!("account:{key}")) {
         if let Ok(_guard) = next.lock(&key).wait(2 * TTL).await {
             assert!(old.try_lock(&key).await.is_err(), "{key} has two holders");

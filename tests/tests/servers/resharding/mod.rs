@@ -217,6 +217,7 @@ async fn the_test_detects_services_that_do_not_know_of_the_resharding() {
     let old = connected(plain(1)).await;
     let new = connected(plain(2)).await;
     let services = [Service::start(old, &record), Service::start(new, &record)];
+
     eventually(HANG, "an overlap", async || {
         if record.overlaps.load(Ordering::SeqCst) > 0 { Ok(()) } else { Err("none") }
     })
@@ -232,8 +233,10 @@ async fn the_test_detects_services_that_do_not_know_of_the_resharding() {
 async fn a_resharding_ends_only_while_all_servers_vote() {
     let fleet = Fleet::start(6).await;
     let old = connected(long_settings(groups(&fleet, 1), 0)).await;
+
     let error = old.finish_resharding().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
+
     let during = long_settings(groups(&fleet, 2), 1).previous(groups(&fleet, 1));
     let during = connected(during).await;
     fleet.kill(4);
@@ -248,7 +251,9 @@ async fn a_process_with_wrong_previous_groups_is_refused() {
     let old = connected(long_settings(groups(&fleet, 1), 0)).await;
     let other = Group::named("ap", [fleet[6].url()]);
     let wrong = long_settings(groups(&fleet, 2), 1).previous([groups(&fleet, 1).remove(0), other]);
+
     let error = connect(wrong).await.unwrap_err().to_string();
+
     assert!(error.contains("set `previous` to the groups of those processes"), "{error}");
     old.lock("account:1").await.expect("its servers are not in quarantine").release().await;
 }

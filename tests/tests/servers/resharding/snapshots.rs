@@ -52,6 +52,7 @@ async fn servers_that_restart_from_snapshots_of_a_finished_resharding_vote_again
 #[tokio::test]
 async fn one_server_that_knows_of_an_unfinished_resharding_keeps_restarted_ones_closed() {
     let fleet = Fleet::start(4).await;
+
     resharding(&fleet).await.close(HANG).await;
     fleet.kill(1);
     fleet.kill(2);
@@ -63,6 +64,7 @@ async fn one_server_that_knows_of_an_unfinished_resharding_keeps_restarted_ones_
     fleet.restart(1).await;
     fleet.restart(2).await;
     let lock = eventually(HANG, "a lock", async || early.try_lock("order").await);
+
     assert!(timeout(4 * TTL, lock).await.is_err(), "a process without `previous` has a lock");
     let urls = fleet.urls();
     all_vote(&connected(settings(&urls[1..], 1).previous([[&urls[0]]])).await).await;

@@ -133,6 +133,7 @@ async fn a_primary_without_replicas_loses_its_locks_with_min_replicas_to_write()
 #[tokio::test]
 async fn a_promoted_replica_that_has_copied_nothing_begins_a_quarantine() {
     let replica = RedisServer::options().own_clock().start().await;
+
     // A server that was never used votes at once after this time.
     replica.set_clock((TTL + 4 * SECOND).as_millis().try_into().unwrap());
     replica.run(&["REPLICAOF", "127.0.0.1", "1"]).await;
@@ -140,6 +141,7 @@ async fn a_promoted_replica_that_has_copied_nothing_begins_a_quarantine() {
     let promoted_at = Instant::now();
     let redlock = redlock(&replica.url(), Safety::Guarded);
     let _guard = eventually(HANG, "a lock", async || redlock.try_lock("order").await).await;
+
     assert!(promoted_at.elapsed() >= TTL);
 }
 
@@ -157,15 +159,19 @@ async fn locks_need_no_command_that_elasticache_or_memorystore_blocks() {
         });
         let fleet = Fleet::start_with(1, options).await;
         let [first, second] = [(); 2].map(|()| redlock(&fleet[0].url(), Safety::Guarded));
+
         assert_eq!(provision(&first).await, Provisioned::New);
+
         let guard = first.lock("order").renew(true).wait(HANG).await.unwrap();
         assert!(guard.fencing_token().is_some());
+
         eventually(HANG, "the key to be locked", async || {
             second.try_lock("order").await.is_err_and(|error| error.is_contended())
         })
         .await;
         let waits = tokio::spawn(second.lock("order").wait(HANG).into_future());
         sleep(TTL / 2).await;
+
         assert_eq!(guard.release().await, Released::Released);
         assert_eq!(waits.await.unwrap().unwrap().release().await, Released::Released);
         fleet.eventually_empty(HANG).await;

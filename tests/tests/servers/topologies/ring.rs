@@ -59,9 +59,11 @@ async fn each_key_is_on_all_servers_of_one_group_and_on_no_other_server() {
     for scheme in SCHEMES {
         let redlock = redlock(&fleet, scheme);
         let keys: Vec<_> = (0..90).map(|order| format!("order:{order}")).collect();
+
         let guards = join_all(keys.iter().map(|key| redlock.lock(key).into_future())).await;
         let guards = guards.into_iter().collect::<Result<Vec<_>, _>>().unwrap();
         let places = places(&fleet, keys.len()).await;
+
         for group in 0..3 {
             let share = places.values().filter(|place| **place == group).count();
             assert!((10..60).contains(&share), "{scheme:?}: group {group} has {share} of 90 keys");
@@ -91,9 +93,11 @@ async fn keys_map_to_the_same_groups_as_in_other_ring_implementations() {
         for prefix in ["", "shop:"] {
             let settings = settings(groups(&fleet)).ring(scheme).key_prefix(prefix);
             let redlock = Redlock::new(settings.build().unwrap());
+
             let guards = join_all(expected.map(|(key, _)| redlock.lock(key).into_future())).await;
             let expected = expected.map(|(key, group)| (format!("{prefix}{key}"), group));
             assert_eq!(places(&fleet, expected.len()).await, BTreeMap::from(expected));
+
             drop(guards);
             fleet.eventually_empty(HANG).await;
         }
@@ -118,11 +122,13 @@ async fn an_unavailable_group_affects_only_its_own_keys() {
         assert_eq!(reported, expected_servers);
         assert_eq!(redlock.inspect(key).await.unwrap_err().kind(), ErrorKind::Unavailable);
     }
+
     for key in ["order:1001", "order:43"] {
         let guard = redlock.try_lock(key).await.unwrap_or_else(|error| panic!("{key}: {error}"));
         assert!(redlock.inspect(key).await.unwrap().held);
         assert_eq!(guard.release().await, Released::Released);
     }
+
     let error = redlock.ready().await.unwrap_err();
     assert_eq!(
         error.servers().iter().map(|report| report.server.clone()).collect::<Vec<_>>(),
@@ -140,6 +146,7 @@ async fn an_unavailable_group_affects_only_its_own_keys() {
 async fn locks_work_with_one_server_of_each_group_down() {
     let fleet = Fleet::start(9).await;
     let redlock = redlock(&fleet, RingScheme::Ketama);
+
     for server in [0, 4, 8] {
         fleet.kill(server);
     }
@@ -148,6 +155,7 @@ async fn locks_work_with_one_server_of_each_group_down() {
         let guard = redlock.lock(format!("order:{order}")).await.unwrap();
         assert_eq!(guard.release().await, Released::Released);
     }
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -162,6 +170,7 @@ async fn named_groups_map_keys_independently_of_their_order() {
     let here = redlock(&fleet, RingScheme::Xxh3);
     // The position of a named group in the list does not matter.
     let there = Redlock::new(settings(other_order()).build().unwrap());
+
     for order in 0..30 {
         let key = format!("order:{order}");
         let guard = here.lock(&key).await.unwrap();
@@ -170,6 +179,7 @@ async fn named_groups_map_keys_independently_of_their_order() {
         assert_eq!(error.holder(), Some("ring"));
         guard.release().await;
     }
+
     // The position of a group in a Ketama ring matters, so the order must be the same everywhere.
     let here = redlock(&fleet, RingScheme::Ketama);
     let there = Redlock::new(settings(other_order()).ring(RingScheme::Ketama).build().unwrap());

@@ -52,11 +52,14 @@ async fn provisioned(sentinels: &Sentinels) -> Redlock {
 async fn locks_need_a_majority_of_the_sentinels() {
     let mut sentinels = Sentinels::start().await;
     let redlock = redlock_with(2 * TTL, sentinels.url());
+
     assert_eq!(provision(&redlock).await, Provisioned::New);
+
     let by_code = redlock_with(2 * TTL, Server::sentinel("mymaster", sentinels.urls()));
     let guard = redlock.lock("order").await.unwrap();
     assert_eq!(sentinels.primary().await.keys().await, ["order"]);
     assert!(by_code.try_lock("order").await.unwrap_err().is_contended());
+
     let readers = KeyReader::connect(redlock.config()).await;
     let reader = readers.into_iter().flatten().next().unwrap();
     assert!(reader.unwrap().token(b"order").await.unwrap().is_some());
@@ -78,6 +81,7 @@ async fn locks_need_a_majority_of_the_sentinels() {
             .filter(|error| error.to_string().contains("127.0.0.1"))
     });
     let error = error.await.to_string();
+
     assert!(error.contains("no majority of its Sentinels names its address"), "{error}");
 }
 
@@ -89,12 +93,14 @@ async fn a_killed_primary_allows_no_second_lock_and_its_replica_grants_the_next_
     all_answer(&rival).await;
     let guard = holder.lock("order").wait(HANG).await.unwrap();
     let primary = sentinels.primary().await;
+
     primary.kill();
     let next = eventually(HANG, "the next lock", async || rival.try_lock("order").await).await;
     assert!(guard.is_lost());
     assert!(next.fencing_token() > guard.fencing_token());
     assert_ne!(sentinels.primary().await.port(), primary.port());
     assert_eq!(next.release().await, Released::Released);
+
     let again = eventually(HANG, "the next lock", async || holder.try_lock("order").await).await;
     assert_eq!(again.release().await, Released::Released);
 }
@@ -103,6 +109,7 @@ async fn a_killed_primary_allows_no_second_lock_and_its_replica_grants_the_next_
 async fn a_former_primary_that_never_became_a_replica_grants_no_lock_that_it_lacks() {
     let sentinels = Sentinels::start().await;
     let first = redlock(sentinels.url());
+
     eventually(HANG, "a server that votes", async || first.provision().await).await;
     let former = sentinels.primary().await;
     former.pause();
@@ -111,6 +118,7 @@ async fn a_former_primary_that_never_became_a_replica_grants_no_lock_that_it_lac
     former.resume();
     sentinels.fail_over_now().await;
     assert_eq!(sentinels.primary().await.port(), former.port());
+
     let rival = redlock(sentinels.url());
     let _next = eventually(HANG, "the next lock", async || rival.try_lock("order").await).await;
     assert!(guard.is_lost());
@@ -124,8 +132,10 @@ async fn a_process_that_reaches_no_sentinel_loses_its_lock_before_the_new_primar
         proxies.push(Proxy::start(port).await);
     }
     let urls = proxies.iter().map(|proxy| Sentinels::url_of(proxy.port()));
+
     let cut_off = redlock_with(2 * TTL, Server::sentinel("mymaster", urls));
     assert_eq!(provision(&cut_off).await, Provisioned::New);
+
     let guard = cut_off.lock("order").renew(true).wait(HANG).await.unwrap();
     let rival = redlock_with(2 * TTL, sentinels.url());
     let next = async {
@@ -139,6 +149,7 @@ async fn a_process_that_reaches_no_sentinel_loses_its_lock_before_the_new_primar
         assert!(!guard.is_lost());
     };
     let ((next, was_lost), ()) = tokio::join!(next, failover);
+
     assert!(was_lost);
     assert!(next.fencing_token() > guard.fencing_token());
 }
@@ -157,6 +168,7 @@ async fn a_short_lock_has_no_second_holder_on_the_previous_primary() {
     let holder = hurried(SECOND, sentinels.url());
     provision(&holder).await;
     all_answer(&cut_off).await;
+
     let guard = holder.lock("order").renew(true).wait(HANG).await.unwrap();
     let next = async { cut_off.lock("order").wait(3 * SECOND).await.map(|_next| guard.is_lost()) };
     let failover = async {
@@ -164,6 +176,7 @@ async fn a_short_lock_has_no_second_holder_on_the_previous_primary() {
         sentinels.fail_over().await;
     };
     let (was_lost, ()) = tokio::join!(next, failover);
+
     assert_ne!(was_lost.ok(), Some(false), "two holders");
 }
 
@@ -183,6 +196,7 @@ async fn sentinels_may_be_far_away_and_a_credentials_provider_slow() {
     };
     let redlock = hurried(4 * SECOND, Server::sentinel("mymaster", urls).credentials(slow));
     provision(&redlock).await;
+
     let guard = eventually(HANG, "a lock", async || redlock.lock("order").await).await;
     guard.release().await;
 }
@@ -222,6 +236,7 @@ async fn no_two_processes_hold_a_lock_during_a_manual_failover_and_back() {
     let sentinels = Sentinels::start().await;
     let connected = provisioned(&sentinels).await;
     let locks = Arc::new(Locks::default());
+
     let stays = tokio::spawn({
         let locks = Arc::clone(&locks);
         async move {
@@ -252,6 +267,7 @@ async fn no_two_processes_hold_a_lock_during_a_manual_failover_and_back() {
     connects.abort();
     check(&locks.history).assert_exclusive();
     let tokens = locks.tokens.lock();
+
     assert!(tokens.is_sorted_by(|(earlier, _), (later, _)| earlier < later), "{tokens:?}");
 }
 
@@ -266,6 +282,7 @@ async fn the_error_names_sentinels_that_are_down_and_a_name_that_they_do_not_kno
     for sentinel in ["127.0.0.1:1: ", "127.0.0.1:2: ", "127.0.0.1:3: "] {
         assert!(error.contains(sentinel), "{error}");
     }
+
     let sentinels = Sentinels::start().await;
     let unknown = redlock(Server::sentinel("orders", sentinels.urls()));
     let error = unknown.try_lock("order").await.unwrap_err().to_string();
@@ -273,6 +290,7 @@ async fn the_error_names_sentinels_that_are_down_and_a_name_that_they_do_not_kno
         error.contains("orders/0: refused: its Sentinels know no primary \"orders\""),
         "{error}"
     );
+
     let no_sentinel = redlock(Server::sentinel("a", [sentinels.primary().await.url()]));
     let error = no_sentinel.try_lock("order").await.unwrap_err().to_string();
     assert!(error.contains("it is not a Sentinel"), "{error}");

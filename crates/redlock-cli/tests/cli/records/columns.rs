@@ -13,9 +13,11 @@ const DECLINED: &[&str] = &["settle", "--done", "--status", "402"];
 #[tokio::test]
 async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
     let shop = Shop::start(Safety::Guarded).await;
+
     let first = plant(&shop.store, 1, attempt(HOUR)).await;
     let id = plant(&shop.store, 2, attempt(HOUR)).await;
     let before = shop.stored().await;
+
     for (command, line, status) in [
         (NOT_DONE, "ID\tpaid", "paid"),
         (NOT_DONE, "ID Succeeded", "succeeded"),
@@ -42,6 +44,7 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
         for name in [&id, &id[..32]] {
             let file = format!("\u{feff}{first}\r\n{}\r\n", line.replace("ID", name));
             let told = records(&shop.fleet, "", command, file).await;
+
             let cause = format!("line 2 has the status `{status}`");
             assert_eq!(told.code, Some(64), "{line}: {told:?}");
             assert!(told.stderr.contains(&cause), "{line}: {told:?}");
@@ -50,6 +53,7 @@ async fn a_column_that_contradicts_the_flag_stops_the_whole_file() {
             assert_eq!(told.stderr.contains(ADVICE_FOR_A_DECLINE), is_decline, "{told:?}");
         }
     }
+
     assert_eq!(shop.stored().await, before);
 }
 
@@ -67,12 +71,14 @@ async fn columns_that_do_not_plainly_contradict_the_flag_are_ignored() {
         (&["settle", "--done", "--status", "303"], &[" paid", " declined"]),
     ] {
         let mut file = String::new();
+
         for rest in rests {
             number += 1;
             let id = plant(&shop.store, number, attempt(HOUR)).await;
             file += &format!("{}{rest}\n", &id[..32]);
         }
         let told = records(&shop.fleet, "", command, file).await;
+
         let settled = told.stdout.matches(" is settled").count();
         assert_eq!(told.code, Some(0), "{told:?}");
         assert_eq!(settled, rests.len(), "{told:?}");
@@ -86,11 +92,13 @@ async fn done_settles_lines_with_the_status_pending_and_warns_once() {
     let mut number = 0;
     for command in [DONE, DECLINED] {
         let mut file = String::new();
+
         for rest in ["", "\tPending", " 1200 pending"] {
             number += 1;
             file += &format!("{}{rest}\n", plant(&shop.store, number, attempt(HOUR)).await);
         }
         let told = records(&shop.fleet, "", &[command, &["--json"]].concat(), file).await;
+
         assert_eq!(told.code, Some(0), "{told:?}");
         assert_eq!(told.json()["settled"], 3, "{told:?}");
         assert_eq!(told.stderr.matches("`pending`").count(), 1, "{told:?}");

@@ -29,15 +29,18 @@ async fn doctor_warns_of_overdue_requests_in_the_named_store_and_of_no_running_o
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/records.db", folder.path().display());
     let store = table(&url).await;
+
     plant(&store, 1, attempt(0)).await;
     let told = doctor(&shop, &url, &[], "Unfinished requests: 1, of which 0").await.stdout;
     assert!(told.contains("SQLite") && !told.contains("Warning"), "{told}");
+
     plant(&store, 2, attempt(HOUR)).await;
     for options in [&[][..], &["--wait"]] {
         let told =
             doctor(&shop, &url, options, "Warning: 1 request began more than 15").await.stdout;
         assert!(told.ends_with("keys can be locked (key prefix \"shop:\")\n"), "{told}");
     }
+
     let json = doctor(&shop, &url, &["--json"], "older_than_15_minutes").await.json();
     assert_eq!(json["store"]["unfinished_requests"]["older_than_15_minutes"], 1, "{json}");
 }
@@ -47,9 +50,11 @@ async fn doctor_warns_of_damaged_records_and_of_the_settings_of_a_named_redis() 
     let shop = Shop::start(Safety::Guarded).await;
     let server = RedisServer::start().await;
     let store = RedisRecords::connect(&server.url()).await.unwrap().key_prefix(PREFIX);
+
     let id = plant(&store, 1, attempt(0)).await;
     server.run(&["HDEL", &format!("shop:{{redlock}}:records:{id}"), "fingerprint"]).await;
     let told = doctor(&shop, &server.url(), &[], "Warning: 1 record is damaged").await.stdout;
+
     assert!(told.contains("no append-only file"), "{told}");
 }
 
@@ -58,9 +63,11 @@ async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
     let shop = Shop::start(Safety::Guarded).await;
     let server = Postgres::start();
     let url = server.url("postgres");
+
     table(&url).await;
     let (_, socket) = url.split_once('?').unwrap();
     let host = socket.split('&').find(|parameter| parameter.starts_with("host=")).unwrap();
+
     for (store, cause) in [
         (format!("postgres://redlock;{SECRET}@localhost/postgres?{host}"), "refused the user"),
         (format!("postgres://redlock@localhost/shop&password={SECRET}?{host}"), "does not exist"),
@@ -78,6 +85,7 @@ async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
 async fn a_store_that_doctor_cannot_read_is_a_warning_and_changes_no_exit_code() {
     let shop = Shop::start(Safety::Guarded).await;
     let folder = tempfile::tempdir().unwrap();
+
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("app:{SECRET}@{}", silent.local_addr().unwrap());
     for (store, cause) in [
@@ -89,6 +97,7 @@ async fn a_store_that_doctor_cannot_read_is_a_warning_and_changes_no_exit_code()
         let told = doctor(&shop, &store, &[], cause).await.stdout;
         assert!(told.contains("IDEMPOTENCY_STORE") && told.contains("Warning: "), "{told}");
     }
+
     assert_eq!(folder.path().read_dir().unwrap().count(), 0);
 }
 

@@ -95,6 +95,7 @@ async fn an_interrupted_settle_prints_its_json_and_ends_by_the_signal() {
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let Signalled { ended, by_signal, settled, .. } =
             signalled(REQUESTS, DEFAULTS, signal, &["--json"]).await;
+
         assert_eq!(by_signal, Some(signal.as_raw()), "{settled}: {ended:?}");
         assert!(settled < REQUESTS, "{settled}: {ended:?}");
         assert_eq!(ended.stdout.lines().count(), 1);
@@ -124,9 +125,11 @@ async fn ctrl_c_ends_the_question_of_settle() {
     let shell = format!("exec \"$PROGRAM\" records settle --not-done {id} --key-prefix {PREFIX}");
     let mut asked = in_terminal(&shop.fleet, &shell).spawn().unwrap();
     let mut lines = BufReader::new(asked.stdout.take().unwrap()).lines();
+
     while !timeout(HANG, lines.next_line()).await.unwrap().unwrap().unwrap().contains("[y/N]") {}
     let mut keyboard = asked.stdin.take().unwrap();
     keyboard.write_all(b"\x03").await.unwrap();
+
     assert_eq!(code(timeout(HANG, asked.wait()).await.unwrap().unwrap()), Some(130));
     assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 1);
 }
@@ -134,16 +137,19 @@ async fn ctrl_c_ends_the_question_of_settle() {
 #[tokio::test]
 async fn settle_stops_on_a_full_disk_and_not_when_its_reader_has_seen_enough() {
     let shop = Shop::start(Safety::Guarded).await;
+
     let ids = join_all((0..3).map(|number| plant(&shop.store, number, attempt(HOUR)))).await;
     let (reader, closed) = std::io::pipe().unwrap();
     drop(reader);
     let full = File::create("/dev/full").unwrap();
+
     for (output, ids, exit, left) in
         [(Stdio::from(full), &ids[..], 71, 2), (closed.into(), &ids[1..], 0, 0)]
     {
         let child = with_servers(&shop.fleet, &SETTLE).args(ids).stdout(output).spawn().unwrap();
         let told = timeout(HANG, child.wait_with_output()).await.unwrap().unwrap();
         let unfinished = shop.store.unfinished(9).await.unwrap().len();
+
         assert_eq!(told.status.code(), Some(exit), "{told:?}");
         assert_eq!(unfinished, left, "{told:?}");
         let is_named =
@@ -189,10 +195,12 @@ async fn settle_prints_its_json_to_a_late_reader_if_one_signal_arrives_twice() {
         // The kernel would merge the second signal with one that is still pending.
         let has_arrived =
             async || fs::read_to_string(&status).unwrap().contains("ShdPnd:\t0000000000000000");
+
         eventually(HANG, "the first signal", has_arrived).await;
         send(&stuck.child, signal);
         let reading = spawn_blocking(|| read_to_string(stuck.output).unwrap());
         let report = timeout(HANG, reading).await.unwrap().unwrap();
+
         assert!(report.contains("\"settled\":1"), "{signal:?}: {}", report.trim());
         assert_eq!(stuck.child.wait().await.unwrap().signal(), Some(signal.as_raw()));
     }
@@ -201,12 +209,14 @@ async fn settle_prints_its_json_to_a_late_reader_if_one_signal_arrives_twice() {
 #[tokio::test]
 async fn a_later_ctrl_c_ends_a_settle_whose_pipe_is_full_before_its_grace_period_does() {
     let mut stuck = Stuck::start(&["--json"], false).await;
+
     eventually(HANG, "the end of the command", async || {
         send(&stuck.child, Signal::INT);
         stuck.child.try_wait().unwrap()
     })
     .await;
     let told = stuck.child.wait_with_output().await.unwrap();
+
     assert_eq!(told.status.signal(), Some(Signal::INT.as_raw()), "{told:?}");
     assert!(told.stderr.is_empty(), "{told:?}");
 }

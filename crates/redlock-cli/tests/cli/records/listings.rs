@@ -42,6 +42,7 @@ async fn an_empty_answer_names_the_prefixes_of_records_on_a_server_without_locks
         RedisServer::options().acl(&format!("user app on >{SECRET} ~* +@all")).start().await;
     let url = server.url().replace("://", &format!("://app:{SECRET}@"));
     let store = RedisRecords::connect(&url).await.unwrap().key_prefix("{records}:");
+
     let id = plant(&store, 1, attempt(HOUR)).await;
     for command in [&["list"][..], &["settle", "--done", &id]] {
         eventually(HANG, "the other prefix", async || {
@@ -58,10 +59,12 @@ async fn an_empty_answer_names_its_database_except_to_a_script() {
     let fleet = Fleet::start(1).await;
     let folder = tempfile::tempdir().unwrap();
     let file = format!("{}/records.db", folder.path().display());
+
     table(&format!("sqlite://{file}")).await;
     let told = records(&fleet, &format!("sqlite://{file}"), &["list"], "").await;
     assert_eq!(told.code, Some(0), "{told:?}");
     assert!(told.stderr.contains(&format!("SQLite at {file}")), "{told:?}");
+
     let told = records(&fleet, &format!("sqlite://{file}"), &["list", "--json"], "").await;
     assert_eq!(told.json()["complete"], true, "{told:?}");
     assert!(told.stderr.is_empty(), "{told:?}");
@@ -79,6 +82,7 @@ async fn a_healthy_poll_with_json_prints_no_message_and_scans_no_keys() {
         assert!(told.json()["requests"].as_array().unwrap().is_empty(), "{told:?}");
         assert!(!shop.fleet[0].command_stats().await.contains_key("scan"), "{options:?}");
     };
+
     poll(&[]).await;
     poll(&["--key-prefix", ""]).await;
     poll(&["--safety", "plain"]).await;
@@ -98,11 +102,13 @@ async fn a_poll_with_json_prints_no_message_before_the_first_start_of_the_servic
 #[tokio::test]
 async fn only_an_empty_answer_searches_the_keys_and_it_needs_no_permission_for_that() {
     let shop = Shop::start(Safety::Guarded).await;
+
     shop.fleet[0].run(&["ACL", "SETUSER", "app", "on", ">word", "~*", "+@all", "-scan"]).await;
     let restricted = shop.fleet[0].url().replace("://", "://app:word@");
     let empty = records(&shop.fleet, &restricted, &["list"], "").await;
     assert_eq!(empty.code, Some(0), "{empty:?}");
     assert_eq!(empty.stdout, "", "{empty:?}");
+
     plant(&shop.store, 1, attempt(HOUR)).await;
     shop.fleet[0].config_resetstat().await;
     let listed = shop.run(&["list", "--json"]).await;
@@ -144,12 +150,14 @@ async fn list_names_damaged_records_in_redis_and_prints_the_others() {
     }
     let server = &shop.fleet[0];
     let key = |name: &str| format!("shop:{{redlock}}:records:{name}");
+
     server.run(&["HSET", &key(&ids[0]), "fingerprint", "short"]).await;
     server.run(&["HDEL", &key(&ids[1]), "started_at"]).await;
     server.run(&["HSET", &key(&ids[2]), "version", "2"]).await;
     server.run(&["SET", &key(&ids[3]), "no hash"]).await;
     server.run(&["ZADD", &key("unfinished"), "1", "no-id"]).await;
     lists_all_but(&shop, "", &ids[4..], &[&ids[..4], &["no-id".into()]].concat()).await;
+
     assert!(shop.store.unfinished(9).await.is_err(), "a service never gets a part as the whole");
 }
 
@@ -160,6 +168,7 @@ async fn list_names_damaged_records_in_postgresql_and_prints_the_others() {
     let url = database.url("postgres");
     let mut ids = Vec::new();
     let store = table(&url).await;
+
     for number in 0..5 {
         ids.push(plant(&store, number, attempt(HOUR)).await);
     }
@@ -170,6 +179,7 @@ async fn list_names_damaged_records_in_postgresql_and_prints_the_others() {
             database.run(&format!("UPDATE idempotency_records SET {change} WHERE id = '{id}'"));
     }
     lists_all_but(&shop, &url, &ids[3..], &[&ids[..2], &["no-id".into()]].concat()).await;
+
     assert!(store.unfinished(9).await.is_err(), "a service never gets a part as the whole");
     assert!(store.find(&ids[0].parse().unwrap()).await.is_err());
     assert!(!store.loses_prepared_statements().await.unwrap());

@@ -120,6 +120,7 @@ async fn bank(locks: &str, store: &str, hangs: bool) -> (Router, mpsc::Receiver<
 async fn service_with_requests_in_flight() {
     let (Ok(locks), Ok(store)) = (var("CRASH_LOCKS"), var("CRASH_STORE")) else { return };
     let (app, mut handled) = bank(&locks, &store, true).await;
+
     for key in 0..IN_FLIGHT {
         let app = app.clone();
         tokio::spawn(
@@ -281,6 +282,7 @@ async fn a_running_request_is_settled_neither_under_its_prefix_nor_under_an_unkn
     let app = shop.app(shop.layer());
     let running = tokio::spawn(async move { pay(&app, "running").await });
     let began = async || shop.handled.lock().unwrap().first().cloned();
+
     let id = eventually(HANG, "the handler", began).await;
     let before = shop.stored().await;
     for outcome in ["--done", "--not-done"] {
@@ -294,7 +296,9 @@ async fn a_running_request_is_settled_neither_under_its_prefix_nor_under_an_unkn
             assert!(refused.stderr.contains("don't know this key prefix"), "{refused:?}");
         }
     }
+
     assert_eq!(shop.stored().await, before);
+
     shop.gate.add_permits(1);
     assert_eq!(running.await.unwrap(), 201);
 }
@@ -305,9 +309,11 @@ async fn a_forgotten_prefix_is_refused_also_after_a_stray_process_without_one() 
     provision(&Redlock::new(guarded_config(shop.fleet.urls()).build().unwrap())).await;
     let id = shop.handle(&shop.app(shop.layer()), "lost", 504).await;
     let settle = ["records", "settle", "--done", "--store-prefix", PREFIX, &id];
+
     let refused = ended(with_servers(&shop.fleet, &settle)).await;
     assert_eq!(refused.code, Some(64), "{refused:?}");
     assert!(refused.stderr.contains("--key-prefix"), "{refused:?}");
+
     let named =
         ended(with_servers(&shop.fleet, &[&settle[..], &["--key-prefix", ""]].concat())).await;
     assert_eq!(named.code, Some(0), "{named:?}");
@@ -319,9 +325,11 @@ async fn in_the_plain_mode_the_operator_has_to_name_the_prefix() {
     let app = shop.app(shop.layer());
     let id = shop.handle(&app, "lost", 504).await;
     let settle = ["settle", "--done", "--safety", "plain", &id];
+
     let refused = shop.run(&settle).await;
     assert_eq!(refused.code, Some(64), "{refused:?}");
     assert!(refused.stderr.contains("--key-prefix"), "{refused:?}");
+
     let settled = shop.run(&[&settle[..], &["--key-prefix", PREFIX]].concat()).await;
     assert_eq!(settled.code, Some(0), "{settled:?}");
     assert_eq!(pay(&app, "lost").await, 410, "{settled:?}");
@@ -331,6 +339,7 @@ async fn in_the_plain_mode_the_operator_has_to_name_the_prefix() {
 async fn not_done_needs_the_confirmation_of_the_operator() {
     let shop = Shop::start(Safety::Guarded).await;
     let app = shop.app(shop.layer());
+
     let id = shop.handle(&app, "lost", 504).await;
     let before = shop.stored().await;
     // A pipe is no person.
@@ -341,8 +350,10 @@ async fn not_done_needs_the_confirmation_of_the_operator() {
         assert_eq!(refused.code, Some(64), "{refused:?}");
         assert!(refused.stderr.contains("--yes"), "{refused:?}");
     }
+
     for (answer, expected) in [("\n", 64), ("y\n", 0)] {
         assert_eq!(shop.stored().await, before);
+
         let shell = format!("\"$PROGRAM\" records settle --not-done {id} --key-prefix {PREFIX}");
         let mut asked = in_terminal(&shop.fleet, &shell).spawn().unwrap();
         let mut keyboard = asked.stdin.take().unwrap();
@@ -350,6 +361,7 @@ async fn not_done_needs_the_confirmation_of_the_operator() {
         let output = timeout(HANG, asked.wait_with_output()).await.unwrap().unwrap();
         assert_eq!(output.status.code(), Some(expected), "{output:?}");
     }
+
     assert_eq!(pay(&app, "lost").await, 504);
     assert_eq!(shop.handled.lock().unwrap().len(), 2);
 }
@@ -358,15 +370,18 @@ async fn not_done_needs_the_confirmation_of_the_operator() {
 async fn done_gives_retries_a_410_that_names_the_status() {
     let shop = Shop::start(Safety::Guarded).await;
     let app = shop.app(shop.layer());
+
     let id = shop.handle(&app, "lost", 504).await;
     for status in ["401", "403", "102", "paid"] {
         assert_eq!(shop.run(&["settle", "--done", "--status", status, &id]).await.code, Some(64));
     }
+
     let expiry = async || shop.run(&["show", &id, "--json"]).await.json()["expires_at"].clone();
     let before = expiry().await;
     let settled = shop.run(&["settle", "--done", "--status", "402", &id, &id]).await;
     assert_eq!(settled.code, Some(0), "{settled:?}");
     assert_eq!(pay(&app, "lost").await, 410, "{settled:?}");
+
     let shown = shop.run(&["show", &id, "--json"]).await.json();
     assert!(shown["status"] == 402 && shown["has_body"] == false, "{shown}");
     assert_eq!(expiry().await, before);
@@ -383,6 +398,7 @@ async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
     let lost = [shop.handle(&guessing, "a", 504).await, shop.handle(&named, "b", 504).await];
     let expired = "e".repeat(64).parse().unwrap();
     let fingerprint = Fingerprint::from_bytes([0; 32]);
+
     shop.store
         .begin(&expired, Attempt::new(fingerprint, 1, 2), Existing::Keep, None)
         .await
@@ -409,9 +425,11 @@ async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
                 .filter(|one| one["result"] == result)
                 .count()
         };
+
         assert_eq!(told.code, Some(65), "{json}");
         assert_eq!(["finished", "alias", "missing"].map(count), [2, 3, 1], "{json}");
     }
+
     let told = records(&shop.fleet, "", &["settle", "--done"], &others).await.stdout;
     assert!(lost.iter().all(|id| told.contains(&format!("its request has the id {id}"))), "{told}");
     // An invalid line stops the lines before it too.
@@ -424,6 +442,7 @@ async fn responses_aliases_stand_ins_and_expired_records_are_never_changed() {
 async fn a_wrong_store_is_an_error_and_is_not_created() {
     let fleet = Fleet::start(3).await;
     let directory = tempfile::tempdir().unwrap();
+
     let missing = format!("sqlite://{}/missing.db", directory.path().display());
     for (store, code, text) in [
         (&*missing, 69, "can't read the records in SQLite"),
@@ -436,5 +455,6 @@ async fn a_wrong_store_is_an_error_and_is_not_created() {
         assert_eq!(told.code, Some(code), "{told:?}");
         assert!(told.stderr.contains(text), "{told:?}");
     }
+
     assert_eq!(directory.path().read_dir().unwrap().count(), 0);
 }

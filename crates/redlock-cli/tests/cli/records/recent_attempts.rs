@@ -22,11 +22,13 @@ fn without_time(expires_at: u64) -> Attempt {
 async fn list_and_show_give_the_time_of_the_latest_attempt_or_say_that_it_is_unknown() {
     let shop = Shop::start(Safety::Guarded).await;
     let retried = attempt(48 * HOUR).with_latest_at(Some(now() - HOUR));
+
     let known = plant(&shop.store, 1, retried).await;
     let unknown = plant(&shop.store, 2, without_time(u64::MAX)).await;
     let lines = shop.run(&["list"]).await.stdout;
     let json = shop.run(&["list", "--json"]).await.json();
     let cases = [(known, ", 1h ", retried.latest_at.into()), (unknown, "unknown", Value::Null)];
+
     for (at, (id, text, latest_at)) in cases.into_iter().enumerate() {
         assert_eq!(json["requests"][at].get("latest_at"), Some(&latest_at), "{json}");
         assert_eq!(shop.run(&["show", &id, "--json"]).await.json()["latest_at"], latest_at);
@@ -43,6 +45,7 @@ async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone()
     let shop = Shop::start(Safety::Guarded).await;
     let ann = shop.layer().caller(|_: &Parts| Some("ann"));
     let app = shop.app(ann.on_unfinished(Unfinished::PassToHandler));
+
     let id = shop.handle(&app, "lost", 504).await;
     // After the first round, the retry is a new request. Before the second, it continues an old
     // one.
@@ -53,6 +56,7 @@ async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone()
         shop.fleet[0].delete(&format!("shop:{{redlock}}:records:{parsed}")).await;
         shop.store.begin(&parsed, old, Existing::Replace, None).await.unwrap();
         let list = shop.run(&["list", "--older-than", "30m"]).await.stdout;
+
         if is_removed_first {
             let settled = records(&shop.fleet, "", &SETTLE, &list).await;
             assert_eq!(settled.code, Some(0), "{settled:?}");
@@ -60,6 +64,7 @@ async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone()
             assert_eq!(results(&settled), ["settled"]);
         }
         assert_eq!(shop.handle(&app, "lost", 504).await, id);
+
         let before = shop.stored().await;
         let repeated = records(&shop.fleet, "", &SETTLE, &list).await;
         assert_eq!(repeated.code, Some(75), "{repeated:?}");
@@ -76,9 +81,11 @@ async fn an_attempt_without_a_time_counts_as_recent_until_it_is_certainly_old() 
         plant(&shop.store, 2, without_time(u64::MAX)).await,
         plant(&shop.store, 3, without_time(now() - HOUR + MONTH)).await,
     ];
+
     let told = records(&shop.fleet, "", &SETTLE, ids.join("\n")).await;
     assert_eq!(told.code, Some(75), "{told:?}");
     assert_eq!(results(&told), ["recent", "recent", "settled"]);
+
     // A record that never expires does not stay recent for ever.
     let settle = ["settle", "--not-done", "--older-than", "1s", &ids[1]];
     eventually(HANG, "the attempt to age", async || shop.run(&settle).await.code == Some(0)).await;
@@ -89,11 +96,13 @@ async fn without_older_than_a_recent_attempt_is_settled_with_a_warning() {
     let shop = Shop::start(Safety::Guarded).await;
     for format in [&[][..], &["--json"]] {
         let number = 2 * format.len();
+
         let old = plant(&shop.store, number, attempt(HOUR)).await;
         let retried = attempt(HOUR).with_latest_at(Some(now() - 60));
         let recent = plant(&shop.store, number + 1, retried).await;
         let told =
             shop.run(&[&["settle", "--not-done", "--yes", &old, &recent], format].concat()).await;
+
         assert_eq!(told.code, Some(0));
         assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 0);
         assert!(told.stderr.contains(&recent) && !told.stderr.contains(&old), "{told:?}");

@@ -11,12 +11,14 @@ async fn a_reference_names_the_only_unfinished_request_that_begins_with_it() {
     let shop = Shop::start(Safety::Guarded).await;
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/records.db", folder.path().display());
+
     let id = plant(&shop.store, 1, attempt(HOUR)).await;
     plant(&table(&url).await, 1, attempt(HOUR)).await;
     for store in ["", &url] {
         let shown = records(&shop.fleet, store, &["show", "--json", &id[..32]], "").await;
         assert_eq!(shown.code, Some(0), "{shown:?}");
         assert_eq!(shown.json()["id"], *id, "{shown:?}");
+
         // One request is settled once, however it is spelled.
         let lines = format!("\"{}\"\r\n{id}\n{}", id[..32].to_uppercase(), &id[..32]);
         let settled = records(&shop.fleet, store, &["settle", "--done", "--json"], lines).await;
@@ -33,9 +35,11 @@ async fn a_reference_is_found_behind_more_requests_than_list_prints() {
         redis.call('HSET', ARGV[1] .. id, 'version', 1, 'state', 'attempt', 'token', 0, 'started_at', 1, \
         'fingerprint', string.rep('f', 32), 'expires_at', '99999999999') \
         redis.call('ZADD', ARGV[1] .. 'unfinished', 1, id) end";
+
     shop.fleet[0].run(&["EVAL", older, "0", "shop:{redlock}:records:"]).await;
     let id = plant(&shop.store, 1, attempt(HOUR)).await;
     let shown = shop.run(&["show", &id[..32]]).await;
+
     assert_eq!(shown.code, Some(0), "{shown:?}");
     assert!(shown.stdout.starts_with(&id), "{shown:?}");
 }
@@ -43,17 +47,20 @@ async fn a_reference_is_found_behind_more_requests_than_list_prints() {
 #[tokio::test]
 async fn a_reference_without_exactly_one_match_gives_65_and_stops_no_other_id() {
     let shop = Shop::start(Safety::Guarded).await;
+
     let paid = shop.handle(&shop.app(shop.layer()), "paid", 201).await;
     let twin = plant(&shop.store, 1, attempt(HOUR)).await;
     let other = plant(&shop.store, 2, attempt(HOUR)).await;
     let second_twin = format!("{}{}", &twin[..32], "0".repeat(32)).parse().unwrap();
     shop.store.begin(&second_twin, attempt(HOUR), Existing::Keep, None).await.unwrap();
+
     for command in [&["show"][..], &["settle", "--done"]] {
         let told = shop.run(&[command, &[&paid[..32]]].concat()).await;
         assert_eq!(told.code, Some(65), "{told:?}");
         assert!(told.stdout.contains("may have finished"), "{told:?}");
         assert!(!(told.stdout + &told.stderr).contains("no record"));
     }
+
     let told = shop.run(&["settle", "--done", "--json", &paid[..32], &twin[..32], &other]).await;
     assert_eq!(told.code, Some(65), "{told:?}");
     assert_eq!(results(&told), ["unmatched", "ambiguous", "settled"]);
@@ -82,11 +89,13 @@ async fn a_refused_file_gets_its_cause_and_settles_nothing() {
         (format!("{reference} {id}\n").into(), "several ids"),
         (format!("{id}\nredis://:{SECRET}@host").into(), "line 2 "),
     ];
+
     for (file, cause) in files {
         let told = records(&shop.fleet, "", &["settle", "--done"], file).await;
         assert_eq!(told.code, Some(64), "{cause}: {told:?}");
         assert!(told.stderr.contains(cause), "{cause}: {told:?}");
     }
+
     assert_eq!(shop.stored().await, before);
 }
 

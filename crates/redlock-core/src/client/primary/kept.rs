@@ -162,6 +162,7 @@ mod tests {
         for cut in 0..replies.len() {
             let (in_time, too_late) = replies.split_at(cut);
             let (mut kept, mut server) = late(in_time).await;
+
             let wakes = async {
                 sleep(INTERVAL / 2).await;
                 server.write_all(too_late.as_bytes()).await.unwrap();
@@ -169,6 +170,7 @@ mod tests {
                 server.write_all(b":2\r\n:2\r\n").await.unwrap();
             };
             let (answer, ()) = tokio::join!(query(&mut kept, no_descriptor()), wakes);
+
             assert_eq!(answer, Ok(2), "{in_time:?}");
         }
     }
@@ -181,10 +183,12 @@ mod tests {
                 old_server.shutdown().await.unwrap();
             }
             let (new, mut server) = pair();
+
             server.write_all(b":2\r\n:2\r\n").await.unwrap();
             let began = Instant::now();
             assert_eq!(query(&mut kept, ready(new)).await, Ok(2));
             assert_eq!(began.elapsed(), Duration::ZERO);
+
             let closed = timeout(INTERVAL, old_server.read_to_end(&mut Vec::new())).await.is_ok();
             assert!(closed);
         }

@@ -364,12 +364,14 @@ mod tests {
         let mut answers = answers(3, &[1]);
         answers.failures.push(Cause::other("s2:26379: no answer"));
         answers.unknown = 1;
+
         let reason = answers.describe("mymaster").to_string();
         assert!(
             reason
                 .contains("(s2:26379: no answer; one names 10.0.0.1:1 since failover 0; 1 do not"),
             "{reason}"
         );
+
         let unknown = SentinelAnswers { asked: 3, unknown: 2, ..SentinelAnswers::default() };
         let reason = unknown.describe("mymaster").to_string();
         assert!(reason.contains("know no primary \"mymaster\": write the name"), "{reason}");
@@ -378,7 +380,9 @@ mod tests {
     #[test]
     fn the_answer_of_a_sentinel_is_an_address_or_nothing() {
         let decoded = |reply: &str| decode_address(Frame::take(&mut reply.as_bytes()));
+
         let known = decoded("*2\r\n$8\r\n10.0.0.1\r\n$4\r\n6380\r\n").unwrap();
+
         assert_eq!(known, Some(("10.0.0.1".into(), 6380)));
         assert_eq!(decoded("_\r\n").unwrap(), None);
         for (reply, reason) in [

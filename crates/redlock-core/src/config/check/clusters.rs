@@ -169,7 +169,9 @@ mod tests {
             assert_eq!(config.groups[0].servers()[0].endpoint.seeds().len(), 3, "{list}");
         }
         let config = groups("eu=rediss+cluster://a,b;us=redis+cluster://c,d").unwrap();
+
         assert_eq!(addresses(&config), [["cluster:a:6379/0"], ["cluster:c:6379/0"]]);
+
         let error = groups("redis+cluster://a,redis+cluster://b").unwrap_err();
         assert!(error.to_string().contains("all seeds in one URL"), "{error}");
     }

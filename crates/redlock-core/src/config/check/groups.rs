@@ -251,6 +251,7 @@ mod tests {
     #[test]
     fn a_group_needs_an_odd_number_of_servers() {
         let servers = |count| Config::servers((0..count).map(|i| format!("redis://h{i}")));
+
         assert_refused(servers(0), "servers", "0 servers", "three or five");
         assert_refused(servers(2), "servers", "2 servers", "name 1 or 3");
         assert_refused(
@@ -264,6 +265,7 @@ mod tests {
         for count in [1, 3, 5, 63] {
             assert!(servers(count).build().is_ok());
         }
+
         let even = Config::cluster([vec!["redis://a"], vec!["redis://b", "redis://c"]]);
         assert_refused(even, "cluster[1]", "2 servers", "name 1 or 3");
     }
@@ -277,12 +279,14 @@ mod tests {
     #[test]
     fn a_server_can_be_named_only_once() {
         let same = ["redis://a/0", "redis://b", "rediss://u:p@A:6379/1"];
+
         assert_refused(
             Config::servers(same),
             "servers[2]",
             "a:6379/1",
             "same server as servers[0], even if the database differs",
         );
+
         let across = Config::cluster([Group::named("x", ["redis://a"]), ["redis://a/1"].into()]);
         let first = "same server as cluster[0].servers[0]";
         assert_refused(across, "cluster[1].servers[0]", "a:6379/1", first);
@@ -311,17 +315,23 @@ mod tests {
     fn a_previous_group_has_the_servers_of_a_present_one_or_none_of_them() {
         let groups = || [Group::named("eu", ["redis://a"]), Group::named("us", ["redis://b"])];
         let config = |previous: Vec<Group>| Config::cluster(groups()).previous(previous).epoch(1);
+
         assert!(config(vec![["redis://a"].into()]).build().is_ok());
         assert!(config(vec![["redis://c"].into()]).build().is_ok());
+
         let mixed = config(vec![["redis://a", "redis://c", "redis://d"].into()]);
         let name = "a:6379/0,c:6379/0,d:6379/0";
         assert_refused(mixed, "previous[0]", name, "shares only some servers with the group eu");
+
         let even = config(vec![["redis://a", "redis://c"].into()]);
         assert_refused(even, "previous[0]", "2 servers", "name 1 or 3");
+
         let epoch = config(vec![["redis://a"].into()]).epoch(0);
         assert_refused(epoch, "epoch", "0", "set a larger one");
+
         let same = Config::cluster(groups()).previous(groups()).epoch(1);
         assert_refused(same, "previous", "(the same groups)", "leave `previous` out");
+
         let moved = [Group::named("eu", ["redis://a"]), Group::named("us", ["redis://c"])];
         let fleet = Config::cluster(groups()).previous(moved).epoch(1).fleet("all");
         assert_refused(fleet, "previous", "(the same groups)", "another name");

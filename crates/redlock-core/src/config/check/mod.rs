@@ -269,12 +269,14 @@ pub(super) mod tests {
         assert_refused(one().ttl(Duration::from_micros(999)), "ttl", "999µs", "at least 1ms");
         assert!(one().ttl(YEAR).max_ttl(YEAR).build().is_ok());
         assert_refused(one().ttl(YEAR + millis(1)), "ttl", "31536000.001s", "a year");
+
         let short = one().ttl(millis(100)).server_deadline(millis(49)).drift_factor(0.5);
         assert_refused(short.clone(), "ttl", "100ms", "the clock drift, 52ms");
         assert_refused(short.clone(), "ttl", "100ms", "two server deadlines of 49ms");
         assert_refused(short.clone(), "ttl", "100ms", "a ttl of at least 201ms");
         assert!(short.clone().ttl(millis(201)).build().is_ok());
         assert!(short.ttl(millis(200)).build().is_err());
+
         let default = "two server deadlines of 5ms";
         assert_refused(one().ttl(millis(12)), "ttl", "12ms", default);
         assert!(one().ttl(millis(13)).build().is_ok());
@@ -304,6 +306,7 @@ pub(super) mod tests {
             assert_eq!(config.server_deadline(), millis(20));
             assert_eq!(config.max_ttl(), millis(400));
         }
+
         let longer = one().max_ttl(millis(60_000)).build().unwrap();
         assert_eq!(longer.ttl(), millis(10_000));
         assert_eq!(longer.server_deadline(), millis(50));
@@ -316,13 +319,18 @@ pub(super) mod tests {
         let primary = || Server::sentinel("mymaster", ["redis://s1"]);
         let three = [primary(), "redis://a".into(), "redis://b".into()];
         let fix = "name each server by its own address";
+
         assert_refused(Config::servers(three), "servers", "mymaster/0", fix);
+
         let two = [Server::from("redis://a"), primary()];
         assert_refused(Config::servers(two), "servers", "mymaster/0", fix);
+
         let durable = Config::servers([primary()]).durable(true);
         assert_refused(durable, "durable", "true", "can lack the last writes");
+
         let previous = one().previous([[primary()]]).epoch(1).durable(true);
         assert_refused(previous, "durable", "true", "can lack the last writes");
+
         let twice = Config::cluster([[primary()], [primary().database(1)]]);
         assert_refused(twice, "cluster[1].servers[0]", "mymaster/1", "the same server");
     }
@@ -376,11 +384,15 @@ pub(super) mod tests {
         let cap = millis(1);
         let zero = Duration::ZERO;
         let value = "0ns to 1ms";
+
         assert_refused(one().retry_interval(zero, cap), "retry_interval", value, "at least 1ms");
+
         let builder = one().reconnection_interval(zero, cap);
         assert_refused(builder, "reconnection_interval", value, "at least 1ms");
+
         let value = "2ms to 1ms";
         assert_refused(one().retry_interval(base, cap), "retry_interval", value, "up to the cap");
+
         let builder = one().reconnection_interval(base, cap);
         assert_refused(builder, "reconnection_interval", value, "up to the cap");
         assert!(one().retry_interval(cap, cap).max_retry(u32::MAX).build().is_ok());
@@ -449,10 +461,13 @@ pub(super) mod tests {
     fn a_clock_skew_needs_the_guarded_mode_and_leaves_some_validity() {
         let none = one().max_clock_skew(Duration::ZERO);
         assert_refused(none, "max_clock_skew", "0ns", "at least 1ms");
+
         let plain = one().max_clock_skew(millis(50)).safety(Safety::Plain);
         assert_refused(plain, "max_clock_skew", "50ms", "guarded");
+
         let short = one().ttl(millis(200)).max_clock_skew(millis(50));
         assert_refused(short, "ttl", "200ms", "a smaller max_clock_skew");
+
         let config = one().max_clock_skew(millis(50)).build().unwrap();
         assert_eq!(config.max_clock_skew(), Some(millis(50)));
         assert_eq!(config.quarantine(), millis(30_502));

@@ -552,6 +552,7 @@ pub(in crate::config) mod tests {
     #[test]
     fn a_url_equals_the_server_made_of_its_fields() {
         let plain = Server::new("redis-1.internal");
+
         assert_same("redis://redis-1.internal", plain.clone());
         assert_same("redis://REDIS-1.Internal.:6379/", plain.clone());
         assert_same("valkey://redis-1.internal:6379/0", plain);

@@ -147,6 +147,7 @@ mod tests {
     fn a_url_can_name_sentinels() {
         let url = "redis+sentinel://u:p%40ss@s1,s2:7000,[::1]/myMaster/2?sentinel_password=a%2Fb";
         let server = checked(url);
+
         assert_eq!(server.address(), "myMaster/2");
         assert_eq!(login(&server), Some((Some("u".to_owned()), "p@ss".to_owned())));
         assert_eq!(addresses(&server), ["s1:26379", "s2:7000", "[::1]:26379"]);
@@ -154,6 +155,7 @@ mod tests {
             assert_eq!(login(sentinel), Some((None, "a/b".to_owned())));
         }
         assert!(server.tls.is_none());
+
         let server = checked("valkeys+sentinel://s1/a?sentinel_username=u");
         assert!(server.tls.is_some());
         assert!(server.sentinels[0].tls.is_some());

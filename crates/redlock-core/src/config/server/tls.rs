@@ -302,10 +302,12 @@ mod tests {
             return;
         };
         let tls = Arc::new(TlsSettings::default().check().unwrap());
+
         let first = tls.config().await.unwrap();
         fs::remove_file(file).unwrap();
         advance(SYSTEM_KEPT_FOR - Duration::from_secs(1)).await;
         assert!(Arc::ptr_eq(&first, &tls.config().await.unwrap()));
+
         advance(Duration::from_secs(1)).await;
         let error = tls.config().await.unwrap_err();
         assert!(error.contains("trusts no certificate authority"), "{error}");

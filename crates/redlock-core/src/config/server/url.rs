@@ -472,6 +472,7 @@ mod tests {
         let given = |name: &str| format!("rediss://h?{name}={}", path.display());
         let pair = format!("{}&key={}", given("cert"), path.display());
         let urls = [given("password_file"), given("ca"), pair];
+
         for url in &urls {
             let error = refusal(url);
             assert!(error.contains(&*path.to_string_lossy()), "{error}");
@@ -480,6 +481,7 @@ mod tests {
                 "{error}"
             );
         }
+
         std::fs::write(&path, "\ns3cret").unwrap();
         let errors = urls.map(refusal);
         std::fs::remove_file(&path).unwrap();
@@ -488,10 +490,12 @@ mod tests {
             "has no certificate authority",
             "no certificate in PEM",
         ];
+
         for (error, reason) in errors.iter().zip(reasons) {
             assert!(error.contains(reason), "{error}");
             assert!(error.contains(&*path.to_string_lossy()), "{error}");
         }
+
         let error = refusal(given("cert"));
         assert!(error.contains("needs its key"), "{error}");
     }

@@ -243,11 +243,13 @@ pub(super) mod tests {
     fn a_setting_that_is_left_out_has_its_default() {
         let config = read(r#"{ "servers": ["redis://a"], "retry_interval_max": "60ms" }"#).unwrap();
         let default = Config::servers(["redis://a"]).label(config.label());
+
         let default = default.retry_interval(Duration::from_millis(50), Duration::from_millis(60));
         let default = default.build().unwrap();
         assert_eq!(config.ttl(), default.ttl());
         assert_eq!(config.retry_interval(), default.retry_interval());
         assert_eq!(config.server_deadline(), default.server_deadline());
+
         let config = read(r#"{ "servers": ["redis://a"], "max_ttl": "2s" }"#).unwrap();
         assert_eq!(config.ttl(), Duration::from_secs(2));
     }
@@ -264,6 +266,7 @@ pub(super) mod tests {
             }"#,
         )
         .unwrap();
+
         assert_eq!(addresses(&config), [["a:7000/1"]]);
         let server = &config.groups[0].servers()[0];
         assert_eq!(login(server), Some((None, "\"$a\"".to_owned())));

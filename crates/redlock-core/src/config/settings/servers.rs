@@ -134,6 +134,7 @@ mod tests {
             ] }"#,
         )
         .unwrap();
+
         assert_eq!(addresses(&config), [["a:6379/1", "b:6379/0", "c:7/2"]]);
         let third = &config.groups[0].servers()[2];
         assert_eq!(login(third), Some((Some("u".to_owned()), "p".to_owned())));
@@ -149,6 +150,7 @@ mod tests {
             }] }"#,
         )
         .unwrap();
+
         assert_eq!(addresses(&config), [["mymaster/2"]]);
         let server = &config.groups[0].servers()[0];
         let sentinels: Vec<&str> = server.sentinels.iter().map(CheckedServer::address).collect();

@@ -113,10 +113,13 @@ mod tests {
     fn batches_that_leave_once_in_a_round_trip_show_nagles_algorithm_for_a_while() {
         let began = Instant::now();
         let held = |sent: u64| (sent + 1).next_multiple_of(1_000) + 1_000;
+
         assert!(after_batches(began, 300, 1, held).holds_writes());
+
         // Each reply causes the next batch.
         let mut detector = after_batches(began, 1_000, 1, held);
         assert!(detector.holds_writes());
+
         let sent_at = began + 2 * ASSUMED_FOR;
         detector.observe(Flight { sent_at, answered_at: sent_at + MIN_RTT, commands: 1 }, MIN_RTT);
         assert!(!detector.holds_writes());

@@ -228,14 +228,17 @@ mod tests {
     #[test]
     fn lanes_share_the_shutdown_grace_and_the_last_one_gets_the_rest() {
         assert_eq!(ShutdownGrace::default().share(), SHUTDOWN_GRACE);
+
         let grace = Arc::new(ShutdownGrace::default());
         let lane = LaneShutdown::new(&grace);
         (0..3).for_each(|_| lane.driver_started());
+
         // A busy machine could use up the usual time.
         let hour = Duration::from_secs(3600);
         grace.0.lock().until = Some(Instant::now() + 3 * hour);
         let first = grace.share();
         assert!(first <= hour, "{first:?}");
+
         lane.driver_ended();
         lane.driver_ended();
         let last = grace.share();
@@ -246,17 +249,21 @@ mod tests {
     fn the_shutdown_grace_is_renewed_when_another_runtime_runs_a_driver() {
         let grace = Arc::new(ShutdownGrace::default());
         let lane = LaneShutdown::new(&grace);
+
         lane.driver_started();
         grace.0.lock().until = Some(Instant::now());
         lane.driver_ended();
         lane.driver_started();
+
         assert_eq!(
             grace.share(),
             Duration::ZERO,
             "each guard of a runtime that ends starts a driver"
         );
+
         lane.renew();
         assert!(grace.share() > Duration::ZERO);
+
         grace.0.lock().until = Instant::now().checked_sub(SHUTDOWN_GRACE);
         assert!(grace.share() > Duration::ZERO, "another runtime ended long ago");
     }

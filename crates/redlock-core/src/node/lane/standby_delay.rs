@@ -132,10 +132,12 @@ mod tests {
                 }
             };
             let mut waits = Vec::new();
+
             for _ in 0..200 {
                 waits.push(wait_after(slow, false).await);
             }
             waits.sort_unstable();
+
             assert!(waits[0] <= 4, "{waits:?}");
             assert!((12..=16).contains(&waits[199]), "{waits:?}");
         }

@@ -138,8 +138,10 @@ mod tests {
         let mut window = Window::default();
         size_after(&mut window, 1_000, 1);
         let busy = [1_200, 1_500].map(|micros| size_after(&mut window, micros, 50));
+
         assert_eq!(busy, [10, 4]);
         assert_eq!(size_after(&mut window, 1_000, 1), 16);
+
         window.observe(Duration::from_millis(30), 1);
         assert!(window.size() >= 15, "one late answer is no load");
     }

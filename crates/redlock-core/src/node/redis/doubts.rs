@@ -68,10 +68,12 @@ mod tests {
         let first = doubts.saw(Some("first".into()));
         assert_eq!(doubts.saw(Some("first".into())), first);
         assert_eq!(doubts.saw(None), first);
+
         doubts.saw(Some("second".into()));
         let returned = doubts.saw(Some("first".into()));
         assert_ne!(doubts.count(), first);
         assert_eq!(doubts.count(), returned);
+
         doubts.failed_check();
         assert_ne!(doubts.count(), returned);
     }

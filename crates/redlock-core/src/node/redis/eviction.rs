@@ -198,13 +198,17 @@ mod tests {
         let mut watch = EvictionWatch::default();
         let unlimited = incarnation(0);
         let reads = |limit, count| EvictionReads { limit, count, notice: false };
+
         assert_eq!(watch.next_reads(&unlimited), reads(true, true));
+
         watch.read_limit(Frame::Bulk(b"# Memory\r\nmaxmemory:0\r\n"));
         advance(RECHECK_INTERVAL / 2).await;
         assert_eq!(watch.next_reads(&unlimited), reads(false, false));
         assert_eq!(watch.next_reads(&incarnation(9)), reads(false, true));
+
         advance(RECHECK_INTERVAL / 2).await;
         assert_eq!(watch.next_reads(&unlimited), reads(true, true));
+
         watch.read_limit(Frame::Bulk(b"# Memory\r\nmaxmemory:9\r\n"));
         assert_eq!(watch.next_reads(&unlimited), reads(false, true));
         assert_eq!(watch.next_reads(&Incarnation::default()), reads(false, false));

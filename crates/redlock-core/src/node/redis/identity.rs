@@ -38,9 +38,11 @@ mod tests {
         let identities = Identities::default();
         let a: Arc<str> = "a:1".into();
         let b: Arc<str> = "b:1".into();
+
         identities.register(&a, &"run-1".into()).unwrap();
         let refused = identities.register(&b, &"run-1".into()).unwrap_err();
         assert!(refused.contains("same server as a:1"), "{refused}");
+
         identities.register(&a, &"run-2".into()).unwrap();
         identities.register(&b, &"run-1".into()).unwrap();
         // Primaries of different Sentinels can have one name.

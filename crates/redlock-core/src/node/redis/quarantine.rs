@@ -245,8 +245,10 @@ mod tests {
     #[test]
     fn the_state_of_an_open_server_has_its_incarnation() {
         let reply = "open 1764000000000000 10102 1.764e+15 0 abc 7f 1 6 20 40000 30302 3 900 450 volatile-lru text true";
+
         let read = state(&reply.split(' ').collect::<Vec<_>>());
         let (micros, State::Voting(incarnation)) = read.unwrap() else { panic!() };
+
         assert_eq!(micros, 1_764_000_000_000_000);
         assert_eq!(incarnation.highest_counter, 1_764_000_000_000_000);
         assert_eq!(&*incarnation.replid, "abc");
@@ -268,6 +270,7 @@ mod tests {
             "closed", "5", "1000", "", "0", &number, "250", "flushed", "", "0", "6", "7", "false",
             "true",
         ]);
+
         let (_, State::Quarantined(quarantine)) = read.unwrap() else { panic!() };
         assert_eq!(quarantine.number, u64::MAX);
         assert_eq!(quarantine.highest_counter, None);

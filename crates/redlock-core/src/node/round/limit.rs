@@ -112,6 +112,7 @@ mod tests {
         let enforce = limit.enforce();
         let first = round();
         let second = round();
+
         let wait = async {
             for round in [&first, &second] {
                 let began = Instant::now();
@@ -129,6 +130,7 @@ mod tests {
             () = wait => {}
         }
         let timed_out = first.inspect(|tally| tally.answers().to_vec());
+
         assert_eq!(timed_out, [const { ServerAnswer::TimedOut }; 3]);
         assert!(limit.waits.lock().rounds.is_empty());
     }

@@ -157,6 +157,7 @@ mod tests {
                 is_named("redis+cluster://late.test", Duration::from_secs(5)),
             )
         };
+
         timeout(Duration::from_secs(60), all).await.expect("the resolver is the obstacle");
         drop(ends_on_drop);
 

@@ -93,10 +93,13 @@ mod tests {
             caller(&tenants(None), &["alice"]),
             "without a tenant, the credentials identify the caller"
         );
+
         let acme = caller(&tenants(Some("acme")), &["alice"]);
         assert_eq!(acme, caller(&tenants(Some("acme")), &["bob"]));
+
         let shared = caller(&Callers::Shared, &["alice"]);
         assert_eq!(shared, caller(&Callers::Shared, &[]));
+
         let others = [
             caller(&Callers::Credentials, &["bob"]),
             caller(&Callers::Credentials, &[]),
@@ -107,6 +110,7 @@ mod tests {
             acme,
             shared,
         ];
+
         for (number, other) in others.iter().enumerate() {
             assert_ne!(alice, *other, "{number}");
             assert!(!others[..number].contains(other), "{number}");
@@ -131,10 +135,12 @@ mod tests {
             caller(&[("x-api-key", "a"), ("authorization", "b")]),
             caller(&[("x-api-key", "a"), ("x-api-key", "a")]),
         ];
+
         for (number, one) in callers.iter().enumerate() {
             assert!(!callers[..number].contains(one), "{number}");
         }
         assert_eq!(callers[2], caller(&[("x-api-key", "a")]));
+
         let earlier = Caller::of(b"credentials", [&b"a"[..]]);
         assert_eq!(callers[1], earlier, "stored ids without an API key are still valid");
     }

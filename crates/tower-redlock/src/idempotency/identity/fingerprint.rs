@@ -116,7 +116,9 @@ mod tests {
                 Request::post(uri).header("content-language", language).header("date", body);
             Fingerprint::of(&parts(request), &[http::header::CONTENT_LANGUAGE], body)
         };
+
         let one = of("/a?b=1", "de", b"body");
+
         assert_eq!(one, of("/a?b=1", "de", b"body"));
         assert_eq!(one, of("/%61?b=1", "de", b"body"), "another spelling of the path");
         for other in [

@@ -71,7 +71,9 @@ mod tests {
     #[test]
     fn a_body_is_split_only_at_boundaries_that_begin_a_line() {
         let pieces = |body| split("multipart/form-data; boundary=b", body);
+
         let expected: Vec<&[u8]> = vec![b"", b"\r\n\r\n1--b", b"\r\n\r\n2", b"--\r\n"];
+
         assert_eq!(pieces("--b\r\n\r\n1--b\r\n--b\r\n\r\n2\r\n--b--\r\n"), Some(expected));
         assert_eq!(pieces("preamble\r\n--b--"), Some(vec![&b"preamble"[..], b"--"]));
         assert_eq!(pieces("no boundary at all"), None);

@@ -33,9 +33,11 @@ mod tests {
     #[test]
     fn stored_headers_are_restored_byte_by_byte() {
         let mut kept = HeaderMap::new();
+
         kept.append("location", HeaderValue::from_static("/payments/7: 8"));
         kept.append("x-name", HeaderValue::from_bytes("Zoë".as_bytes()).unwrap());
         kept.append("x-name", HeaderValue::from_static(""));
+
         assert_eq!(decode(&encode(&kept)).unwrap(), kept);
         assert!(decode(&encode(&HeaderMap::new())).unwrap().is_empty());
         for broken in ["a: b", "a\r\n", "a:b\r\n", ": b\r\n"] {

@@ -409,12 +409,14 @@ mod tests {
     async fn a_caller_with_large_or_many_records_does_not_evict_those_of_others() {
         for (size, number) in [(100_000, 50), (0, 1_000)] {
             let records = MemoryRecords::new().max_records(100).max_bytes(1_000_000);
+
             for key in 0..30 {
                 save(&records, "alice", key, record("small", later())).await;
             }
             for key in 0..number {
                 save(&records, "mallory", key, record(vec![0; size], later())).await;
             }
+
             for key in 0..30 {
                 assert!(has(&records, "alice", key).await, "{key}, after {number} of {size}");
             }
@@ -440,11 +442,13 @@ mod tests {
     #[tokio::test]
     async fn expired_records_are_evicted_first() {
         let records = MemoryRecords::new().max_records(3);
+
         save(&records, "a", 0, record("", later())).await;
         save(&records, "a", 1, record("", unix_seconds(std::time::Duration::ZERO))).await;
         save(&records, "b", 2, record("", later())).await;
         assert!(!has(&records, "a", 1).await);
         assert_eq!(records.records.lock().by_id.len(), 2);
+
         save(&records, "b", 3, record("", later())).await;
         assert!(has(&records, "a", 0).await);
     }
@@ -452,9 +456,11 @@ mod tests {
     #[tokio::test]
     async fn a_record_that_exceeds_the_limit_alone_keeps_only_its_status() {
         let records = MemoryRecords::new().max_bytes(10_000);
+
         save(&records, "a", 0, record("", later())).await;
         save(&records, "b", 1, record(vec![0; 10_000], later())).await;
         let found = finished(&records, &id("b", "1")).await;
+
         assert_eq!(found.status, StatusCode::OK);
         assert_eq!(found.body, None);
         assert!(found.headers.is_empty());
@@ -488,6 +494,7 @@ mod tests {
             let id = if pick(2, 50) == 0 { id } else { id.to_string().parse().unwrap() };
             let record = record(body, expires_at);
             let attempt = Attempt::new(record.fingerprint, 0, expires_at);
+
             match pick(3, 51) {
                 0 => records.save(&id, record, token).await.unwrap(),
                 1 => records.begin(&id, attempt, Existing::Replace, token).await.unwrap(),

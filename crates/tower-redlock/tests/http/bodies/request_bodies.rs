@@ -83,9 +83,11 @@ async fn a_slow_body_holds_no_lock_and_is_408_after_the_time_limit() {
             assert_eq!(quick.status(), StatusCode::OK);
             assert_eq!(text(quick).await, "5");
         }
+
         let refused = slow.await.unwrap().unwrap();
         assert_eq!(refused.status(), StatusCode::REQUEST_TIMEOUT);
         assert!((WITHIN..2 * WITHIN).contains(&start.elapsed()), "{:?}", start.elapsed());
+
         let body = problem(refused).await;
         assert_eq!(body["type"], "https://docs.rs/tower-redlock/#bad-body");
         assert_eq!(body["detail"], "the body of the request did not arrive within 10s");
@@ -174,7 +176,9 @@ async fn request_trailers_are_preserved() {
     let trailers = HeaderMap::from_iter([("digest".parse().unwrap(), "abc".parse().unwrap())]);
     let frames = [Frame::data(Bytes::from_static(b"body")), Frame::trailers(trailers)];
     let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)));
+
     let response = service.oneshot(Request::new(body)).await.unwrap();
+
     assert_eq!(response.headers()["digest"], "abc");
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "body");
 }
@@ -200,6 +204,7 @@ async fn a_body_has_an_exact_length_only_without_trailers() {
         });
         let service = ReadBodyLayer::with_body(100, HANG, |body| body).layer(check);
         let body = StreamBody::new(stream::iter(frames.into_iter().map(Ok::<_, Infallible>)));
+
         service.oneshot(Request::new(body)).await.unwrap();
     }
 }
@@ -210,12 +215,14 @@ async fn a_slow_body_uses_no_permit_of_an_inner_limit() {
         Ok::<_, Infallible>(http::Response::new(Body::empty()))
     });
     let service = ReadBodyLayer::new(100, HANG).layer(ConcurrencyLimit::new(handler, 1));
+
     let (sender, mut receiver) = mpsc::channel::<Result<Bytes, Infallible>>(1);
     let body = Body::from_stream(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
     let slow = tokio::spawn(service.clone().oneshot(Request::new(body)));
     sender.send(Ok(Bytes::from_static(b"1"))).await.unwrap();
     let quick = service.oneshot(Request::new(Body::empty())).await.unwrap();
     assert_eq!(quick.status(), StatusCode::OK);
+
     drop(sender);
     assert_eq!(slow.await.unwrap().unwrap().status(), StatusCode::OK);
 }

@@ -44,7 +44,9 @@ async fn a_body_may_acquire_the_first_lock_of_its_request() {
         Ok::<_, Infallible>(Response::new(body))
     });
     let layer = RedlockLayer::scope_only(redlock.clone()).hold(Hold::Body);
+
     let response = layer.layer(handler).oneshot(Request::new(())).await.unwrap();
+
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "1");
     eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
@@ -100,8 +102,10 @@ async fn a_body_with_a_known_end_releases_the_lock_with_its_last_frame() {
     let mut body = under_lock(&redlock, Counted(2)).await;
     assert_eq!(body.size_hint().exact(), Some(2));
     assert!(!body.is_end_stream());
+
     body.frame().await.unwrap().unwrap();
     assert!(!is_free(&redlock).await);
+
     body.frame().await.unwrap().unwrap();
     // Not polled again, because hyper does not poll a body that is at its end.
     eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
@@ -112,9 +116,11 @@ async fn a_body_with_a_known_end_releases_the_lock_with_its_last_frame() {
 async fn a_failed_body_releases_the_lock_and_returns_its_error() {
     let redlock = Redlock::in_memory();
     let frames = || vec![Ok(Frame::data(Bytes::new())), Err(std::io::ErrorKind::BrokenPipe)];
+
     let mut body = under_lock(&redlock, Streamed(frames, 0)).await;
     body.frame().await.unwrap().unwrap();
     assert!(!is_free(&redlock).await);
+
     let error = body.frame().await.unwrap().unwrap_err();
     let error: &std::io::Error = error.downcast_ref().expect("the error of the handler's body");
     assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
@@ -129,9 +135,11 @@ async fn trailers_are_sent_under_the_lock() {
         trailers.insert("grpc-status", "0".parse().unwrap());
         vec![Ok(Frame::data(Bytes::from_static(b"x"))), Ok(Frame::trailers(trailers))]
     };
+
     let mut body = under_lock(&redlock, Streamed(frames, 0)).await;
     body.frame().await.unwrap().unwrap();
     let trailers = body.frame().await.unwrap().unwrap().into_trailers().unwrap();
+
     assert_eq!(trailers["grpc-status"], "0");
     assert!(!is_free(&redlock).await, "the body has not ended yet");
     assert!(body.frame().await.is_none());
@@ -156,6 +164,7 @@ async fn a_slow_reader_holds_the_lock_until_max_hold() {
     });
     let layer = RedlockLayer::new(redlock.clone(), |_: &http::request::Parts| "k");
     let layer = layer.hold(Hold::Body).max_hold(Duration::from_secs(60)).unwrap();
+
     let start = tokio::time::Instant::now();
     let response = layer.layer(handler).oneshot(Request::new(())).await.unwrap();
     let mut body = response.into_body();
@@ -167,6 +176,7 @@ async fn a_slow_reader_holds_the_lock_until_max_hold() {
         tokio::time::sleep(Duration::from_secs(7)).await;
         assert!(start.elapsed() < Duration::from_secs(600), "the lock is held beyond max_hold");
     };
+
     assert!(error.is::<tower_redlock::LockLost>(), "{error}");
     let held = start.elapsed().as_secs();
     assert!((60..=70).contains(&held), "{held} s");

@@ -135,6 +135,7 @@ fn once(redlock: &Redlock) -> IdempotencyLayer<MemoryRecords> {
 async fn each_refusal_is_immediate_and_leaves_the_connection_usable() {
     let redlock = Redlock::in_memory();
     let closed = Redlock::in_memory();
+
     let _busy = redlock.lock("busy").await.unwrap();
     closed.shutdown(HANG).await;
     let permits = lock(&redlock, "permits").permits(2).unwrap();
@@ -164,11 +165,13 @@ async fn each_refusal_is_immediate_and_leaves_the_connection_usable() {
         ("too large to read", upload().layer(ReadBodyLayer::new(9, HANG)), 413),
     ] {
         let mut client = Connection::to(route);
+
         let start = Instant::now();
         client.begin(&[SIZED, "idempotency-key: order-1"]).await;
         assert_eq!(client.status().await, status, "{case}");
         assert!(start.elapsed() < PAUSE, "{case}");
         assert!(!redlock.inspect("free").await.unwrap().held, "{case}");
+
         if !client.is_usable_after(BODY).await {
             broken.push(case);
         }
@@ -188,8 +191,10 @@ async fn a_refusal_in_the_middle_of_a_body_leaves_the_connection_usable() {
         let mut client = Connection::to(route);
         client.begin(&[CHUNKED, "expect: 100-continue"]).await;
         assert_eq!(client.status().await, 100);
+
         client.send("3\r\nabc\r\n").await.unwrap();
         assert_eq!(client.status().await, status);
+
         let rest = "1\r\nx\r\n".repeat(1_000) + "0\r\ndigest: abc\r\n\r\n";
         assert!(client.is_usable_after(rest).await, "{status}");
     }
@@ -202,6 +207,7 @@ async fn serve_keeps_the_connection_without_a_layer_and_with_another_body_type()
     let limited = ServiceBuilder::new()
         .map_request(|request: Request| request.map(|body| Limited::new(body, 9)))
         .layer(lock(&redlock, "busy"));
+
     for (route, status) in [(locked_upload(), 500), (upload().layer(limited), 423)] {
         let (mut client, listener) = Connection::new();
         let server = tower_redlock::serve(listener, app(route), redlock.clone());
@@ -222,8 +228,10 @@ async fn a_shutdown_waits_briefly_for_the_body_of_a_refused_request() {
         let server = tower_redlock::serve(listener, app(route), redlock);
         let server = server.with_graceful_shutdown(sleep(2 * DISCARD_WAIT));
         let server = tokio::spawn(server.into_future());
+
         client.begin(&[SIZED]).await;
         assert_eq!(client.status().await, 503);
+
         drop(busy);
         sleep(PAUSE).await;
         client.send(&BODY[..sent]).await.unwrap();
@@ -237,8 +245,10 @@ async fn a_slow_body_is_discarded_for_one_second_however_many_layers_it_has_pass
     let _busy = redlock.lock("busy").await.unwrap();
     let layers = (lock(&redlock, "a"), lock(&redlock, "b"), lock(&redlock, "busy"));
     let mut client = Connection::to(upload().layer(layers));
+
     client.begin(&[SIZED]).await;
     assert_eq!(client.status().await, 423);
+
     let start = Instant::now();
     while client.send("x").await.is_ok() {
         sleep(PAUSE).await;
@@ -251,8 +261,10 @@ async fn discarding_ends_with_the_connection() {
     let mut client = Connection::to(upload().layer(ReadBodyLayer::new(9, HANG)));
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let before = tasks();
+
     client.begin(&[SIZED]).await;
     assert_eq!(client.status().await, 413);
+
     drop(client);
     sleep(PAUSE).await;
     assert_eq!(tasks(), before);
@@ -273,6 +285,7 @@ async fn an_endless_body_is_dropped_after_a_second_and_with_http_2_at_once() {
         let request = Request::post("/a").version(version).body(body).unwrap();
         let response = app(upload().layer(ReadBodyLayer::new(9, HANG))).oneshot(request).await;
         assert_eq!(response.unwrap().status(), 413);
+
         let start = Instant::now();
         timeout(HANG, dropped).await.unwrap().unwrap_err();
         assert!(start.elapsed().abs_diff(after) < PAUSE, "{version:?}");
@@ -289,7 +302,9 @@ async fn a_refused_client_that_expects_100_continue_is_not_asked_for_its_body() 
         response
     });
     let mut client = Connection::to(upload().layer(late.layer(lock(&redlock, "busy"))));
+
     client.begin(&[SIZED, "expect: 100-Continue"]).await;
+
     assert_eq!(client.status().await, 423);
     assert_eq!(timeout(PAUSE, client.0.read(&mut [0])).await.unwrap().unwrap(), 0);
 }
@@ -302,11 +317,13 @@ async fn a_slow_upload_that_is_accepted_keeps_its_data_and_its_trailers() {
         assert_eq!(body.to_bytes(), "12");
     });
     let mut client = Connection::to(check.layer(lock(&Redlock::in_memory(), "free")));
+
     client.begin(&[CHUNKED]).await;
     for part in ["1\r\n1\r\n", "1\r\n2\r\n", "0\r\ndigest: abc\r\n\r\n"] {
         sleep(2 * DISCARD_WAIT).await;
         client.send(part).await.unwrap();
     }
+
     assert_eq!(client.status().await, 200);
 }
 
@@ -365,6 +382,7 @@ async fn a_refused_upload_is_unpacked_to_at_most_16_mib() {
     let redlock = Redlock::in_memory();
     let _busy = redlock.lock("busy").await.unwrap();
     let fence = FenceLayer::new(MemoryFences::new(), |_: &Parts| "invoice");
+
     let limited = (lock(&redlock, "free"), DefaultBodyLimit::max(9));
     for (case, route, status) in [
         ("busy key", upload().layer(lock(&redlock, "busy")), 423),
@@ -394,6 +412,7 @@ async fn a_refused_upload_is_unpacked_to_at_most_16_mib() {
 #[tokio::test(start_paused = true)]
 async fn a_refused_upload_of_a_known_size_or_of_up_to_16_mib_leaves_the_connection_usable() {
     let redlock = Redlock::in_memory();
+
     let _busy = redlock.lock("busy").await.unwrap();
     let chunk = format!("{MAX_DISCARDED:x}\r\n{}\r\n0\r\n\r\n", "x".repeat(MAX_DISCARDED));
     for (header, body) in [("content-length: 40000000", "x".repeat(40_000_000)), (CHUNKED, chunk)] {

@@ -51,6 +51,7 @@ fn post() -> Request<Body> {
 async fn a_request_is_repeated_if_its_connection_ends_within_a_small_response() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
+
     tokio::spawn(async move {
         for body in ["", "cha", "charged"] {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -63,6 +64,7 @@ async fn a_request_is_repeated_if_its_connection_ends_within_a_small_response() 
         }
     });
     let answer = send(patient(), Request::post(&url), "500 cents").await.unwrap();
+
     assert_eq!(answer.status, StatusCode::CREATED);
     assert_eq!(answer.text, "charged");
     assert_eq!(answer.tries, 3);
@@ -141,8 +143,10 @@ async fn a_pause_may_have_a_fraction() {
             response.body(problem.into()).unwrap()
         };
         let layer = RetryLayer::new().retry_interval(Duration::ZERO, Duration::ZERO);
+
         let began = Instant::now();
         let answer = send(layer.layer(first(busy)), Request::post("/"), "").await.unwrap();
+
         assert_eq!(answer.tries, 2, "{value}");
         assert_eq!(began.elapsed().as_millis(), millis, "{value}");
     }

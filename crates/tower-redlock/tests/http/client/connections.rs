@@ -95,7 +95,9 @@ async fn a_payment_with_reqwest_is_charged_once_if_its_connections_are_cut() {
         async move { client.execute(request.try_into()?).await.map(http::Response::from) }
     });
     let client = RetryLayer::new().timeout(HANG).layer(execute);
+
     let answer = send(client, Request::post(&url), "500 cents").await.unwrap();
+
     assert_charged_once(&answer, &charges);
     assert_eq!(answer.tries, 3);
 }
@@ -106,7 +108,9 @@ async fn a_payment_is_charged_once_if_its_responses_never_arrive() {
     let url = serve_with_losses(payments(&charges), Loss::Silence).await;
     let layer = RetryLayer::new().timeout(HANG);
     let client = layer.try_timeout(Duration::from_secs(1)).layer(hyper_client());
+
     let answer = send(client, Request::post(&url), "500 cents").await.unwrap();
+
     assert_charged_once(&answer, &charges);
     assert!(answer.tries >= 3);
 }
@@ -131,8 +135,10 @@ async fn a_service_that_is_down_is_called_again_until_it_is_back() {
     let sending = tokio::spawn(async move { send(client, Request::post(&url), "").await });
     refused.notified().await;
     let listener = socket.listen(16).unwrap();
+
     tokio::spawn(async move { axum::serve(listener, app).await });
     let answer = sending.await.unwrap().unwrap();
+
     assert_eq!(answer.status, StatusCode::CREATED);
     assert!(answer.tries > 1);
 }
@@ -146,9 +152,11 @@ async fn a_reused_key_and_an_unknown_outcome_are_returned_at_once() {
     let charges = Arc::default();
     let url = serve(payments(&charges).route("/unknown", post(unknown))).await;
     let keyed = || Request::post(&url).header("idempotency-key", "order-1");
+
     let first = send(patient(), keyed(), "500 cents").await.unwrap();
     assert_eq!(first.status, StatusCode::CREATED);
     assert_eq!(first.tries, 1);
+
     let other = send(patient(), keyed(), "900 cents").await.unwrap();
     assert_eq!(other.status, StatusCode::UNPROCESSABLE_ENTITY);
     assert_eq!(other.tries, 1);

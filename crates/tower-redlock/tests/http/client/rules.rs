@@ -43,6 +43,7 @@ fn failing(
 async fn all_tries_of_a_request_have_one_key() {
     let keys = Keys::default();
     let client = RetryLayer::new().max_retry(2).layer(failing(&keys));
+
     for request in
         [Request::post("/"), Request::patch("/"), Request::post("/").header("idempotency-key", "k")]
     {
@@ -52,13 +53,16 @@ async fn all_tries_of_a_request_have_one_key() {
         assert_eq!(Some(key), keys.lock().last().unwrap().as_ref());
         assert!(key.is_sensitive(), "`Debug` hides the key of the caller as well");
     }
+
     let keys: Vec<_> = keys.lock().drain(..).map(Option::unwrap).collect();
     assert!(keys[0].is_sensitive(), "`Debug` hides a new key");
+
     let keys: Vec<_> = keys.iter().map(|key| key.to_str().unwrap()).collect();
     let one = keys[0];
     let two = keys[3];
     assert_eq!(keys, [one, one, one, two, two, two, "k", "k", "k"]);
     assert_ne!(one, two);
+
     for key in [one, two] {
         // A string of a structured field (RFC 9651, section 3.3.3).
         let text = key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap();
@@ -70,6 +74,7 @@ async fn all_tries_of_a_request_have_one_key() {
 async fn only_idempotent_methods_are_repeated_without_a_key() {
     let keys = Keys::default();
     let client = RetryLayer::new().methods([Method::PATCH]).max_retry(1).layer(failing(&keys));
+
     for (method, tries) in
         [("GET", 2), ("HEAD", 2), ("PUT", 2), ("DELETE", 2), ("POST", 1), ("LOCK", 1)]
     {
@@ -78,6 +83,7 @@ async fn only_idempotent_methods_are_repeated_without_a_key() {
         assert_eq!(error.tries(), tries, "{method}");
         assert_eq!(error.idempotency_key(), None, "{method}");
     }
+
     assert!(keys.lock().iter().all(Option::is_none));
 }
 
@@ -120,7 +126,9 @@ async fn the_last_response_is_returned_if_the_next_try_would_be_too_late() {
     });
     let start = Instant::now();
     let client = RetryLayer::new().timeout(Duration::from_secs(30)).layer(busy);
+
     let answer = send(client, Request::post("/"), "").await.unwrap();
+
     assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(answer.tries, 4);
     assert_eq!(start.elapsed().as_secs(), 27);
@@ -140,8 +148,10 @@ async fn default_clients_outlast_a_default_quarantine_and_return_at_its_end() {
         assert_eq!(answer.status, StatusCode::OK);
         start.elapsed().as_secs()
     };
+
     let mut seconds = join_all((0..100).map(pay)).await;
     seconds.sort_unstable();
+
     assert!(seconds[0] >= 30 && seconds[99] <= 32, "{seconds:?}");
 }
 
@@ -159,12 +169,15 @@ async fn a_response_has_the_key_of_its_tries_and_a_call_with_that_key_does_no_wo
     let timeout = TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, timeout);
     let service = Router::new().route("/", post(pay)).layer(once).layer(timeout);
     let client = RetryLayer::new().layer(service);
+
     let first = send::<_, Body, _>(client.clone(), Request::post("/"), "").await.unwrap();
     assert!(first.tries > 1, "{first:?}");
     assert!(!first.status.is_success(), "{first:?}");
+
     let key = first.key.unwrap();
     assert!(key.get().is_sensitive());
     assert!(!format!("{key:?}").contains(key.get().to_str().unwrap()));
+
     sleep(Duration::from_secs(100)).await;
     let again = Request::post("/").header("idempotency-key", key.get());
     let again = send::<_, Body, _>(client.clone(), again, "").await.unwrap();

@@ -69,12 +69,14 @@ async fn a_request_that_waits_for_its_lock_uses_no_permit_of_an_inner_limit() {
     let gate = Gate::default();
     let service = limited!(keyed(&redlock).wait(HANG), 2, gate);
     let first = send(&service, 1);
+
     gate.entered().await;
     let waiting: Vec<_> = (0..5).map(|_| send(&service, 1)).collect();
     tokio::task::yield_now().await;
     let other = send(&service, 2);
     gate.entered().await;
     gate.open();
+
     for answer in waiting.into_iter().chain([first, other]) {
         assert_eq!(status(answer).await, StatusCode::OK);
     }
@@ -87,6 +89,7 @@ async fn detached_handlers_count_towards_an_inner_limit() {
     let layer = keyed(&redlock).on_disconnect(Disconnect::Detach);
     let detached = layer.detached();
     let service = limited!(layer, 2, gate);
+
     for number in 0..2 {
         let request = send(&service, number);
         gate.entered().await;
@@ -95,6 +98,7 @@ async fn detached_handlers_count_towards_an_inner_limit() {
     let waiting: Vec<_> = (2..50).map(|number| send(&service, number)).collect();
     eventually(HANG, "the last request has its lock", async || is_held(&redlock, 49).await).await;
     assert_eq!(detached.len(), 2, "no other handler begins");
+
     for request in &waiting[1..] {
         request.abort();
     }
@@ -104,6 +108,7 @@ async fn detached_handlers_count_towards_an_inner_limit() {
     .await;
     gate.open();
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handlers end");
+
     assert_eq!(status(waiting.into_iter().next().unwrap()).await, StatusCode::OK);
     assert_eq!(gate.finished(), 3, "the handlers of cancelled requests do not begin");
 }
@@ -115,11 +120,13 @@ async fn a_request_that_loses_its_lock_while_it_waits_for_a_permit_is_not_handle
         let gate = Gate::default();
         let service = limited!(keyed(&redlock).on_lost(on_lost), 1, gate);
         let running = send(&service, 1);
+
         gate.entered().await;
         let waiting = send(&service, 2);
         eventually(HANG, "the lock is held", async || is_held(&redlock, 2).await).await;
         redlock.close(Duration::ZERO).await;
         assert_eq!(status(waiting).await, StatusCode::SERVICE_UNAVAILABLE, "{on_lost:?}");
+
         gate.open();
         let _ended = status(running).await;
         assert!(gate.finished() <= 1, "{on_lost:?}");
@@ -131,10 +138,12 @@ async fn a_request_without_a_lock_waits_for_a_permit_of_an_inner_limit() {
     let gate = Gate::default();
     let service = limited!(RedlockLayer::scope_only(Redlock::in_memory()), 1, gate);
     let first = send(&service, 1);
+
     gate.entered().await;
     let second = send(&service, 2);
     tokio::task::yield_now().await;
     assert!(!second.is_finished());
+
     gate.open();
     assert_eq!(status(first).await, StatusCode::OK);
     assert_eq!(status(second).await, StatusCode::OK);
@@ -215,8 +224,11 @@ async fn the_lock_is_released_before_an_error_of_poll_ready_is_returned() {
             unreachable!("it is never ready")
         }
     }
+
     let redlock = Redlock::in_memory();
+
     let outcome = keyed(&redlock).layer(Broken).oneshot(order(1)).await;
+
     assert_eq!(outcome.unwrap_err(), "broken");
     assert!(!is_held(&redlock, 1).await);
 }
@@ -240,6 +252,7 @@ async fn requests_that_wait_for_a_lock_do_not_fill_an_inner_buffer() {
         tokio::spawn(async move { service.oneshot(order(number)).await.unwrap().status() })
     };
     let first = request(1);
+
     gate.entered().await;
     let waiting: Vec<_> = (0..5).map(|_| request(1)).collect();
     tokio::task::yield_now().await;

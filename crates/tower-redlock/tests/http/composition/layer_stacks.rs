@@ -45,7 +45,9 @@ async fn a_timeout_above_the_layer_drops_the_handler_and_releases_the_lock() {
         .layer(short_timeout())
         .layer(locking(&redlock));
     let app = Router::new().route("/", post(gate.handler())).layer(stack);
+
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::GATEWAY_TIMEOUT);
+
     gate.dropped().await;
     eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
 }
@@ -59,7 +61,9 @@ async fn a_timeout_below_the_layer_releases_the_lock_before_its_response() {
         .layer(TraceLayer::new_for_http())
         .layer(short_timeout());
     let app = Router::new().route("/", post(gate.handler())).layer(stack);
+
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::GATEWAY_TIMEOUT);
+
     gate.dropped().await;
     assert!(is_free(&redlock).await, "the lock is released before the response");
 }
@@ -80,9 +84,11 @@ async fn detached_below(outer: RedlockLayer, redlock: &Redlock, gate: &Gate) {
 async fn the_locks_around_a_detached_handler_are_released_after_it_has_ended() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
+
     detached_below(locking(&redlock), &redlock, &gate).await;
     tokio::time::sleep(2 * redlock.config().ttl()).await;
     assert!(!is_free(&redlock).await, "the handler still runs");
+
     gate.open();
     eventually(HANG, "the lock is free", async || is_free(&redlock).await).await;
     assert_eq!(gate.finished(), 1);
@@ -108,6 +114,7 @@ async fn the_scope_of_a_layer_without_keys_has_the_lease_of_the_layer_around_it(
         .route("/", get(handler).post(handler))
         .layer(inner.methods([Method::GET]))
         .layer(locking(&redlock));
+
     assert_eq!(text(send(app.clone(), Request::get("/")).await).await, "inner");
     assert_eq!(text(send(app, Request::post("/")).await).await, "k");
 }
@@ -120,6 +127,7 @@ async fn a_key_that_two_layers_lock_is_a_500_and_not_a_423_that_no_retry_can_sol
     let app = Router::new()
         .route("/scope", post(by_scope).layer(scopes))
         .route("/layer", post(async || ()).layer(locking(&redlock)));
+
     for path in ["/scope", "/layer"] {
         let twice = app.clone().layer(locking(&redlock));
         let response = send(twice, Request::post(path)).await;
@@ -166,6 +174,7 @@ async fn the_inner_instance_that_was_polled_ready_is_called() {
         .layer(BufferLayer::new(4))
         .layer(ConcurrencyLimitLayer::new(1))
         .service(echo);
+
     for _ in 0..10 {
         let ready = service.ready().await.unwrap();
         let response = ready.call(Request::new(Body::empty())).await.unwrap();

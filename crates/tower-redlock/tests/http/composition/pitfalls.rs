@@ -179,6 +179,7 @@ async fn the_parts_of_a_batch_exclude_each_other_only_with_locks_of_their_own() 
     });
     let app = Router::new().route("/shared", shared).route("/own", own);
     let app = app.with_state(Redlock::in_memory()).layer(locks());
+
     assert_eq!(call(&app, "/shared").await, "10");
     assert_eq!(call(&app, "/own").await, "1");
 }
@@ -256,8 +257,10 @@ async fn a_handler_with_its_own_task_sees_only_the_context_of_inner_layers() {
     });
     let handler = async || USER.try_with(String::clone).unwrap_or_default();
     let routes = Router::new().route("/{user}", post(handler));
+
     let locks = locks().finish_within(WAIT).unwrap();
     let outside = routes.clone().layer(locks.clone()).layer(context.clone());
+
     assert_eq!(call(&outside, "/alice").await, "");
     assert_eq!(call(&routes.layer(context).layer(locks), "/alice").await, "alice");
 }

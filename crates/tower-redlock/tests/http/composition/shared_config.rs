@@ -39,12 +39,14 @@ async fn layers_from_clones_of_a_configuration_exclude_each_other() {
     let gate = Gate::default();
     let layer = RedlockLayer::new(config.clone(), key::path());
     let first = Router::new().route("/", post(gate.handler())).layer(layer);
+
     let running = tokio::spawn(send(first, Request::post("/")));
     gate.entered().await;
     assert_eq!(status(&app(config.clone())).await, StatusCode::LOCKED);
     for other in [app(Redlock::new(config.clone())), app(memory()), app(config.only_looks())] {
         assert_eq!(status(&other).await, StatusCode::OK);
     }
+
     gate.open();
     assert_eq!(running.await.unwrap().status(), StatusCode::OK);
 }
@@ -86,6 +88,7 @@ fn a_layer_does_not_depend_on_the_connections_of_another_runtime() {
     let idle = runtime();
     let ended = runtime();
     let _apps = [idle.block_on(serve()), ended.block_on(serve())];
+
     drop(ended);
     let _app = runtime().block_on(serve());
 }
@@ -95,6 +98,7 @@ fn a_layer_that_is_made_before_the_runtime_is_closed_with_its_configuration() {
     let servers = Runtime::new().unwrap();
     let fleet = servers.block_on(Fleet::start(1));
     let config = on(&fleet);
+
     let early = app(config.clone());
     runtime().block_on(async {
         assert_eq!(status(&early).await, StatusCode::OK);

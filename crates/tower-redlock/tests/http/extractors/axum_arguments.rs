@@ -114,9 +114,11 @@ async fn a_locked_json_body_is_423_if_contended_and_400_if_malformed() {
     let send = async |app: &Router, body: &'static str| {
         app.clone().oneshot(json(Body::from(body))).await.unwrap()
     };
+
     assert_eq!(send(&locking, "{\"account\":\"7\"}").await.status(), StatusCode::LOCKED);
     assert_eq!(send(&locking, "{\"account\":\"8\"}").await.status(), StatusCode::OK);
     assert_eq!(send(&locking, "{\"account\"").await.status(), StatusCode::BAD_REQUEST);
+
     let missing = send(&app, "{\"account\":\"8\"}").await;
     assert_eq!(missing.status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert!(problem(missing).await["detail"].to_string().contains("RedlockLayer"));
@@ -130,11 +132,13 @@ async fn an_aborted_upload_leaves_no_lock() {
     let handler = move |_: Locked<Json<Order>>| async move { inside.pass().await };
     let app =
         Router::new().route("/", post(handler)).layer(RedlockLayer::scope_only(redlock.clone()));
+
     let (upload, body) = slow_body();
     let request = tokio::spawn(app.oneshot(json(body)));
     upload.send(Bytes::from_static(b"{\"account\":\"7\"}")).await.unwrap();
     request.abort();
     eventually(HANG, "the request is dropped", async || upload.is_closed()).await;
+
     assert!(!is_held(&redlock, "account:7").await);
     assert_eq!(gate.finished(), 0);
 }
@@ -166,6 +170,7 @@ async fn handlers_that_lock_arguments_in_opposite_orders_do_not_deadlock() {
     };
     let layer = RedlockLayer::scope_only(Redlock::in_memory()).wait(Duration::from_secs(600));
     let app = Router::new().route("/", post(both)).layer(layer);
+
     let requests: Vec<_> = (0..200)
         .map(|turn| {
             let [a, b] = if turn % 2 == 0 { ["k1", "k2"] } else { ["k2", "k1"] };
@@ -173,6 +178,7 @@ async fn handlers_that_lock_arguments_in_opposite_orders_do_not_deadlock() {
             tokio::spawn(send(app.clone(), request))
         })
         .collect();
+
     for (turn, request) in requests.into_iter().enumerate() {
         let answer = tokio::time::timeout(HANG, request).await.expect("no deadlock").unwrap();
         let in_order = turn % 2 == 0;
@@ -199,16 +205,19 @@ async fn each_route_has_its_own_lock_settings() {
             post(|Path(_): Path<String>| async {})
                 .layer(RedlockLayer::new(redlock.clone(), key::path())),
         );
+
     assert_eq!(
         send(app.clone(), Request::post("/brief")).await.status(),
         StatusCode::INTERNAL_SERVER_ERROR,
         "max_hold has passed"
     );
+
     let held = redlock.lock("patient").await.unwrap();
     let waiting = tokio::spawn(send(app.clone(), Request::put("/patient")));
     tokio::time::sleep(Duration::from_secs(5)).await;
     held.release().await;
     assert_eq!(waiting.await.unwrap().status(), StatusCode::OK);
+
     let _held = redlock.lock("renamed").await.unwrap();
     let refused = send(app.clone(), Request::post("/renamed")).await;
     assert_eq!(refused.status(), StatusCode::CONFLICT);
@@ -234,6 +243,7 @@ async fn an_optional_argument_is_locked_if_the_request_has_it() {
         (response.status().as_u16(), text(response).await)
     };
     let post = |path: &str| Request::post(path).body(Body::empty()).unwrap();
+
     for (request, locks) in [
         (post("/accounts"), "false"),
         (post("/accounts/8"), "true"),

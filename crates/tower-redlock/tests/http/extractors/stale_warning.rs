@@ -132,6 +132,7 @@ async fn handlers_that_lock_in_time_get_no_warning_about_stale_data() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let by_layer = RedlockLayer::new(Redlock::in_memory(), |_: &Parts| "account:7");
+
     for (case, route) in [
         ("an id", post(async |_: Locked<Path<Id>>, _: Row<7>| ())),
         ("a body", post(async |_: Locked<Json<Id>>| ())),

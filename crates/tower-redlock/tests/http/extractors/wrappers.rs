@@ -48,6 +48,7 @@ async fn a_wrapper_locks_all_keys_of_its_content() {
     let redlock = Redlock::in_memory();
     let app = Router::new().route("/", post(async |_: Locked<AppJson<Seats>>| ()));
     let app = app.layer(RedlockLayer::scope_only(redlock.clone()));
+
     let _held = redlock.lock("seat:2").await.unwrap();
     for (seats, status) in [("[2,3]", 423), ("[1,2]", 423), ("[1,3]", 200)] {
         let request = Request::post("/").header("content-type", "application/json");

@@ -69,6 +69,7 @@ async fn order(app: &Router, route: &str, count: usize) -> axum::response::Respo
 async fn a_request_with_more_than_1000_keys_is_400() {
     let redlock = Redlock::in_memory();
     let app = shop(&redlock, |layer| layer);
+
     for route in ROUTES {
         assert_eq!(order(&app, route, 1000).await.status(), StatusCode::OK, "{route}");
         let refused = order(&app, route, 1001).await;
@@ -77,6 +78,7 @@ async fn a_request_with_more_than_1000_keys_is_400() {
         assert!(problem["type"].as_str().unwrap().ends_with("#bad-lock-key"), "{problem}");
         assert!(problem["detail"].as_str().unwrap().contains("more than 1000"), "{problem}");
     }
+
     // No key is tried, or the response would be a 423.
     let _held = redlock.lock("item:000000").await.unwrap();
     for route in &ROUTES[..3] {
@@ -100,10 +102,12 @@ async fn the_cost_of_a_request_is_linear_in_its_keys() {
     // The same number of keys in all, so that both measurements are equally long if the cost is
     // linear.
     let mut small = Duration::ZERO;
+
     for _ in 0..20 {
         small += cost(500).await;
     }
     let large = cost(10_000).await;
+
     assert!(large < 4 * small, "{small:?} for 20 small requests, {large:?} for a large one");
 }
 
@@ -118,6 +122,7 @@ async fn max_keys_counts_the_different_keys_of_the_layer_and_the_handler() {
     };
     let layer = RedlockLayer::new(Redlock::in_memory(), |_: &Parts| "a").max_keys(3);
     let app = Router::new().route("/", post(handler)).layer(layer);
+
     assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);
 }
 
@@ -136,7 +141,9 @@ async fn a_handler_is_stopped_if_any_of_its_many_locks_is_lost() {
             std::future::pending::<()>().await;
         };
         let app = Router::new().route("/", post(handler)).layer(RedlockLayer::scope_only(redlock));
+
         let problem = problem(send(app, Request::post("/")).await).await;
+
         assert!(problem["type"].as_str().unwrap().ends_with("#lock-lost"), "{problem}");
     }
 }

@@ -155,6 +155,7 @@ async fn different_names_and_different_handles_may_lock_in_different_ways() {
     let log = Log::listen(Level::WARN);
     let redlock = Redlock::in_memory();
     let other = Redlock::in_memory();
+
     // More names than a handle remembers.
     for id in 0..2_000 {
         for request in [
@@ -166,6 +167,7 @@ async fn different_names_and_different_handles_may_lock_in_different_ways() {
             request.await.unwrap().release().await;
         }
     }
+
     assert_eq!(warnings(&log), [0; 3]);
 }
 
@@ -174,6 +176,7 @@ async fn a_handler_that_locks_both_keys_excludes_the_code_before_and_after_it() 
     own_process!();
     let fleet = Fleet::start(1).await;
     let other = redlock_on(&fleet);
+
     for (id, expected) in [("Atrium", 0), ("Blue Room", 1), ("Zürich", 1)] {
         let log = Log::listen(Level::WARN);
         let gate = Gate::default();
@@ -185,6 +188,7 @@ async fn a_handler_that_locks_both_keys_excludes_the_code_before_and_after_it() 
         };
         let lock = RedlockLayer::scope_only(redlock_on(&fleet));
         let app = Router::new().route("/both/{id}", post(both)).layer(lock);
+
         let compete = async {
             gate.entered().await;
             assert_eq!(warnings(&log), [expected, 0, 0], "{id}");
@@ -193,6 +197,7 @@ async fn a_handler_that_locks_both_keys_excludes_the_code_before_and_after_it() 
             }
             gate.open();
         };
+
         assert_eq!(tokio::join!(status(&app, "both", id), compete).0, 200);
 
         let name = format!("account:{id}");

@@ -125,6 +125,7 @@ async fn retry_after_is_the_ttl_of_a_foreign_value_and_missing_if_it_has_none() 
         let fleet = Fleet::start(3).await;
         let redlock = redlock(&fleet, safety).await;
         let gate = Gate::default();
+
         gate.open();
         for wait in [0, 300].map(Duration::from_millis) {
             let app = app(&redlock, &gate, wait);
@@ -133,6 +134,7 @@ async fn retry_after_is_the_ttl_of_a_foreign_value_and_missing_if_it_has_none() 
                 run(&fleet, &["SET", &key, "of another program"]).await;
                 let pauses = five_rejected(&app, path, StatusCode::LOCKED, "locked").await;
                 assert_eq!(pauses, [None; 5], "{safety:?}, {path}");
+
                 run(&fleet, &["PEXPIRE", &key, "100000"]).await;
                 for pause in five_rejected(&app, path, StatusCode::LOCKED, "locked").await {
                     assert!((60..=100).contains(&pause.unwrap()), "{safety:?}, {path}: {pause:?}");
@@ -149,6 +151,7 @@ async fn a_key_that_has_a_list_is_500_lock_key_occupied_and_is_not_stored() {
         let fleet = Fleet::start(3).await;
         let redlock = redlock(&fleet, safety).await;
         let gate = Gate::default();
+
         gate.open();
         for wait in [0, 300].map(Duration::from_millis) {
             let app = app(&redlock, &gate, wait);
@@ -158,6 +161,7 @@ async fn a_key_that_has_a_list_is_500_lock_key_occupied_and_is_not_stored() {
                 let refused = StatusCode::INTERNAL_SERVER_ERROR;
                 let pauses = five_rejected(&app, path, refused, "lock-key-occupied").await;
                 assert_eq!(pauses, [None; 5], "{safety:?}, {path}");
+
                 run(&fleet, &["DEL", &key]).await;
                 // No response was stored.
                 assert_eq!(
@@ -177,6 +181,7 @@ async fn concurrent_requests_to_servers_in_quarantine_are_all_503_lock_quarantin
     let redlock = Redlock::new(config.build().unwrap());
     all_answer(&redlock).await;
     let app = app(&redlock, &Gate::default(), Duration::from_secs(1));
+
     for path in PATHS {
         let unavailable = StatusCode::SERVICE_UNAVAILABLE;
         let pauses = five_rejected(&app, path, unavailable, "lock-quarantined").await;

@@ -27,7 +27,9 @@ async fn all_spellings_of_an_id_have_one_key() {
     let redlock = Redlock::in_memory();
     let app = routes(&["/shows/{id}", "/shows/{id}/seats"]).route_layer(per_show(&redlock));
     let app = app.clone().nest("/v1", app);
+
     let _held = redlock.lock("show:1").await.unwrap();
+
     for id in ["1", "01", "+1", "%31", "%2B001", "1?page=2", "01/seats"] {
         assert_eq!(status(&app, &format!("/shows/{id}")).await, 423, "{id}");
         assert_eq!(status(&app, &format!("/v1/shows/{id}")).await, 423, "{id}");
@@ -44,13 +46,16 @@ async fn several_parameters_are_a_tuple_or_a_struct() {
     struct Show {
         show: u64,
     }
+
     let redlock = Redlock::in_memory();
     let both = key::path_params(|ids: (u64, u64)| [ids.0, ids.1].map(|id| format!("show:{id}")));
     let moves = routes(&["/moves/{from}/{to}"]).layer(RedlockLayer::new(redlock.clone(), both));
     let named = key::path_params(|Show { show }| format!("show:{show}"));
     let shows = routes(&["/shows/{show}", "/shows/{show}/seats/{seat}"]);
     let app = shows.layer(RedlockLayer::new(redlock.clone(), named)).merge(moves);
+
     let _held = redlock.lock("show:1").await.unwrap();
+
     for path in ["/moves/01/2", "/moves/2/01", "/shows/01", "/shows/01/seats/a"] {
         assert_eq!(status(&app, path).await, 423, "{path}");
         assert_eq!(status(&app, &path.replace('1', "3")).await, 200, "{path}");

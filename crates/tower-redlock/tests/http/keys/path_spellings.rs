@@ -26,6 +26,7 @@ async fn equivalent_spellings_of_a_path_have_one_lock() {
     ] {
         let gate = Gate::default();
         let app = Router::new().route("/orders/{id}", post(gate.handler())).layer(layer);
+
         let first = tokio::spawn(send(app.clone(), Request::post("/orders/4:2")));
         gate.entered().await;
         for spelling in ["/orders/4:2", "/orders/%34:2", "/orders/4%3a2", "/orders/4%3A%32"] {
@@ -37,6 +38,7 @@ async fn equivalent_spellings_of_a_path_have_one_lock() {
             let response = send(app.clone(), Request::post(other)).await;
             assert_eq!(response.status(), StatusCode::OK, "{name}: {other}");
         }
+
         assert_eq!(first.await.unwrap().status(), StatusCode::OK);
     }
 }
@@ -59,12 +61,14 @@ async fn a_stored_response_is_replayed_for_every_spelling_of_the_path() {
     let pay = move || async move { counting.fetch_add(1, Ordering::SeqCst).to_string() };
     let layer = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
     let app = Router::new().route("/orders/{id}/payments", post(pay)).layer(layer);
+
     for spelling in ["/orders/42/payments", "/orders/4%32/payments", "/orders/%34%32/payments"] {
         let request = Request::post(spelling).header("idempotency-key", "k");
         let response = send(app.clone(), request).await;
         assert_eq!(response.status(), StatusCode::OK, "{spelling}");
         assert_eq!(text(response).await, "0", "{spelling}");
     }
+
     assert_eq!(runs.load(Ordering::SeqCst), 1);
 }
 
@@ -104,18 +108,23 @@ async fn two_paths_have_the_same_key_only_if_the_router_decodes_the_same_paramet
     let mut random = fastrand::Rng::with_seed(seed);
     let mut keys: HashMap<String, String> = HashMap::new();
     let mut parameters: HashMap<String, String> = HashMap::new();
+
     for _ in 0..3_000 {
         let [shop, id] = [(); 2].map(|()| spelled(&parameter(&mut random), &mut random));
         let path = format!("/shops/{shop}/orders/{id}");
+
         let response = send(app.clone(), Request::post(&path)).await;
         assert_eq!(response.status(), StatusCode::OK, "{path}, seed {seed}");
+
         let answer = text(response).await;
         let (decoded, key) = answer.rsplit_once('\n').unwrap();
         let of_parameter = keys.entry(decoded.into()).or_insert_with(|| key.into());
         assert_eq!(of_parameter, key, "{decoded:?}, {path}, seed {seed}");
+
         let of_key = parameters.entry(key.into()).or_insert_with(|| decoded.into());
         assert_eq!(of_key, decoded, "{key:?}, {path}, seed {seed}");
     }
+
     assert!(keys.len() < 3_000, "some parameters are equal");
 }
 
@@ -136,6 +145,7 @@ async fn a_rewritten_path_changes_the_key_only_outside_of_the_outermost_router()
     let rewrite = MapRequestLayer::new(without_slash);
     let inside = Router::new().fallback_service(rewrite.layer(orders()));
     let around = Router::new().merge(orders());
+
     for (path, of_inside) in
         [("/orders/42", "path:/orders/42"), ("/orders/42/", "path:/orders/42/")]
     {
@@ -164,11 +174,13 @@ async fn raw_and_encoded_utf_8_paths_have_one_lock() {
     let app = Router::new()
         .route("/orders/{id}", post(gate.handler()))
         .layer(RedlockLayer::new(Redlock::in_memory(), key::path()));
+
     let first = tokio::spawn(send(app.clone(), Request::post("/orders/caf%c3%a9")));
     gate.entered().await;
     let raw = http::Uri::try_from("/orders/café".as_bytes()).unwrap();
     let refused = send(app, Request::post(raw)).await;
     assert_eq!(refused.status(), StatusCode::LOCKED);
+
     gate.open();
     assert_eq!(first.await.unwrap().status(), StatusCode::OK);
 }

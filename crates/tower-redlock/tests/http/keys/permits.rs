@@ -72,6 +72,7 @@ async fn a_request_without_a_permit_gets_a_429() {
         running.push(request(instance, path));
         gate.entered().await;
     }
+
     for (instance, path) in [(ours, "/layer/a"), (ours, "/argument/a"), (theirs, "/layer/a")] {
         let refused = request(instance, path).await.unwrap();
         assert_eq!(refused.status(), StatusCode::TOO_MANY_REQUESTS, "{path}");
@@ -80,6 +81,7 @@ async fn a_request_without_a_permit_gets_a_429() {
         assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#too-many-requests");
         assert!(problem["lease_remaining_ms"].as_u64().unwrap() > 1_000, "{problem}");
     }
+
     running.push(request(ours, "/layer/b"));
     gate.entered().await;
     gate.open();
@@ -114,11 +116,13 @@ async fn two_instances_never_run_more_handlers_than_permits() {
     }
     let requests = (0..60)
         .map(|number| request(instances[number % 2], ["/layer/a", "/argument/a"][number / 2 % 2]));
+
     for response in join_all(requests).await {
         let response = response.unwrap();
         assert_eq!(response.status(), StatusCode::OK, "{:?}", response.body());
     }
     let most = most.load(Ordering::SeqCst);
+
     assert!(most <= 3, "{most}");
     fleet.eventually_empty(HANG).await;
 }
@@ -134,8 +138,10 @@ async fn a_waiting_request_gets_the_first_free_permit() {
     };
     let layer = RedlockLayer::scope_only(ours.clone()).wait(HANG);
     let address = serve(Router::new().route("/{provider}", post(handler)).layer(layer)).await;
+
     for first in [0, 1] {
         let mut held = Vec::new();
+
         for _ in 0..2 {
             held.push(theirs.lock("provider:a").permits(2).renew(true).await.unwrap());
         }
@@ -144,6 +150,7 @@ async fn a_waiting_request_gets_the_first_free_permit() {
         let free = held.remove(first);
         let slot = free.slot().unwrap().to_string();
         free.release().await;
+
         assert_eq!(waiting.await.unwrap().body(), &slot);
     }
 }
@@ -161,7 +168,9 @@ async fn the_responses_to_requests_without_a_permit_can_be_changed() {
             (StatusCode::SERVICE_UNAVAILABLE, format!("{:?}", rejection.retry_after()))
         });
     let app = Router::new().route("/{provider}", post(async || ())).layer(layer);
+
     let response = request(serve(app).await, "/a").await.unwrap();
+
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.body(), "Some(7s)");
 }
@@ -173,9 +182,11 @@ async fn a_request_with_an_idempotency_key_runs_alone_whatever_the_permits() {
     let once = once.lock(|lock| lock.permits(5)).unwrap();
     let app = Router::new().route("/", post(gate.handler())).layer(once);
     let pay = || Request::post("/").header("idempotency-key", "1");
+
     let first = tokio::spawn(send(app.clone(), pay()));
     gate.entered().await;
     assert_eq!(send(app, pay()).await.status(), StatusCode::LOCKED);
+
     gate.open();
     assert_eq!(first.await.unwrap().status(), StatusCode::OK);
 }
@@ -208,10 +219,12 @@ async fn tenants_share_permits_only_if_the_permit_layer_has_no_tenant() {
         let pay = |path, tenant| {
             Request::post(path).header("idempotency-key", "1").header("tenant", tenant)
         };
+
         let first = tokio::spawn(send(app.clone(), pay("/slow", "acme")));
         gate.entered().await;
         let status = send(app, pay("/fast", "globex")).await.status();
         assert_eq!(status, second, "{is_outside}, {ends_inheritance}");
+
         gate.open();
         assert_eq!(first.await.unwrap().status(), StatusCode::OK);
     }

@@ -65,6 +65,7 @@ async fn a_writer_in_one_instance_excludes_the_requests_of_the_other() {
     }
     let [ours, theirs] = instances[..] else { panic!("two instances") };
     let paths = ["/argument/7", "/layer/7"];
+
     let refused = async |instance, method: &Method| {
         for path in paths {
             let response = request(instance, method.clone(), path).await.unwrap();
@@ -91,6 +92,7 @@ async fn a_writer_in_one_instance_excludes_the_requests_of_the_other() {
     }
     refused(theirs, &Method::PUT).await;
     gate.open();
+
     for reader in readers {
         assert_eq!(reader.await.unwrap().status(), StatusCode::OK);
     }
@@ -104,6 +106,7 @@ async fn a_writer_is_alone_and_all_requests_succeed_within_their_wait() {
     let fleet = Fleet::start(3).await;
     let inside = Arc::new(AtomicUsize::new(0));
     let mut instances = Vec::new();
+
     for _ in 0..2 {
         let reads = inside.clone();
         let writes = inside.clone();
@@ -120,8 +123,10 @@ async fn a_writer_is_alone_and_all_requests_succeed_within_their_wait() {
         };
         let layer = RedlockLayer::scope_only(redlock_on(&fleet)).wait(HANG);
         let app = Router::new().route("/{id}", get(read).put(write)).layer(layer);
+
         instances.push(serve(app).await);
     }
+
     let requests = (0..60).map(|number| {
         let method = if number % 6 < 2 { Method::PUT } else { Method::GET };
         request(instances[number % 2], method, "/7")
@@ -142,11 +147,13 @@ async fn a_writer_that_loses_the_lock_of_one_reader_is_stopped() {
     // A renewal notices the loss.
     let layer = RedlockLayer::scope_only(redlock_on(&fleet)).ttl(Duration::from_secs(10)).unwrap();
     let app = Router::new().route("/{id}", post(write)).layer(layer);
+
     let writer = request(serve(app).await, Method::POST, "/7");
     gate.entered().await;
     for server in fleet.iter() {
         server.delete("catalog:7#r5").await;
     }
+
     assert_eq!(writer.await.unwrap().status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(gate.finished(), 0);
 }
@@ -164,11 +171,13 @@ async fn the_fencing_tokens_of_writers_grow() {
     let app = Router::new().route("/{id}", get(read).put(write));
     let app = app.layer(RedlockLayer::scope_only(redlock));
     let mut tokens = Vec::new();
+
     for _ in 0..3 {
         let token = crate::support::text(send(app.clone(), Request::put("/7")).await).await;
         tokens.push(token.parse::<u64>().unwrap());
         assert_eq!(crate::support::text(send(app.clone(), Request::get("/7")).await).await, "None");
     }
+
     assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
 }
 
@@ -218,14 +227,17 @@ async fn a_request_shares_its_own_lock_only_if_that_includes_the_second_one() {
         let app = Router::new().route("/{id}", handler).layer(layer.clone());
         send(app, Request::post("/7")).await
     };
+
     for (pair, handler) in shared {
         assert_eq!(ask(handler).await.status(), StatusCode::OK, "{pair}");
     }
+
     for (pair, handler) in refused {
         let response = ask(handler).await;
         assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR, "{pair}");
         let problem = problem(response).await;
         assert!(problem["detail"].as_str().unwrap().contains("in two ways"), "{pair}: {problem}");
     }
+
     assert!(redlock.held().is_empty());
 }

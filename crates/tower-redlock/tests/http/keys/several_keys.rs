@@ -78,6 +78,7 @@ async fn transfers_in_both_directions_all_succeed_within_their_wait() {
     for _ in 0..2 {
         instances.push(serve(transfers(&redlock_on(&fleet), HANG)).await);
     }
+
     let transfers = (0..60).map(|number| {
         let address = instances[number % 2];
         let route = ROUTES[number / 2 % 3];
@@ -91,6 +92,7 @@ async fn transfers_in_both_directions_all_succeed_within_their_wait() {
         }
     });
     join_all(transfers).await;
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -99,6 +101,7 @@ async fn a_request_locks_all_of_its_keys_or_none() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock_on(&fleet);
     let mut client = Client::connect(serve(transfers(&redlock, Duration::ZERO)).await).await;
+
     for held in ["account:7", "account:8"] {
         let guard = redlock.lock(held).await.unwrap();
         for route in ROUTES {
@@ -111,6 +114,7 @@ async fn a_request_locks_all_of_its_keys_or_none() {
         }
         guard.release().await;
     }
+
     for route in ROUTES {
         let twice = client.send(Request::post(format!("/{route}/7/7")), "").await;
         assert_eq!(twice.status(), StatusCode::OK, "{route}: a key may occur twice");
@@ -141,6 +145,7 @@ async fn every_extractor_of_an_id_can_be_locked() {
     };
     let paths =
         ["/path/7/8", "/query?from=7&to=8", "/form", "/json", "/extension", "/pair/9?from=7&to=8"];
+
     for path in paths {
         assert_eq!(send(path).await, StatusCode::OK, "{path}");
         for held in ["account:7", "account:8"] {
@@ -149,6 +154,7 @@ async fn every_extractor_of_an_id_can_be_locked() {
             guard.release().await;
         }
     }
+
     let _held = redlock.lock("account:9").await.unwrap();
     assert_eq!(send("/pair/9?from=7&to=8").await, StatusCode::LOCKED);
 }
@@ -177,7 +183,9 @@ async fn keys_that_a_request_holds_already_are_shared() {
     let app = Router::new().route("/accounts/8/7", post(handler));
     let app = app.layer(RedlockLayer::new(redlock.clone(), accounts));
     let mut client = Client::connect(serve(app).await).await;
+
     let response = client.send(Request::post("/accounts/8/7"), "").await;
+
     assert_eq!(response.status(), StatusCode::OK, "{:?}", response.body());
     for key in ["account:7", "account:8", "account:9"] {
         assert!(!redlock.inspect(key).await.unwrap().held, "{key}");
@@ -199,6 +207,7 @@ async fn the_lease_of_several_locks_is_the_one_that_ends_first() {
     let layer = RedlockLayer::scope_only(redlock).on_lost(tower_redlock::Lost::Continue);
     let app = Router::new().route("/{from}/{to}", post(handler)).layer(layer);
     let response = Client::connect(serve(app).await).await.send(Request::post("/7/8"), "").await;
+
     assert_eq!(response.body(), "account:8");
 }
 
@@ -210,7 +219,9 @@ async fn a_typed_id_is_locked_together_with_the_path() {
         .route("/accounts/{id}", post(async |_: Locked<Path<AccountId>>| ()))
         .layer(RedlockLayer::new(redlock.clone(), key::path()));
     let mut client = Client::connect(serve(app).await).await;
+
     assert_eq!(client.send(Request::post("/accounts/7"), "").await.status(), StatusCode::OK);
+
     for key in ["path:/accounts/7", "account:7"] {
         let _held = redlock.lock(key).await.unwrap();
         let response = client.send(Request::post("/accounts/7"), "").await;

@@ -61,6 +61,7 @@ async fn the_tenant_is_a_part_of_every_key_that_a_request_locks() {
         let request = Request::post(path).header("x-tenant", tenant);
         client.send(request.header("idempotency-key", fastrand::u64(..)), "").await.status()
     };
+
     for (held, tenant) in [("tenant:4:acme:account:7", "acme"), ("account:7", "operator")] {
         let guard = redlock.lock(held).await.unwrap();
         for path in PATHS {
@@ -69,6 +70,7 @@ async fn the_tenant_is_a_part_of_every_key_that_a_request_locks() {
         }
         guard.release().await;
     }
+
     let job = key::of_tenant(&Key::hashed("acme"), &AccountId("7".into()).lock_key());
     assert_eq!(job.as_bytes(), b"tenant:4:acme:account:7");
 }
@@ -76,13 +78,16 @@ async fn the_tenant_is_a_part_of_every_key_that_a_request_locks() {
 #[tokio::test]
 async fn a_request_without_a_tenant_is_rejected_only_if_it_locks_something() {
     let mut client = Client::connect(serve(accounts(&Redlock::in_memory())).await).await;
+
     for path in PATHS {
         let response = client.send(Request::post(path), "").await;
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED, "{path}");
         let body: serde_json::Value = serde_json::from_slice(response.body()).unwrap();
         assert_eq!(body["detail"], "sign in first");
     }
+
     assert_eq!(client.send(Request::get("/unlocked"), "").await.status(), StatusCode::OK);
+
     let preflight = Request::builder().method(Method::OPTIONS).uri("/layer");
     assert_eq!(client.send(preflight, "").await.status(), StatusCode::OK);
 }
@@ -95,7 +100,9 @@ async fn the_tenant_is_that_of_the_headers_as_they_were_sent() {
         .tenant(|parts: &Parts| Key::hashed(parts.headers["authorization"].as_bytes()));
     let app = Router::new().route("/", any(async || ())).layer(layer);
     let invoices = key::of_tenant(&Key::hashed("bearer t"), &Key::hashed("invoices"));
+
     let _held = redlock.lock(invoices).await.unwrap();
     let request = Request::post("/").header("authorization", "bearer t");
+
     assert_eq!(send(app, request).await.status(), StatusCode::LOCKED);
 }

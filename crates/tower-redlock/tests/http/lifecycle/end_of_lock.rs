@@ -42,9 +42,11 @@ async fn a_handler_that_loses_its_lock_is_dropped_with_a_500() {
     let gate = Gate::default();
     let layer = locking(&redlock).renew(false);
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
+
     let response = send(app, Request::post("/")).await;
     assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(problem(response).await["type"], "https://docs.rs/tower-redlock/#lock-lost");
+
     gate.dropped().await;
     assert_eq!(gate.finished(), 0);
 }
@@ -62,7 +64,9 @@ async fn a_handler_is_dropped_if_it_loses_a_lock_of_its_scope() {
     };
     let layer = RedlockLayer::scope_only(redlock);
     let app = Router::new().route("/", post(handler)).layer(layer);
+
     let response = send(app, Request::post("/")).await;
+
     assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
     gate.dropped().await;
 }
@@ -76,7 +80,9 @@ async fn a_handler_keeps_running_without_its_lock_with_lost_continue() {
     };
     let layer = locking(&redlock).renew(false).on_lost(Lost::Continue);
     let app = Router::new().route("/", post(handler)).layer(layer);
+
     let response = send(app, Request::post("/")).await;
+
     assert_eq!(response.status(), StatusCode::OK);
     assert_eq!(crate::support::text(response).await, "its validity ran out");
 }
@@ -93,6 +99,7 @@ async fn a_scope_does_not_share_a_lost_lease() {
     };
     let layer = locking(&redlock).on_lost(Lost::Continue);
     let app = Router::new().route("/", post(handler)).layer(layer);
+
     assert_eq!(crate::support::text(send(app, Request::post("/")).await).await, "Lost");
 }
 
@@ -140,8 +147,10 @@ async fn a_lock_is_renewed_beyond_its_ttl_until_max_hold() {
     let gate = Gate::default();
     let layer = locking(&redlock).max_hold(Duration::from_millis(1_500)).unwrap();
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
+
     let start = tokio::time::Instant::now();
     let response = send(app, Request::post("/")).await;
+
     assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert!(start.elapsed() >= Duration::from_millis(1_500), "{:?}", start.elapsed());
     assert!(problem(response).await["detail"].as_str().unwrap().contains("max_hold"));
@@ -152,10 +161,12 @@ async fn a_disconnect_drops_the_handler_and_releases_the_lock() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let app = Router::new().route("/", post(gate.handler())).layer(locking(&redlock));
+
     let request = tokio::spawn(send(app, Request::post("/")));
     gate.entered().await;
     request.abort();
     gate.dropped().await;
+
     eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
 }
 
@@ -183,16 +194,19 @@ async fn a_scope_that_outlives_a_cancelled_request_holds_and_acquires_no_lock() 
     let gate = Gate::default();
     let (handler, mut kept) = handler_with_shared_scope(&gate);
     let app = Router::new().route("/", handler).layer(locking(&redlock));
+
     let request = tokio::spawn(send(app, Request::post("/")));
     let scope = kept.recv().await.unwrap();
     gate.entered().await;
     assert!(scope.lease().is_some());
     assert!(is_held(&redlock, "other").await);
+
     request.abort();
     gate.dropped().await;
     for key in ["k", "other"] {
         eventually(HANG, "the lock is free", async || !is_held(&redlock, key).await).await;
     }
+
     assert!(scope.lease().is_none());
     for key in ["k", "third"] {
         assert_eq!(scope.lock(key).await.unwrap_err().kind(), RejectionKind::Lost, "{key}");
@@ -207,6 +221,7 @@ async fn a_lock_that_is_acquired_after_the_request_was_cancelled_is_released() {
     let (handler, mut kept) = handler_with_shared_scope(&gate);
     let layer = RedlockLayer::scope_only(redlock.clone()).wait(HANG);
     let app = Router::new().route("/", handler).layer(layer);
+
     let request = tokio::spawn(send(app, Request::post("/")));
     let scope = kept.recv().await.unwrap();
     let held = redlock.lock("z").await.unwrap();
@@ -217,6 +232,7 @@ async fn a_lock_that_is_acquired_after_the_request_was_cancelled_is_released() {
     held.release().await;
     let rejection = late.await.unwrap().unwrap_err();
     assert_eq!(rejection.kind(), RejectionKind::Lost);
+
     for key in ["z", "other"] {
         eventually(HANG, "the lock is free", async || !is_held(&redlock, key).await).await;
     }
@@ -251,9 +267,11 @@ async fn closing_the_lock_service_drops_detached_handlers() {
     let layer = locking(&redlock).on_disconnect(Disconnect::Detach);
     let detached = layer.detached();
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
+
     let request = tokio::spawn(send(app, Request::post("/")));
     gate.entered().await;
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
+
     gate.dropped().await;
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
     assert_eq!(request.await.unwrap().status(), StatusCode::INTERNAL_SERVER_ERROR);
@@ -315,12 +333,15 @@ fn streaming(hold: Hold, redlock: &Redlock) -> (Router, mpsc::Sender<Bytes>) {
 async fn with_hold_body_the_lock_is_held_until_the_body_ends() {
     let redlock = Redlock::in_memory();
     let (app, sender) = streaming(Hold::Body, &redlock);
+
     let response = send(app, Request::post("/")).await;
     assert!(is_held(&redlock, "k").await);
+
     let mut body = response.into_body();
     sender.send(Bytes::from_static(b"chunk")).await.unwrap();
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "chunk");
     assert!(is_held(&redlock, "k").await);
+
     drop(sender);
     assert!(body.frame().await.is_none());
     eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
@@ -347,9 +368,11 @@ async fn a_scope_that_outlives_a_dropped_body_holds_no_lock() {
     };
     let layer = locking(&redlock).hold(Hold::Body);
     let app = Router::new().route("/", post(handler)).layer(layer);
+
     let response = send(app, Request::post("/")).await;
     let scope: LockScope = kept.recv().await.unwrap();
     assert!(scope.lease().is_some());
+
     drop(response);
     assert!(scope.lease().is_none());
     eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
@@ -359,10 +382,12 @@ async fn a_scope_that_outlives_a_dropped_body_holds_no_lock() {
 async fn a_body_that_loses_its_lock_ends_with_an_error() {
     let redlock = Redlock::in_memory();
     let (app, _sender) = streaming(Hold::Body, &redlock);
+
     let response = send(app, Request::post("/")).await;
     redlock.close(Duration::ZERO).await;
     let body = tokio::time::timeout(HANG, response.into_body().collect()).await;
     let error = body.expect("the body ends").unwrap_err();
+
     assert!(error.to_string().contains("lock"), "{error}");
 }
 

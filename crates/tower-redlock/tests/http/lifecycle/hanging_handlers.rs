@@ -47,6 +47,7 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let warnings = || log.lines("unusually long");
+
     for (path, hold, usual, quiet, loud) in [
         ("/hangs", Hold::Response, SECOND / 50, 9 * SECOND, 11 * SECOND),
         ("/hangs", Hold::Response, 8 * SECOND, 30 * SECOND, 50 * SECOND),
@@ -55,14 +56,18 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
         let redlock = Redlock::in_memory();
         let before = warnings().len();
         let app = app(lock(&redlock).hold(hold), &Gate::default(), usual).await;
+
         let request = tokio::spawn(async move { text(send(app, Request::post(path)).await).await });
         sleep(quiet).await;
         assert_eq!(warnings().len(), before, "{}", log.text());
+
         sleep(loud - quiet).await;
         assert_eq!(warnings().len(), before + 1, "{path}, {usual:?}");
+
         let warning = warnings().remove(before);
         assert!(warning.contains("name=\"orders\"") && !warning.contains(path), "{warning}");
         assert!(warning.contains(" tower_redlock::lock::long_hold: "), "{warning}");
+
         let held = redlock.held().remove(0);
         assert_eq!(held.name, "orders");
         assert_eq!(held.held_for.as_secs(), loud.as_secs());
@@ -77,6 +82,7 @@ async fn a_request_that_meets_an_unusually_long_hold_of_its_process_is_a_warning
     let log = Log::listen(Level::WARN);
     let redlock = Redlock::in_memory();
     let app = app(lock(&redlock), &Gate::default(), SECOND / 50).await;
+
     let _held = redlock.lock("path:/hangs").renew(true).await.unwrap();
     for warnings in [0, 1, 1] {
         sleep(6 * SECOND).await;
@@ -90,11 +96,14 @@ async fn retry_after_grows_with_a_hold_of_this_process() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let app = app(lock(&redlock), &gate, SECOND / 50).await;
+
     let _hangs = tokio::spawn(send(app.clone(), Request::post("/hangs")));
     gate.entered().await;
     assert!(retry_after_ms(&app).await < 100);
+
     sleep(20 * SECOND).await;
     assert_eq!(retry_after_ms(&app).await, 5_000);
+
     sleep(60 * SECOND).await;
     assert!((6_000..=10_000).contains(&retry_after_ms(&app).await), "the lease is the limit");
 }
@@ -116,10 +125,12 @@ async fn retry_after_grows_while_another_instance_keeps_the_key_or_the_permit() 
         let first = hangs();
         gate.entered().await;
         let mut advised = Vec::new();
+
         for _ in 0..11 {
             advised.push(retry_after_ms(&ours).await);
             sleep(2 * SECOND).await;
         }
+
         assert!(advised.is_sorted() && advised[0] < 200 && advised[10] >= 5_000, "{advised:?}");
 
         // A request of this instance gets the key in between.

@@ -35,12 +35,14 @@ async fn a_handler_that_finishes_after_its_lock_was_lost_gets_a_500_and_a_warnin
         post(blocks).layer(RedlockLayer::scope_only(Redlock::in_memory())),
         post(blocks).layer((lock(), detached().on_lost(Lost::Continue))),
     ];
+
     for (case, route) in routes.into_iter().enumerate() {
         let response = send(Router::new().route("/", route), Request::post("/")).await;
         assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR, "{case}");
         assert_eq!(problem(response).await["type"], "https://docs.rs/tower-redlock/#lock-lost");
         assert_eq!(log.lines("finished after its lock was lost").len(), case + 1, "{}", log.text());
     }
+
     let continues = Router::new().route("/", post(blocks).layer(lock().on_lost(Lost::Continue)));
     assert_eq!(send(continues, Request::post("/")).await.status(), StatusCode::OK);
 }
@@ -53,6 +55,7 @@ async fn a_recorded_handler_that_finishes_after_its_lock_was_lost_does_not_run_a
         let lock = lock.max_hold(Duration::from_secs(1)).unwrap();
         let blocks = async || _ = tokio::time::advance(Duration::from_secs(2)).now_or_never();
         let app = Router::new().route("/", post(blocks).layer((once, lock)));
+
         for is_replayed in [false, true] {
             let request = Request::post("/").header("idempotency-key", "order-1");
             let response = send(app.clone(), request).await;

@@ -84,6 +84,7 @@ async fn is_free_after(hold: Hold, disconnect: Disconnect, lost: Lost, end: End)
 #[tokio::test(start_paused = true)]
 async fn the_lock_is_released_after_every_kind_of_end_with_every_setting() {
     let mut cases = Vec::new();
+
     for hold in [Hold::Response, Hold::Body] {
         for disconnect in [Disconnect::Cancel, Disconnect::Detach] {
             for lost in [Lost::Abort, Lost::Continue] {
@@ -96,6 +97,7 @@ async fn the_lock_is_released_after_every_kind_of_end_with_every_setting() {
         }
     }
     assert_eq!(cases.len(), 48);
+
     let failed: Vec<_> = join_all(cases).await.into_iter().filter(|(fine, ..)| !fine).collect();
     assert!(failed.is_empty(), "{failed:?}");
 }

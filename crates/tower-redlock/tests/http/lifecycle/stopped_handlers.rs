@@ -37,6 +37,7 @@ async fn a_handler_that_is_dropped_halfway_is_a_warning_unless_a_policy_was_chos
     let gate = Gate::default();
     let handler = || any(gate.handler());
     let warnings = || log.lines("stopped halfway");
+
     for (route, method) in [
         (handler().layer(lock()), Method::GET),
         (handler().layer(lock().on_disconnect(Disconnect::Cancel)), Method::POST),
@@ -47,6 +48,7 @@ async fn a_handler_that_is_dropped_halfway_is_a_warning_unless_a_policy_was_chos
         disconnect(route, method, &gate).await;
         assert_eq!(warnings(), [""; 0]);
     }
+
     for method in [Method::POST, Method::PUT, Method::PATCH, Method::DELETE] {
         disconnect(handler().layer(lock()), method.clone(), &gate).await;
         let warning = warnings().pop().expect("a warning");
@@ -68,6 +70,7 @@ async fn a_handler_that_is_dropped_halfway_is_a_warning_unless_a_policy_was_chos
 fn a_detached_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
     own_process!();
     let log = Log::listen(Level::WARN);
+
     for finishes in [true, false] {
         let runtime = Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.unwrap().block_on(async {
@@ -81,6 +84,7 @@ fn a_detached_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
         });
         assert_eq!(log.lines("stopped halfway").len(), usize::from(!finishes), "{}", log.text());
     }
+
     let warning = log.lines("stopped halfway").remove(0);
     assert!(warning.contains("payments") && warning.contains("tower_redlock::serve"), "{warning}");
 }
@@ -90,10 +94,12 @@ async fn with_finish_within_a_handler_finishes_under_its_lock_after_a_disconnect
     let gate = Gate::default();
     let layer = lock().finish_within(MINUTE).unwrap();
     let route = any(gate.handler()).layer(layer.clone());
+
     disconnect(route.clone(), Method::POST, &gate).await;
     tokio::time::sleep(MINUTE / 2).await;
     let retry = send(Router::new().route("/", route), Request::post("/")).await;
     assert_eq!(retry.status(), StatusCode::LOCKED);
+
     gate.open();
     layer.detached().finished().await;
     assert_eq!(gate.finished(), 1);
@@ -105,14 +111,17 @@ async fn with_finish_within_a_handler_that_hangs_is_stopped_also_while_the_serve
     let cluster = Cluster::new(3);
     cluster.servers().for_each(|server| server.pause());
     let away = |policy| RedlockLayer::new(cluster.redlock(), key::path()).on_unavailable(policy);
+
     for layer in [lock(), away(OnUnavailable::ThisProcessOnly), away(OnUnavailable::RunUnlocked)] {
         let gate = Gate::default();
         let route = any(gate.handler()).layer(layer.finish_within(MINUTE).unwrap());
         let app = Router::new().route("/", route);
+
         let began = Instant::now();
         let stopped = send(app.clone(), Request::post("/")).await;
         assert_eq!(stopped.status(), StatusCode::INTERNAL_SERVER_ERROR);
         assert!((60..65).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
+
         gate.dropped().await;
         gate.open();
         assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);

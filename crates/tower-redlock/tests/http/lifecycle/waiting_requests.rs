@@ -92,6 +92,7 @@ async fn a_request_that_reaches_its_lock_during_a_shutdown_gets_it_at_once_or_a_
         }));
         let (mut client, connection) = duplex(4096);
         let server = tower_redlock::serve(OneConnection(Some(connection)), app, redlock);
+
         let server = tokio::spawn(server.with_graceful_shutdown(sleep(SECOND)).into_future());
 
         let began = Instant::now();

@@ -63,10 +63,12 @@ async fn a_half_closed_connection_counts_as_a_disconnect_by_default() {
     let app = Router::new().route("/", post(gate.handler())).layer(locking(&redlock));
     let (address, _server) = serve(app).await;
     let mut client = TcpStream::connect(address).await.unwrap();
+
     client.write_all(PAY.as_bytes()).await.unwrap();
     gate.entered().await;
     client.shutdown().await.unwrap();
     gate.dropped().await;
+
     fleet.eventually_empty(HANG).await;
 }
 
@@ -84,10 +86,12 @@ async fn a_half_closed_connection_gets_its_response_with_half_close() {
         server.half_close(true).serve_connection(TokioIo::new(stream), service).await
     });
     let mut client = TcpStream::connect(address).await.unwrap();
+
     client.write_all(PAY.as_bytes()).await.unwrap();
     gate.entered().await;
     client.shutdown().await.unwrap();
     assert!(is_held(&redlock).await);
+
     gate.open();
     assert_eq!(first_line(&mut client).await, "HTTP/1.1 200 OK");
     assert!(!is_held(&redlock).await, "the lock is released before the response");
@@ -102,12 +106,14 @@ async fn a_disconnect_after_a_pipelined_request_does_not_cancel_the_handler() {
     let app = Router::new().route("/", post(gate.handler())).layer(locking(&redlock));
     let (address, _server) = serve(app).await;
     let mut client = TcpStream::connect(address).await.unwrap();
+
     client.write_all([PAY, PAY].concat().as_bytes()).await.unwrap();
     gate.entered().await;
     drop(client);
     let mut other = TcpStream::connect(address).await.unwrap();
     other.write_all(PAY.as_bytes()).await.unwrap();
     assert_eq!(first_line(&mut other).await, "HTTP/1.1 423 Locked");
+
     gate.open();
     eventually(HANG, "the handler ends", async || gate.finished() >= 1).await;
     fleet.eventually_empty(HANG).await;
@@ -144,11 +150,13 @@ async fn a_stream_reset_while_its_body_is_sent_releases_the_lock() {
     let app = Router::new().route("/", post(handler)).layer(locking(&redlock).hold(Hold::Body));
     let (address, _server) = serve(app).await;
     let mut client = http2(address).await;
+
     let response = client.send_request(payment(address)).await.unwrap();
     let mut body = response.into_body();
     chunks.send(Bytes::from_static(b"chunk")).await.unwrap();
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "chunk");
     assert!(is_held(&redlock).await);
+
     drop(body);
     fleet.eventually_empty(HANG).await;
     assert!(client.is_ready(), "the connection stays open");
@@ -163,6 +171,7 @@ async fn a_stream_reset_while_it_waits_for_the_lock_leaves_the_wait_queue() {
     let app = Router::new().route("/", post(gate.handler())).layer(layer);
     let (address, _server) = serve(app).await;
     let mut client = http2(address).await;
+
     let first = tokio::spawn(client.send_request(payment(address)));
     gate.entered().await;
     let waiting: Vec<_> =
@@ -173,6 +182,7 @@ async fn a_stream_reset_while_it_waits_for_the_lock_leaves_the_wait_queue() {
     }
     gate.open();
     assert_eq!(first.await.unwrap().unwrap().status(), StatusCode::OK);
+
     // The next request does not wait behind twenty cancelled ones.
     let next = tokio::time::timeout(HANG, client.send_request(payment(address))).await;
     assert_eq!(next.expect("the lock").unwrap().status(), StatusCode::OK);
@@ -214,9 +224,11 @@ async fn an_upgrade_releases_the_lock_and_the_connection_can_hold_another() {
         let request = PAY.replace("\r\n\r\n", "\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n");
         client.write_all(request.as_bytes()).await.unwrap();
         let mut head = Vec::new();
+
         while !head.ends_with(b"\r\n\r\n") {
             head.push(client.read_u8().await.unwrap());
         }
+
         assert!(head.starts_with(b"HTTP/1.1 101 "), "{}", head.escape_ascii());
         eventually(HANG, "the lock is free", async || !is_held(&redlock).await).await;
 
@@ -242,6 +254,7 @@ async fn a_graceful_shutdown_finishes_running_requests_and_leaves_no_key() {
         .with_graceful_shutdown(async { stopped.await.unwrap_or_default() });
     let server = tokio::spawn(serving.into_future());
     let mut client = TcpStream::connect(address).await.unwrap();
+
     client.write_all(PAY.as_bytes()).await.unwrap();
     gate.entered().await;
     stop.send(()).unwrap();
@@ -250,8 +263,10 @@ async fn a_graceful_shutdown_finishes_running_requests_and_leaves_no_key() {
     })
     .await;
     assert!(is_held(&redlock).await, "the running request holds its lock");
+
     gate.open();
     assert_eq!(first_line(&mut client).await, "HTTP/1.1 200 OK");
+
     server.await.unwrap().unwrap();
     let closed = redlock.close(HANG).await;
     assert_eq!(closed.unreleased, 0);

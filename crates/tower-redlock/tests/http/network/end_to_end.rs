@@ -89,12 +89,14 @@ async fn a_handler_finishes_although_the_only_server_loses_all_keys() {
     let app = Router::new().route("/", post(gate.handler())).layer(locking(redlock));
     let (address, _server) = serve(app).await;
     let (mut client, _connection) = http1(address).await;
+
     let response = tokio::spawn(client.send_request(payment(address, "k")));
     gate.entered().await;
     fleet[0].run(&["FLUSHALL"]).await;
     // Through the quarantine, and longer than any lock without renewal.
     sleep(ttl * 5 / 4).await;
     gate.open();
+
     assert_eq!(finish(response.await.unwrap().unwrap()).await, StatusCode::OK);
 }
 
@@ -222,19 +224,23 @@ async fn a_request_to_another_instance_is_423_with_retry_after() {
         serve(Router::new().route("/", post(|| async {})).layer(locking(redlock_on(&fleet)))).await;
     let (mut one, _connection) = http1(first).await;
     let (mut two, _connection) = http1(second).await;
+
     let running = tokio::spawn(one.send_request(payment(first, "k")));
     gate.entered().await;
     let refused = two.send_request(payment(second, "k")).await.unwrap();
     assert_eq!(refused.status(), StatusCode::LOCKED);
     let pause: u64 = refused.headers()["retry-after"].to_str().unwrap().parse().unwrap();
     assert!((1..=10).contains(&pause), "{pause}");
+
     let body = refused.into_body().collect().await.unwrap().to_bytes();
     assert!(
         !String::from_utf8_lossy(&body).contains("127.0.0.1"),
         "the response has no server address"
     );
+
     gate.open();
     assert_eq!(finish(running.await.unwrap().unwrap()).await, StatusCode::OK);
+
     two.ready().await.unwrap();
     let response = two.send_request(payment(second, "k")).await.unwrap();
     assert_eq!(finish(response).await, StatusCode::OK);
@@ -254,6 +260,7 @@ async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     let app = Router::new().route("/", post(|| async {})).layer(locking(redlock));
     let (address, _server) = serve(app).await;
     let (mut client, _connection) = http1(address).await;
+
     let mut pay = async || {
         client.ready().await.unwrap();
         client.send_request(payment(address, "k")).await.unwrap()
@@ -276,6 +283,7 @@ async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     let waited = told.start.elapsed();
     let second = Duration::from_secs(1);
     assert!(after <= waited + second, "{after:?}, not {waited:?}");
+
     // The quarantine began after the first request.
     let until = told.end + after - began;
     assert!(until >= quarantine, "{until:?} from the first request, not {quarantine:?}");

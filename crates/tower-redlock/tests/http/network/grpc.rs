@@ -71,10 +71,12 @@ async fn a_rejected_grpc_request_gets_a_status_without_any_setup() {
 async fn a_grpc_request_without_a_permit_gets_resource_exhausted() {
     let redlock = Redlock::in_memory();
     let mut client = client(per_order(&redlock).permits(1).unwrap()).await;
+
     let held = redlock.lock("header:x-order:7").permits(1).await.unwrap();
     let refused = client.check(request(Some("7"))).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     assert_eq!(pushback(&refused), Some(1_000));
+
     held.release().await;
     assert!(client.check(request(Some("7"))).await.is_ok());
 }
@@ -91,8 +93,10 @@ async fn on_rejection_can_return_a_status_of_tonic() {
         status.into_http::<tonic::body::Body>()
     });
     let mut client = client(layer).await;
+
     let _held = redlock.lock("header:x-order:7").await.unwrap();
     let locked = client.check(request(Some("7"))).await.unwrap_err();
+
     assert_eq!(locked.code(), Code::AlreadyExists);
     assert_eq!(locked.message(), "packing");
 }
@@ -101,9 +105,11 @@ async fn on_rejection_can_return_a_status_of_tonic() {
 async fn a_message_stream_holds_its_lock_until_the_client_drops_it() {
     let redlock = Redlock::in_memory();
     let mut client = client(per_order(&redlock).hold(Hold::Body)).await;
+
     let mut watching = client.watch(request(Some("7"))).await.unwrap().into_inner();
     assert!(watching.message().await.unwrap().is_some());
     assert_eq!(client.check(request(Some("7"))).await.unwrap_err().code(), Code::Aborted);
+
     drop(watching);
     eventually(HANG, "the lock is free", async || client.check(request(Some("7"))).await.is_ok())
         .await;
@@ -166,6 +172,7 @@ async fn a_tonic_handler_can_tell_what_was_done() {
     let pay = async |account: &str| {
         client.clone().check(request(account, &account.replace(' ', "-"))).await
     };
+
     let watch = async || {
         let stream = client.clone().watch(request("7", "watch")).await.unwrap();
         stream.into_inner().message().await
@@ -192,9 +199,11 @@ async fn a_lost_lock_has_the_status_that_the_table_of_the_documentation_names() 
     let hangs = axum::routing::post(std::future::pending::<()>);
     let app = axum::Router::new().route("/", hangs).layer(layer);
     let request = http::Request::post("/").header("content-type", "application/grpc");
+
     let lost = Status::from_header_map(crate::support::send(app, request).await.headers()).unwrap();
     assert_eq!(lost.code(), Code::Aborted);
     assert_eq!(pushback(&lost), Some(-1));
+
     let table = include_str!("../../../src/guide/grpc.md");
     let row = table.lines().find(|row| row.contains("`lock-lost`")).unwrap();
     assert!(row.starts_with("| 500") && row.ends_with("| `ABORTED` |"), "{row}");

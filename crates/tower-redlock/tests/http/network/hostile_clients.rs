@@ -51,7 +51,9 @@ async fn requests_beyond_the_waiter_limit_of_a_key_are_423_at_once() {
             }
         }
     }
+
     assert_eq!(waiting.len(), WAITERS);
+
     gate.open();
     assert_eq!(running.await.unwrap().status(), StatusCode::OK);
     for response in join_all(waiting).await {
@@ -66,6 +68,7 @@ async fn ten_thousand_keys_are_locked_at_the_same_time() {
     let redlock = Redlock::new(Config::memory().ttl(LONG_TTL).build().unwrap());
     let gate = Gate::default();
     let app = Router::new().route("/", post(gate.handler())).layer(keyed(&redlock));
+
     let all: Vec<_> = (0..KEYS)
         .map(|number| tokio::spawn(send(app.clone(), with_key(number.to_string()))))
         .collect();
@@ -73,6 +76,7 @@ async fn ten_thousand_keys_are_locked_at_the_same_time() {
         gate.entered().await;
     }
     gate.open();
+
     for response in join_all(all).await {
         assert_eq!(response.unwrap().status(), StatusCode::OK);
     }
@@ -84,12 +88,14 @@ async fn a_header_key_of_a_megabyte_is_locked_like_any_other() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let app = Router::new().route("/", any(gate.handler())).layer(keyed(&redlock));
+
     let long = vec![0xff; 1 << 20];
     let running = tokio::spawn(send(app.clone(), with_key(&long)));
     gate.entered().await;
     let refused = send(app.clone(), with_key(&long)).await;
     assert_eq!(refused.status(), StatusCode::LOCKED);
     assert!(text(refused).await.len() < 1000, "the response does not contain the key");
+
     let other = tokio::spawn(send(app, with_key(&long[1..])));
     gate.entered().await;
     gate.open();
@@ -142,8 +148,10 @@ async fn an_unread_response_body_holds_its_lock_until_max_hold() {
 async fn an_unread_response_body_releases_its_lock_when_the_client_disconnects() {
     let redlock = Redlock::in_memory();
     let address = endless(keyed(&redlock).hold(Hold::Body)).await;
+
     let stalled = begins_to_read(address).await;
     assert!(redlock.try_lock("header:x-order:k").await.unwrap_err().is_contended());
+
     drop(stalled);
     let freed =
         eventually(HANG, "the lock is free", async || redlock.try_lock("header:x-order:k").await)

@@ -90,6 +90,7 @@ async fn each_refusal_passes_through_nginx_and_other_routes_stay_available() {
     let _account = holder.lock("account:7").await.unwrap();
     let _voucher = holder.lock("voucher:1").await.unwrap();
     let mut failures = Vec::new();
+
     for (keepalive, bytes) in [(true, 30_000), (true, 900_000), (false, 900_000)] {
         let body = &*"x".repeat(bytes).leak();
         for (path, status) in [
@@ -106,5 +107,6 @@ async fn each_refusal_passes_through_nginx_and_other_routes_stay_available() {
             }
         }
     }
+
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

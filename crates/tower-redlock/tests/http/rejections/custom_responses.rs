@@ -106,6 +106,7 @@ async fn middleware_learns_the_reason_of_each_rejection() {
         RejectionKind::BadBody,
         RejectionKind::BadIdempotencyKey,
     ];
+
     for (path, kind) in PATHS.into_iter().zip(kinds) {
         let layers = || Layers::new(&redlock);
         for layers in [layers(), layers().on_rejection(|_| "busy")] {
@@ -148,11 +149,13 @@ async fn every_layer_answers_grpc_requests_with_a_grpc_status() {
     let redlock = Redlock::in_memory();
     let _held = redlock.lock("path:/lock").await.unwrap();
     let mut client = Client::connect(serve(Layers::new(&redlock).app()).await).await;
+
     // ABORTED, FAILED_PRECONDITION, RESOURCE_EXHAUSTED and INVALID_ARGUMENT.
     for (path, code) in PATHS.into_iter().zip(["10", "9", "8", "3"]) {
         for content_type in ["application/grpc", "application/grpc+proto", "application/grpc-web"] {
             let request = Request::post(path).header("content-type", content_type);
             let response = client.send(request, "not empty").await;
+
             assert_eq!(response.status(), StatusCode::OK, "{path}");
             assert_eq!(response.headers()["grpc-status"], code, "{path}");
             assert_eq!(response.headers()["content-type"], content_type);

@@ -35,6 +35,7 @@ async fn each_layer_converts_its_rejections_to_an_error_with_their_code() {
         .route("/locked", post(async || ()).layer(lock))
         .route("/bad-idempotency-key", post(async || ()).layer(once))
         .route("/bad-fencing-token", post(async || ()).layer(fence));
+
     let _held = redlock.lock("path:/locked").await.unwrap();
     for code in ["locked", "bad-idempotency-key", "bad-fencing-token"] {
         let response = send(app.clone(), Request::post(format!("/{code}"))).await;

@@ -65,6 +65,7 @@ async fn retry_after_estimates_how_long_the_work_takes() {
         assert_eq!(client.send(Request::post("/free"), "").await.status(), StatusCode::OK);
         longest = longest.max(start.elapsed());
     }
+
     let (seconds, millis, lease) = refused(&mut client).await;
     // The mean and its deviation are at most the longest request, however slow this machine is.
     let limits = WORK.as_millis() as u64..=5 * longest.as_millis() as u64 + 5;

@@ -73,6 +73,7 @@ async fn while_servers_are_stopped_the_policy_decides_which_requests_run() {
             assert_eq!(fallback(&refused), None);
             continue;
         }
+
         gate.entered().await;
         let other = request(address, "/8");
         gate.entered().await;
@@ -98,11 +99,13 @@ async fn while_servers_are_stopped_the_policy_decides_which_requests_run() {
             gate.open();
             assert_eq!(fallback(&after.await.unwrap()), None, "locked on the servers");
         }
+
         for response in running {
             let response = response.await.unwrap();
             assert_eq!(response.status(), StatusCode::OK);
             assert_eq!(fallback(&response), header);
         }
+
         eventually(HANG, "requests are locked on the servers again", async || {
             let response = request(address, "/7").await.unwrap();
             response.status() == StatusCode::OK && fallback(&response).is_none()
@@ -126,6 +129,7 @@ async fn each_instance_counts_permits_and_readers_itself_while_servers_are_stopp
         .route("/read", post(gate.handler()).layer(layer("catalog").read()))
         .route("/write", post(gate.handler()).layer(layer("catalog").write()));
     let address = serve(app).await;
+
     all_answer(&redlock).await;
 
     // The first requests are locked on the servers, and the second ones are not.
@@ -136,8 +140,10 @@ async fn each_instance_counts_permits_and_readers_itself_while_servers_are_stopp
     running.extend([request(address, "/charge"), request(address, "/read")]);
     gate.entered().await;
     gate.entered().await;
+
     assert_eq!(request(address, "/charge").await.unwrap().status(), StatusCode::TOO_MANY_REQUESTS);
     assert_eq!(request(address, "/write").await.unwrap().status(), StatusCode::LOCKED);
+
     gate.open();
     for (response, header) in
         running.into_iter().zip([None, None, Some("process"), Some("process")])
@@ -146,6 +152,7 @@ async fn each_instance_counts_permits_and_readers_itself_while_servers_are_stopp
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(fallback(&response), header);
     }
+
     assert_eq!(request(address, "/write").await.unwrap().status(), StatusCode::OK);
 }
 
@@ -154,6 +161,7 @@ async fn no_policy_runs_a_request_whose_key_is_locked_or_invalid() {
     let fleet = Fleet::start(3).await;
     let theirs = redlock(&fleet, LONG_TTL);
     all_answer(&theirs).await;
+
     let _held = theirs.lock("header:idempotency-key:k").await.unwrap();
     for policy in POLICIES {
         let redlock = redlock(&fleet, LONG_TTL);
@@ -161,11 +169,13 @@ async fn no_policy_runs_a_request_whose_key_is_locked_or_invalid() {
         let layer = RedlockLayer::new(redlock, key::header(idempotency::HEADER));
         let app = Router::new().route("/", post(async || ())).layer(layer.on_unavailable(policy));
         let mut client = Client::connect(serve(app).await).await;
+
         for _ in 0..5 {
             let request = Request::post("/").header("idempotency-key", "k");
             assert_eq!(client.send(request, "").await.status(), StatusCode::LOCKED, "{policy:?}");
         }
         let keyless = client.send(Request::post("/"), "").await;
+
         assert_eq!(keyless.status(), StatusCode::BAD_REQUEST, "{policy:?}");
     }
 }
@@ -180,10 +190,12 @@ async fn a_handler_that_loses_its_lock_is_stopped_with_every_policy() {
         let layer = RedlockLayer::new(redlock.clone(), key::path());
         let layer = layer.wait(HANG).on_unavailable(policy);
         let app = Router::new().route("/{id}", post(gate.handler())).layer(layer);
+
         let running = request(serve(app).await, "/7");
         gate.entered().await;
         stop_majority(&fleet, &redlock).await;
         let lost = running.await.unwrap();
+
         assert_eq!(lost.status(), StatusCode::INTERNAL_SERVER_ERROR, "{policy:?}");
         assert_eq!(fallback(&lost), None, "{policy:?}");
         assert_eq!(gate.finished(), 0, "{policy:?}");
@@ -204,11 +216,13 @@ async fn a_running_handler_gets_the_rejection_of_a_further_lock() {
         };
         let layer = RedlockLayer::new(redlock.clone(), key::path()).on_unavailable(policy);
         let app = Router::new().route("/{id}", post(handler)).layer(layer);
+
         let running = request(serve(app).await, "/7");
         gate.entered().await;
         stop_majority(&fleet, &redlock).await;
         gate.open();
         let rejected = running.await.unwrap();
+
         assert_eq!(rejected.status(), StatusCode::SERVICE_UNAVAILABLE, "{policy:?}");
         assert_eq!(fallback(&rejected), None);
     }
@@ -233,9 +247,11 @@ async fn arguments_and_scopes_follow_the_policy_of_their_request() {
             .route("/explicit", post(explicit))
             .layer(layer)
     };
+
     stop_majority(&fleet, &ours).await;
     for (policy, header) in POLICIES.into_iter().zip([None, Some("unlocked"), Some("process")]) {
         let mut client = Client::connect(serve(app(policy)).await).await;
+
         let response = client.send(Request::post("/argument/7"), "").await;
         let expected = match policy {
             OnUnavailable::Refuse => StatusCode::SERVICE_UNAVAILABLE,
@@ -243,6 +259,7 @@ async fn arguments_and_scopes_follow_the_policy_of_their_request() {
         };
         assert_eq!(response.status(), expected, "{policy:?}");
         assert_eq!(fallback(&response), header, "{policy:?}");
+
         // The handler asks for the lock itself, so it gets the rejection and decides.
         let response = client.send(Request::post("/explicit"), "").await;
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "{policy:?}");

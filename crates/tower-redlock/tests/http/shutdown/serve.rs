@@ -106,6 +106,7 @@ async fn a_stopped_server_finishes_running_requests_and_gives_up_those_that_are_
     own_process!();
     for stop in [Signal::TERM, Signal::INT] {
         let server = Server::start(Disconnect::Cancel).await;
+
         let working = server.send(format!("POST /work {HEAD}content-length: 0\r\n\r\n")).await;
         server.gate.entered().await;
         let half_head = server.send(format!("POST /work {HEAD}")).await;
@@ -122,11 +123,13 @@ async fn a_stopped_server_finishes_running_requests_and_gives_up_those_that_are_
         signal(stop);
         let refused = answer(half_body).await;
         assert!(refused.starts_with("HTTP/1.1 400 "), "{refused}");
+
         let refused = answer(half_read).await;
         assert!(refused.starts_with("HTTP/1.1 503 ") && refused.contains("retry-after: 1"));
         assert!(!server.is_held("path:/upload").await);
         assert!(server.is_held("path:/work").await, "the running request keeps its lock");
         assert!(TcpStream::connect(server.address).await.is_err(), "no new connections");
+
         server.gate.open();
         let finished = answer(working).await;
         assert!(finished.starts_with("HTTP/1.1 200 "), "{finished}");
@@ -141,6 +144,7 @@ async fn a_request_that_was_sent_completely_is_read_after_the_end_of_half_sent_o
     own_process!();
     let server = Server::start(Disconnect::Cancel).await;
     let head = format!("POST /late {HEAD}content-length: 300000\r\n\r\n");
+
     let sent = server.send(head + &"x".repeat(300_000)).await;
     server.gate.entered().await;
     let half = server.send(format!("POST /upload {HEAD}content-length: 9\r\n\r\nhalf")).await;
@@ -148,6 +152,7 @@ async fn a_request_that_was_sent_completely_is_read_after_the_end_of_half_sent_o
     signal(Signal::TERM);
     let refused = answer(half).await;
     assert!(refused.starts_with("HTTP/1.1 400 "), "{refused}");
+
     server.gate.open();
     let read = answer(sent).await;
     assert!(read.starts_with("HTTP/1.1 200 ") && read.ends_with("300000"), "{read}");
@@ -158,6 +163,7 @@ async fn a_request_that_was_sent_completely_is_read_after_the_end_of_half_sent_o
 async fn a_stopped_server_waits_for_a_handler_whose_client_has_left() {
     own_process!();
     let server = Server::start(Disconnect::Detach).await;
+
     let working = server.send(format!("POST /work {HEAD}content-length: 0\r\n\r\n")).await;
     server.gate.entered().await;
     drop(working);
@@ -169,6 +175,7 @@ async fn a_stopped_server_waits_for_a_handler_whose_client_has_left() {
     let gate = server.gate.clone();
     let redlock = server.redlock.clone();
     assert!(redlock.inspect("path:/work").await.unwrap().held);
+
     gate.open();
     server.ended().await;
     assert_eq!(gate.finished(), 1);
@@ -181,7 +188,9 @@ async fn a_stopped_server_finishes_a_response_that_is_sent_under_a_lock() {
     let server = Server::start(Disconnect::Cancel).await;
     let request = format!("POST /export {HEAD}connection: close\r\ncontent-length: 0\r\n\r\n");
     let mut client = server.send(request).await;
+
     assert_eq!(client.read_u8().await.unwrap(), b'H');
+
     signal(Signal::TERM);
     let exported = answer(client).await;
     assert!(exported.contains("row 30") && exported.ends_with("0\r\n\r\n"), "{exported}");
@@ -202,6 +211,7 @@ async fn a_stopped_server_does_not_wait_for_a_client_that_reads_nothing() {
 async fn a_second_signal_stops_a_handler_that_does_not_end() {
     own_process!();
     let server = Server::start(Disconnect::Cancel).await;
+
     let _working = server.send(format!("POST /work {HEAD}content-length: 0\r\n\r\n")).await;
     server.gate.entered().await;
     signal(Signal::INT);
@@ -218,10 +228,13 @@ async fn a_second_signal_stops_a_handler_that_does_not_end() {
 #[tokio::test]
 async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configuration() {
     own_process!();
+
     let guide = include_str!("../../../../redlock-core/src/guide/scheduled_jobs.md");
     assert_printed(guide, include_str!("serve.rs"));
+
     let config = Config::memory().build().unwrap();
     let gate = Gate::default();
+
     // The recipe begins.
     let redlock = Redlock::from(config.clone()); // the same handle as `serve(…, config)` has
     // The recipe ends.
@@ -232,6 +245,7 @@ async fn a_stopped_server_finishes_a_job_whose_handle_is_made_from_its_configura
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let server = tokio::spawn(tower_redlock::serve(listener, Router::new(), config).into_future());
+
     // A server that answers also listens for signals.
     client.write_all(format!("GET / {HEAD}connection: close\r\n\r\n").as_bytes()).await.unwrap();
     answer(client).await;
@@ -253,6 +267,7 @@ async fn a_stopped_server_warns_only_if_it_cuts_a_response_off() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let app = Router::new().route("/export", post(export)).route("/endless", post(endless));
+
     for (path, wait, warnings) in [("/export", HANG, 0), ("/endless", Duration::ZERO, 1)] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();

@@ -95,13 +95,16 @@ async fn an_idle_server_waits_for_the_handler_of_another_server() {
     let api = Server::start(transfers(&redlock, &gate), &redlock).await;
     let metrics = Server::start(Router::new(), &redlock).await;
     let transfer = api.post("/7");
+
     gate.entered().await;
     terminate();
     api.stops_listening().await;
     metrics.stops_listening().await;
     assert!(!metrics.running.is_finished(), "`main` may return with this server");
+
     gate.open();
     assert_eq!(transfer.await.unwrap(), StatusCode::OK);
+
     metrics.ended().await;
     api.ended().await;
     assert!(redlock.lock("a").await.unwrap_err().is_closed());
@@ -115,6 +118,7 @@ async fn a_server_waits_for_locked_handlers_that_it_does_not_serve_and_lets_no_n
     let lock = RedlockLayer::new(redlock.clone(), key::path());
     let other = transfers(&redlock, &gate).route("/quick", post(async || ()).layer(lock));
     let metrics = Server::start(Router::new(), &redlock).await;
+
     let transfer = tokio::spawn(send(other.clone(), Request::post("/7")));
     gate.entered().await;
     terminate();
@@ -124,6 +128,7 @@ async fn a_server_waits_for_locked_handlers_that_it_does_not_serve_and_lets_no_n
     })
     .await;
     gate.open();
+
     assert_eq!(transfer.await.unwrap().status(), StatusCode::OK);
     metrics.ended().await;
 }
@@ -138,11 +143,13 @@ async fn a_request_that_only_waits_for_a_lock_gets_a_503_when_the_server_stops()
     let scope = RedlockLayer::scope_only(redlock.clone()).wait(FOREVER);
     let app = transfers(&redlock, &gate).route("/scope", post(locks_itself).layer(scope));
     let server = Server::start(app, &redlock).await;
+
     let credit = redlock.lock("credit").renew(true).await.unwrap();
     let working = server.post("/7");
     gate.entered().await;
     gate.open();
     let only_waiting = [server.post("/7"), server.post("/scope")];
+
     let waiting = || redlock.waiting().iter().map(|key| key.requests).sum::<usize>();
     eventually(HANG, "three requests wait", async || waiting() == 3).await;
 
@@ -165,12 +172,14 @@ async fn a_server_that_stops_leaves_the_keys_of_work_that_may_still_run_to_expir
     let gate = Gate::default();
     let server = Server::start(transfers(&redlock, &gate), &redlock).await;
     let _handler = server.post("/7");
+
     gate.entered().await;
     let job = tokio::spawn(redlock.lock("job").run(|_| pending::<()>()));
     let batch = tokio::spawn(redlock.lock_all(["a", "b"]).run(|_| pending::<()>()));
     let leader = tokio::spawn(redlock.election("leader").run(|_| pending::<()>()));
     let guard = redlock.lock("guard").await.unwrap();
     redlock.lock("done").await.unwrap().release().await;
+
     eventually(HANG, "all locks", async || redlock.held().len() == 6).await;
 
     terminate();
@@ -182,6 +191,7 @@ async fn a_server_that_stops_leaves_the_keys_of_work_that_may_still_run_to_expir
         work.await.unwrap().unwrap_err();
     }
     assert!(guard.is_lost());
+
     drop(guard);
     redlock.close(HANG).await;
     let mut keys = redis.keys().await;
@@ -211,9 +221,11 @@ async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_
         guard.lost().await;
         drop(guard);
     };
+
     // In one task, so that the holder is polled before the time for holders is checked again.
     let (closed, ()) = tokio::join!(biased; redlock.shutdown(HANG), stops);
     assert_eq!(closed.left_to_expire, 0);
+
     let mut keys = redis.keys().await;
     keys.sort();
     assert_eq!(keys, ["job", "path:/7"]);
@@ -227,9 +239,11 @@ async fn a_server_with_its_own_signal_stops_alone_and_the_last_one_closes_the_lo
     gate.open();
     let (api, stop) = Server::with_own_signal(transfers(&redlock, &gate), &redlock, FOREVER).await;
     let metrics = Server::start(Router::new(), &redlock).await;
+
     terminate();
     metrics.ended().await;
     assert_eq!(api.post("/7").await.unwrap(), StatusCode::OK);
+
     drop(stop);
     api.ended().await;
     assert!(redlock.lock("a").await.unwrap_err().is_closed());
@@ -241,6 +255,7 @@ async fn the_grace_of_the_last_server_stops_a_handler_that_hangs() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let short = Duration::from_millis(10);
+
     let (api, stop_api) =
         Server::with_own_signal(transfers(&redlock, &gate), &redlock, short).await;
     let (metrics, stop_metrics) = Server::with_own_signal(Router::new(), &redlock, short).await;
@@ -249,6 +264,7 @@ async fn the_grace_of_the_last_server_stops_a_handler_that_hangs() {
     drop(stop_metrics);
     metrics.ended().await;
     assert_eq!(redlock.held().len(), 1, "the grace of an idle server stops no handler");
+
     drop(stop_api);
     api.ended().await;
     assert_eq!(hangs.await.unwrap(), StatusCode::INTERNAL_SERVER_ERROR);
@@ -258,6 +274,7 @@ async fn the_grace_of_the_last_server_stops_a_handler_that_hangs() {
 async fn a_server_that_stops_alone_ends_while_another_one_has_a_locked_handler() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
+
     let (api, stop_api) =
         Server::with_own_signal(transfers(&redlock, &gate), &redlock, FOREVER).await;
     let (metrics, stop_metrics) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
@@ -266,6 +283,7 @@ async fn a_server_that_stops_alone_ends_while_another_one_has_a_locked_handler()
     drop(stop_metrics);
     metrics.ended().await;
     gate.open();
+
     assert_eq!(transfer.await.unwrap(), StatusCode::OK);
     drop(stop_api);
     api.ended().await;
@@ -280,12 +298,14 @@ async fn a_server_that_stops_ends_leaders_at_once_and_lets_a_scheduled_job_finis
     let (server, stop) = Server::with_own_signal(Router::new(), &redlock, FOREVER).await;
     let in_job = redlock.clone();
     let gate_of_job = gate.clone();
+
     let job = tokio::spawn(redlock.lock("job").min_hold(MIN_HOLD).run(async move |_| {
         gate_of_job.pass().await;
         in_job.with_lock("step", async |_| "done").await
     }));
     let candidates =
         [(); 2].map(|()| tokio::spawn(redlock.election("leader").run(|_| pending::<()>())));
+
     eventually(HANG, "both locks", async || redlock.held().len() == 2).await;
 
     drop(stop);
@@ -304,10 +324,12 @@ async fn the_grace_of_a_server_stops_a_scheduled_job_that_hangs() {
     let redlock = Redlock::in_memory();
     let (server, stop) =
         Server::with_own_signal(Router::new(), &redlock, Duration::from_millis(10)).await;
+
     let job = tokio::spawn(redlock.lock("job").min_hold(MIN_HOLD).run(|_| pending::<()>()));
     eventually(HANG, "the lock", async || redlock.held().len() == 1).await;
     drop(stop);
     server.ended().await;
+
     assert!(job.await.unwrap().unwrap_err().was_held());
 }
 

@@ -70,6 +70,7 @@ async fn the_events_of_each_lock_are_logged_without_its_key() {
     let _token = redlock.lock("very-secret-key-2").await.unwrap().into_token();
 
     let locks = locks(&log);
+
     let text = log.text();
     assert_eq!(locks.len(), 4, "{text}");
     let events: Vec<_> = locks.iter().map(|lock| events(&log, lock).join(", ")).collect();

@@ -150,6 +150,7 @@ async fn each_metric_counts_its_events() {
         ("redlock_release_total lock=unnamed outcome=indeterminate", 1.0),
         ("redlock_release_total lock=unnamed outcome=released", 1.0),
     ];
+
     for (name, expected) in exact {
         assert_eq!(metrics.of(name), expected, "{name} of {:#?}", metrics.0);
     }
@@ -166,12 +167,14 @@ async fn each_metric_counts_its_events() {
         acquired,
         "each acquisition has a duration"
     );
+
     for down in &servers[..2] {
         let failed = ["down", "silent", "cut"].map(|kind| {
             metrics.of(&format!("redlock_server_errors_total server={down} kind={kind}"))
         });
         assert!(failed.iter().sum::<f64>() >= 1.0, "{down} of {:#?}", metrics.0);
     }
+
     let shown = format!("{:?}", metrics.0);
     assert!(!shown.contains("secret"), "{shown}");
 }
@@ -183,6 +186,7 @@ async fn the_metrics_of_locks_have_their_names() {
     let snapshotter = recorder.snapshotter();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let redlock = Redlock::in_memory();
+
     for name in ["payments", "payments", "reports"] {
         let guard = redlock.lock("order:42").name(name).await.unwrap();
         guard.extend(Duration::from_secs(20)).await.unwrap();
@@ -191,12 +195,14 @@ async fn the_metrics_of_locks_have_their_names() {
     }
     let job = redlock.lock("job").name("jobs").min_hold(Duration::from_secs(20)).await.unwrap();
     assert_eq!(job.release().await, Released::Deferred);
+
     let closed = redlock.lock("order:43").name("jobs").await.unwrap();
     redlock.close(HANG).await;
     assert_eq!(closed.lost().await, LostReason::Closed);
 
     let mut metrics = Metrics::default();
     metrics.add(&snapshotter);
+
     for (name, expected) in [
         ("redlock_acquire_total lock=payments outcome=acquired", 2.0),
         ("redlock_acquire_total lock=reports outcome=acquired", 1.0),
@@ -236,7 +242,9 @@ async fn the_metrics_of_permits_and_writers_have_the_name_of_their_layer() {
         layer.layer(handler).oneshot(Request::new(())).await.unwrap();
     }
     let mut metrics = Metrics::default();
+
     metrics.add(&snapshotter);
+
     for (name, expected) in [
         ("redlock_acquire_total lock=job outcome=acquired", 2.0),
         ("redlock_acquire_total lock=two outcome=acquired", 1.0),
@@ -251,9 +259,11 @@ async fn the_metrics_of_permits_and_writers_have_the_name_of_their_layer() {
 #[tokio::test]
 async fn the_dashboard_uses_exactly_the_recorded_metrics() {
     own_process!();
+
     let text = include_str!("../../../../../docs/grafana/redlock.json");
     let dashboard: serde_json::Value = serde_json::from_str(text).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().len() >= 8);
+
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let used: BTreeSet<&str> = text
         .split(|c| !is_name(c))
@@ -263,6 +273,7 @@ async fn the_dashboard_uses_exactly_the_recorded_metrics() {
     let (metrics, _) = cause_all_events().await;
     let name = |full: &String| full.split(' ').next().unwrap().to_owned();
     let recorded: BTreeSet<String> = metrics.0.keys().map(name).collect();
+
     let recorded: BTreeSet<&str> = recorded.iter().map(String::as_str).collect();
     assert_eq!(used, recorded);
 }
@@ -301,8 +312,10 @@ async fn a_recorder_that_blocks_stops_no_renewal() {
     let ttl = Duration::from_secs(9);
     let config = Config::servers(fleet.urls()).safety(Safety::Plain).own_thread(true);
     let redlock = Redlock::new(config.ttl(ttl).server_deadline(ttl / 3).build().unwrap());
+
     let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
     // Further than one renewal of the lock service and one of the standby reach.
     let later = guard.valid_until() + ttl;
+
     eventually(HANG, "the renewals", async || guard.valid_until() > later).await;
 }

@@ -131,7 +131,9 @@ async fn a_recorder_that_is_installed_after_a_lock_gets_the_zeros_with_the_next_
     let redlock = redlock_on(&fleet);
     let _first = redlock.lock("migration").await.unwrap();
     let snapshotter = install_recorder();
+
     let _second = redlock.lock("order").await.unwrap();
+
     assert_eq!(zeros(&snapshotter), &of_locks(&["unnamed"]) | &of_servers(&redlock).await);
 }
 
@@ -149,6 +151,7 @@ async fn each_kind_of_lock_publishes_zeros_for_its_name_and_not_for_its_keys() {
         redlock.lock_all(["f"]).name("writer").write().await.unwrap(),
     );
     let names = ["adopted", "several", "permit", "reader", "writer"];
+
     assert_eq!(zeros(&snapshotter), of_locks(&names));
 }
 
@@ -163,9 +166,12 @@ fn zeros_are_published_once_for_each_recorder_of_either_version() {
         once.call(|| published += 1);
         published
     };
+
     assert_eq!(call_twice(), 1);
+
     install_recorder();
     assert_eq!(call_twice(), 2);
+
     metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).ok().unwrap();
     assert_eq!(call_twice(), 3);
 }

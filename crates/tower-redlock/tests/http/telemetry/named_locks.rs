@@ -29,10 +29,12 @@ async fn log_events_have_the_name_of_the_layer_and_its_keys_only_on_request() {
         .route("/with-key", post(async || ()).layer(layer().name("payments").log_keys(true)));
     let mut client = Client::connect(serve(app).await).await;
     let paths = ["/plain", "/named", "/with-key"];
+
     let _held = redlock.lock_all(paths.map(|path| format!("path:{path}"))).await.unwrap();
     for path in paths {
         assert_eq!(client.send(Request::post(path), "").await.status(), StatusCode::LOCKED);
     }
+
     let events = events(&log);
     assert_eq!(events.len(), 3, "{events:#?}");
     let has = |event: usize, text: &str| events[event].contains(text);

@@ -108,6 +108,7 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
             if is_down { cluster.server(server).pause() } else { cluster.server(server).heal() }
         }
     };
+
     for _ in 0..5 {
         down(true);
         for path in ["/a", "/b"].repeat(10) {
@@ -117,6 +118,7 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
         sleep(Duration::from_secs(2)).await;
         assert_eq!(send_to("/a").await, StatusCode::OK);
     }
+
     let lines = new_lines(&log, &mut seen);
     assert_eq!(levels(&lines), [0, 1, 0, 99], "{lines:#?}");
     assert!(lines[0].contains("an outage begins") && lines[0].contains("Unavailable"));
@@ -136,11 +138,14 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
     let refused = send(app.clone(), Request::post("/a")).await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(refused.headers().contains_key("retry-after"));
+
     let body = problem(refused).await;
     assert_eq!(body["type"], "https://docs.rs/tower-redlock/#lock-quarantined");
     assert!(!body["detail"].to_string().contains("reached"), "{body}");
+
     sleep(Duration::from_secs(30)).await;
     assert_eq!(send_to("/a").await, StatusCode::OK);
+
     let lines = new_lines(&log, &mut seen);
     assert_eq!(levels(&lines), [0, 1, 1, 0], "{lines:#?}");
     assert!(lines[0].contains("Quarantined") && lines[1].ends_with("requests=1"), "{lines:#?}");
@@ -157,6 +162,7 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
     down(false);
     sleep(Duration::from_secs(6)).await;
     assert_eq!(send(unlocked, Request::post("/a")).await.status(), StatusCode::OK);
+
     let lines = new_lines(&log, &mut seen);
     assert_eq!(levels(&lines), [0, 1, 1, 9], "{lines:#?}");
     assert!(lines[0].contains("run without a lock until it ends"), "{lines:#?}");
@@ -195,11 +201,13 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
     let app = Router::new()
         .route("/fenced", post(|| async {}).layer(fenced))
         .route("/once", post(|| async {}).layer(once));
+
     for path in ["/fenced", "/once"] {
         let request = || {
             let request = Request::post(path).header(fencing::HEADER, 7);
             request.header("idempotency-key", "k")
         };
+
         store.0.store(true, Ordering::SeqCst);
         for _ in 0..10 {
             let response = send(app.clone(), request()).await;
@@ -208,6 +216,7 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
         store.0.store(false, Ordering::SeqCst);
         sleep(Duration::from_secs(5)).await;
         assert_eq!(send(app.clone(), request()).await.status(), StatusCode::OK);
+
         let lines = new_lines(&log, &mut seen);
         assert_eq!(levels(&lines), [0, 1, 1, 9], "{path}: {lines:#?}");
         assert!(lines[0].contains("connection refused"), "{lines:#?}");

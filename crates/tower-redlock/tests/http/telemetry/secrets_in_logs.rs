@@ -46,6 +46,7 @@ async fn keys_and_tokens_are_in_neither_logs_nor_responses() {
     let app = Router::new().route("/", post(handler)).layer(brief);
     let fenced = FenceLayer::new(MemoryFences::new(), key::header(idempotency::HEADER));
     let fenced = Router::new().route("/", post(|| async {})).layer(fenced);
+
     let lost = send(app.clone(), post_with_key()).await;
     let held = redlock.lock(KEY).await.unwrap();
     halves.lock().push(held.token().as_str().rsplit_once(':').unwrap().1.to_owned());
@@ -56,17 +57,21 @@ async fn keys_and_tokens_are_in_neither_logs_nor_responses() {
     let stale = send(fenced.clone(), late).await;
     redlock.close(Duration::ZERO).await;
     let closed = send(app.clone(), post_with_key()).await;
+
     let statuses = [&lost, &locked, &stale, &closed].map(|answer| answer.status().as_u16());
     assert_eq!(statuses, [500, 423, 412, 503]);
+
     let mut answers = String::new();
     for answer in [lost, locked, stale, closed] {
         answers.push_str(&format!("{:?}\n", answer.headers()));
         answers.push_str(&text(answer).await);
     }
+
     let log = log.text();
     for logged in ["its lock was lost", "another request", "a newer lock", "closed"] {
         assert!(log.contains(logged), "{logged}: {log}");
     }
+
     let halves = halves.lock();
     assert_eq!(halves.len(), 2);
     for secret in halves.iter().map(String::as_str).chain([VALUE, "710000000000000"]) {

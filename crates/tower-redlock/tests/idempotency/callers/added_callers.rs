@@ -76,6 +76,7 @@ async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
             let apps = stages(once(&store).on_unfinished(policy)).map(|layer| work.app(layer));
             let app = apps[first].clone();
             let request = ann(credentials);
+
             let running = tokio::spawn(async move { send(&app, request, "").await });
             work.gate.entered().await;
             tokio::select! {
@@ -85,6 +86,7 @@ async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
             work.gate.open();
             running.await.unwrap();
             let retry = send(&apps[second], ann(credentials), "").await;
+
             assert!(is_replayed(&retry), "{case}");
             assert!(!retry.headers().contains_key("redlock-record"), "{case}");
             assert_eq!(
@@ -104,6 +106,7 @@ async fn a_refreshed_token_is_not_handled_again_while_a_caller_is_added() {
         for is_interrupted in [false, true] {
             let work = Work::ungated();
             let apps = stages(waiting(Unfinished::Refuse)).map(|layer| work.app(layer));
+
             if is_interrupted {
                 interrupt(&apps[first], ann(&token(1))).await;
             } else {
@@ -115,6 +118,7 @@ async fn a_refreshed_token_is_not_handled_again_while_a_caller_is_added() {
                 (false, _) => 201,
             };
             let retry = send(&apps[second], ann(&token(2)), "").await;
+
             assert_eq!(retry.status(), status, "from {first} to {second}");
             assert_eq!(work.times(), 1, "from {first} to {second}");
         }
@@ -131,7 +135,9 @@ async fn an_interrupted_request_keeps_its_id_while_a_caller_is_added() {
             let [(id, _)] = unfinished[..] else { panic!("{unfinished:?}") };
             let tells_id = post(async |Extension(id): Extension<RecordId>| id.to_string());
             let app = Router::new().route("/", tells_id).layer(layers[second].clone());
+
             let retry = send(&app, ann(credentials), "").await;
+
             match second {
                 0 => assert_eq!(retry.status(), 409, "that instance would give it another id"),
                 _ => assert_eq!(text(retry).await, id.to_string()),
@@ -147,8 +153,10 @@ async fn a_recovered_request_is_handled_once_while_a_caller_is_added() {
         let layers = stages(waiting(Unfinished::Refuse));
         let recovery = layers[1].recovery();
         let apps = layers.map(|layer| work.app(layer));
+
         interrupt(&apps[first], of("ann")).await;
         assert_eq!(send(&apps[1], of("ann"), "").await.status(), 409);
+
         let (id, _) = recovery.unfinished(9).await.unwrap()[0];
         let attempt = recovery.lock(&id).await.unwrap().unwrap();
         if was_done {
@@ -157,6 +165,7 @@ async fn a_recovered_request_is_handled_once_while_a_caller_is_added() {
             attempt.abort().await.unwrap();
         }
         assert_eq!(is_replayed(&send(&apps[1], of("ann"), "").await), was_done);
+
         send(&apps[0], of("ann"), "").await;
         assert_eq!(work.times(), if was_done { 1 } else { 2 });
     }
@@ -187,7 +196,9 @@ async fn a_guest_does_not_get_the_response_of_a_named_user() {
     let layer = once(&Store::default())
         .caller(|parts: &Parts| parts.headers.contains_key("x-consumer-id").then(|| user(parts)));
     let apps = [layer.clone().previously_without_caller(), layer].map(|layer| work.app(layer));
+
     send(&apps[0], of("ann"), "").await;
+
     for app in &apps {
         assert_eq!(send(app, keyed("order-1"), "").await.status(), 422);
     }
@@ -211,10 +222,12 @@ async fn a_request_is_not_handled_unless_an_instance_without_a_caller_can_find_i
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+
     let [before, during, _] =
         stages(layer.on_unfinished(Unfinished::Rerun)).map(|layer| work.app(layer));
     store.begin_fails.store(true, Ordering::SeqCst);
     assert_eq!(send(&during, of("ann"), "").await.status(), 503);
+
     store.begin_fails.store(false, Ordering::SeqCst);
     store.save_fails.store(true, Ordering::SeqCst);
     assert_eq!(send(&during, of("ann"), "").await.status(), 201);
@@ -232,6 +245,7 @@ async fn the_other_ways_to_name_a_caller_can_be_added_too() {
         (by_field, webhooks),
         (webhooks, |layer| layer.caller(user)),
     ];
+
     for (before, change) in changes {
         let work = Work::ungated();
         let before = before(once(&Store::default()));
@@ -254,6 +268,7 @@ async fn the_other_ways_to_name_a_caller_can_be_added_too() {
 async fn a_409_names_only_the_own_record_and_the_log_the_one_that_the_handler_had() {
     own_process!();
     let log = Log::listen(tracing::Level::WARN);
+
     let cookie = ("cookie", "s=ann".to_owned());
     for (first, second, sent, repeated, is_own) in [
         (0, 0, &cookie, &cookie, true),
@@ -271,9 +286,11 @@ async fn a_409_names_only_the_own_record_and_the_log_the_one_that_the_handler_ha
             record.leave_unfinished(Response::new(record.id().to_string()))
         };
         let apps = layers.map(|layer| Router::new().route("/", post(handler)).layer(layer));
+
         let id = text(send(&apps[first], ann(sent), "").await).await;
         let earlier = log.lines("was interrupted").len();
         let refused = problem(send(&apps[second], ann(repeated), "").await).await;
+
         assert_eq!(refused["status"], 409, "{case}");
         assert_eq!(refused["record_id"].as_str(), is_own.then_some(&*id), "{case}");
         assert_eq!(refused.to_string().contains(&id), is_own, "{case}");

@@ -74,6 +74,7 @@ async fn a_response_is_replayed_only_to_its_cookies_or_other_credentials() {
             let work = Work::ungated();
             let app = work.app(once(&Store::default()));
             let order = || keyed("order-1").header(gateway.0, gateway.1);
+
             assert_eq!(text(send(&app, order().header(name, "s=ann"), "").await).await, "1");
             assert_refused(send(&app, order().header(name, "s=bob"), "").await, name).await;
             assert_refused(send(&app, order(), "").await, name).await;
@@ -125,6 +126,7 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
         "Drmhze6EPcv0fN+81Bj/nA==",
         "Drmhze6EPcv0fN_81Bj-nAq3XkT9wLu2YsGb7cVdR4o",
     ];
+
     for (name, is_in_id) in [("accept", false), ("authorization", true), ("x-api-key", true)] {
         for (keys, is_random) in
             [(&random[..], true), (&with_random_part, is_in_id), (&others, false)]
@@ -133,8 +135,10 @@ async fn only_a_random_key_is_replayed_after_a_change_of_the_cookies() {
                 let work = Work::ungated();
                 let app = work.app(once(&Store::default()));
                 let with = |cookie| keyed(key).header(name, "ann").header("cookie", cookie);
+
                 send(&app, with("s=1"), "").await;
                 let again = send(&app, with("s=2"), "").await;
+
                 assert_eq!(is_replayed(&again), is_random, "{key}, {name}");
                 assert_eq!(work.times(), 1, "{key}, {name}");
                 if !is_random {
@@ -153,11 +157,13 @@ async fn a_random_key_that_0_2_2_has_bound_to_cookies_is_replayed() {
     let mut bound = hash([&payload[..], &hash([&b"cookie"[..], b"s=ann"])]);
     bound[..16].copy_from_slice(&payload[..16]);
     let app = Work::ungated().app(once(&store));
+
     send(&app, keyed("order-1").header("cookie", "s=ann"), "").await;
     let Some(Entry::Finished(record)) = store.find(&released_id(&[])).await.unwrap() else {
         panic!("none")
     };
     assert_eq!(record.fingerprint, Fingerprint::from_bytes(bound), "the stored format");
+
     let key = "pay_01ARZ3NDEKTSV4RRFFQ69G5FAV";
     let signed_in = |cookie| keyed(key).header("authorization", "ann").header("cookie", cookie);
     store.save(&released_id_of(key, &["ann"]), record, None).await.unwrap();
@@ -177,7 +183,9 @@ async fn a_token_that_0_2_3_has_stored_without_its_cookies_is_replayed() {
         panic!("none")
     };
     let key = "V1StGXR8_Z5jdHi6B-myT";
+
     store.save(&released_id_of(key, &[]), unbound, None).await.unwrap();
+
     assert!(is_replayed(&send(&app, keyed(key).header("cookie", "s=ann"), "").await));
     assert_eq!(work.times(), 1);
 }
@@ -188,21 +196,26 @@ async fn the_response_of_a_guest_is_not_replayed_to_a_user() {
     let store = Store::default();
     let app = work.app(once(&store));
     let bob = |key| keyed(key).header("cookie", "s=bob");
+
     send(&app, keyed("order-1"), "").await;
     assert_refused(send(&app, bob("order-1"), "").await, "a guest").await;
+
     let again = send(&app, keyed("order-1"), "").await;
     assert!(is_replayed(&again));
     assert!(!again.headers().contains_key("redlock-record"));
+
     // Version 0.2.1 has stored the responses of users in this way, and all versions replay this
     // fingerprint.
     let Some(Entry::Finished(mut record)) = store.find(&released_id(&[])).await.unwrap() else {
         panic!("none")
     };
+
     assert_eq!(
         record.fingerprint,
         Fingerprint::from_bytes(hash([&b"request"[..], b"POST", b"/", b"", b""]))
     );
     assert_eq!(record.headers.remove("redlock-record").unwrap(), "guest");
+
     store.save(&released_id_of("order-2", &[]), record, None).await.unwrap();
     assert!(is_replayed(&send(&app, bob("order-2"), "").await));
     assert_eq!(work.times(), 1);
@@ -226,6 +239,7 @@ async fn a_retry_after_a_new_login_is_handled() {
 #[tokio::test]
 async fn the_order_of_cookies_and_the_headers_of_one_try_are_not_credentials() {
     let app = Work::ungated().app(once(&Store::default()));
+
     let mut first = keyed("order-1").header("cookie", "a=1; s=ann");
     let mut again = keyed("order-1").header("cookie", "s=ann").header("cookie", "a=1");
     for name in ["user-agent", "x-csrf-token", "fencing-token", "x-request-id", "sec-fetch-user"] {
@@ -233,6 +247,7 @@ async fn the_order_of_cookies_and_the_headers_of_one_try_are_not_credentials() {
         again = again.header(name, "2");
     }
     send(&app, first, "").await;
+
     assert!(is_replayed(&send(&app, again, "").await));
 }
 
@@ -244,8 +259,10 @@ async fn an_interrupted_request_is_continued_and_recovered_only_for_its_cookies(
     let app = work.app(layer.clone());
     let recovery = layer.recovery();
     let of = |session: &str| keyed("order-1").header("cookie", session);
+
     interrupt(&app, of("s=ann")).await;
     assert_refused(send(&app, of("s=bob"), "").await, "interrupted").await;
+
     let (id, _) = recovery.unfinished(1).await.unwrap()[0];
     let lock = async || recovery.lock(&id).await.unwrap();
     let attempt = redlock_tests::eventually(HANG, "the lock is free", lock).await;
@@ -290,7 +307,9 @@ async fn a_retry_with_a_refreshed_token_is_not_handled_and_another_user_is() {
             let store = Store::default();
             let app = work.app(once(&store));
             let of = |user: &str, number: u32| keyed(key).header(name, token(user, number));
+
             let case = token("ann", 1);
+
             assert_eq!(text(send(&app, of("ann", 1), "").await).await, "1");
             assert_refused(send(&app, of("ann", 2), "").await, &case).await;
             assert_eq!(text(send(&app, of("bob", 1), "").await).await, "2", "{case}");
@@ -306,6 +325,7 @@ async fn a_retry_with_a_refreshed_token_is_locked_out_while_the_first_request_ru
     let work = Work::default();
     let app = work.app(once(&Store::default()));
     let running = app.clone();
+
     let first = tokio::spawn(async move { send(&running, signed_in("ann", 1), "").await });
     work.gate.entered().await;
     tokio::select! {
@@ -313,6 +333,7 @@ async fn a_retry_with_a_refreshed_token_is_locked_out_while_the_first_request_ru
         () = work.gate.entered() => panic!("the retry is handled"),
     }
     work.gate.open();
+
     assert_eq!(first.await.unwrap().status(), StatusCode::CREATED);
 }
 
@@ -336,8 +357,10 @@ async fn a_refreshed_token_does_not_repeat_an_interrupted_request_until_it_is_ab
         let layer = once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap();
         let app = work.app(layer.clone());
         let recovery = layer.recovery();
+
         interrupt(&app, signed_in("ann", 1)).await;
         assert_eq!(send(&app, signed_in("ann", 2), "").await.status(), StatusCode::CONFLICT);
+
         let unfinished = recovery.unfinished(9).await.unwrap();
         let [(id, _)] = unfinished[..] else { panic!("{unfinished:?}") };
         let attempt = recovery.lock(&id).await.unwrap().unwrap();
@@ -347,6 +370,7 @@ async fn a_refreshed_token_does_not_repeat_an_interrupted_request_until_it_is_ab
             attempt.abort().await.unwrap();
         }
         let retry = send(&app, signed_in("ann", 2), "").await;
+
         assert_eq!(retry.status(), if was_done { 422 } else { 201 });
         assert!(recovery.unfinished(9).await.unwrap().is_empty());
     }
@@ -367,10 +391,12 @@ async fn a_request_with_a_jwt_is_not_handled_unless_a_refreshed_token_can_find_i
     // With this policy, the entry for refreshed tokens is the only one before the handler.
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
     let app = work.app(layer.on_unfinished(Unfinished::Rerun));
+
     for (expires, fails, status) in [(1, true, 503), (2, false, 201), (3, false, 422)] {
         store.begin_fails.store(fails, Ordering::SeqCst);
         assert_eq!(send(&app, signed_in("ann", expires), "").await.status(), status);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -393,11 +419,13 @@ async fn instances_with_one_database_refuse_other_credentials_and_store_none() {
     let redlock = Redlock::in_memory();
     let instance = || work.app(IdempotencyLayer::new(redlock.clone(), records.clone()));
     let of = |expires, session: &str| signed_in("very-secret", expires).header("cookie", session);
+
     send(&instance(), of(1, "very-secret"), "").await;
     assert_refused(send(&instance(), of(2, "very-secret"), "").await, "token").await;
     assert_refused(send(&instance(), of(1, "other"), "").await, "cookie").await;
     assert!(is_replayed(&send(&instance(), of(1, "very-secret"), "").await));
     assert_eq!(work.times(), 1);
+
     for file in std::fs::read_dir(folder.path()).unwrap() {
         let stored = std::fs::read(file.unwrap().path()).unwrap();
         let stored = String::from_utf8_lossy(&stored);
@@ -439,10 +467,12 @@ async fn a_released_instance_finds_the_lock_and_the_record_of_a_request_with_a_j
         let redlock = Redlock::in_memory();
         let app = work.app(IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)));
         let request = keyed("order-1").header(header.0, header.1);
+
         let first = tokio::spawn(async move { send(&app, request, "").await });
         work.gate.entered().await;
         assert!(redlock.inspect(format!("idempotency:{id}")).await.unwrap().held);
         assert!(matches!(store.find(&id).await.unwrap(), Some(Entry::Unfinished(_))));
+
         work.gate.open();
         first.await.unwrap();
         let Some(Entry::Finished(record)) = store.find(&id).await.unwrap() else { panic!("none") };

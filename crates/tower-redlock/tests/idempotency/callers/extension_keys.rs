@@ -72,6 +72,7 @@ async fn a_missing_extension_is_a_500_and_the_log_names_its_type_and_the_order_o
     own_process!();
     let redlock = Redlock::in_memory();
     let work = Work::ungated();
+
     let per_caller = work.app(once(&Store::default()).caller(key::extension(name)));
     for app in [per_user(&redlock), per_tenant(&redlock), per_caller] {
         let log = Log::listen(Level::ERROR);

@@ -20,13 +20,17 @@ async fn a_response_is_not_replayed_to_another_caller() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
     let of = |credentials: &str| keyed("k").header(header::AUTHORIZATION, credentials);
+
     assert_eq!(text(send(&app, of("Bearer alice"), "").await).await, "1");
+
     let other = send(&app, of("Bearer mallory"), "").await;
     assert!(!is_replayed(&other));
     assert_eq!(text(other).await, "2");
     assert!(!is_replayed(&send(&app, keyed("k"), "").await), "without credentials");
+
     let twice = of("Bearer alice").header(header::AUTHORIZATION, "Bearer mallory");
     assert!(!is_replayed(&send(&app, twice, "").await));
+
     let again = send(&app, of("Bearer alice"), "").await;
     assert!(is_replayed(&again));
     assert_eq!(text(again).await, "1");
@@ -52,9 +56,11 @@ async fn a_named_caller_replaces_the_credentials() {
     let of = |tenant: &str, credentials: &str| {
         keyed("k").header("tenant", tenant).header(header::AUTHORIZATION, credentials)
     };
+
     send(&app, of("acme", "alice"), "").await;
     assert!(is_replayed(&send(&app, of("acme", "alice with a new token"), "").await));
     assert!(!is_replayed(&send(&app, of("other", "alice"), "").await));
+
     let without_tenant = |credentials: &str| keyed("k").header(header::AUTHORIZATION, credentials);
     assert!(!is_replayed(&send(&app, without_tenant("alice"), "").await));
     assert!(!is_replayed(&send(&app, without_tenant("bob"), "").await));
@@ -81,8 +87,10 @@ async fn unrecorded_headers_replaces_the_headers_that_are_not_stored() {
         let handler = || async { [("x-upload-token", "secret"), ("x-csrf-token", "secret")] };
         let layer = once(&Store::default()).unrecorded_headers(names);
         let app = Router::new().route("/", any(handler)).layer(layer);
+
         send(&app, keyed("k"), "").await;
         let again = send(&app, keyed("k"), "").await;
+
         assert!(is_replayed(&again));
         assert!(!again.headers().contains_key("x-upload-token"));
         assert_eq!(again.headers().contains_key("x-csrf-token"), csrf_is_replayed);
@@ -116,8 +124,10 @@ async fn credentials_of_a_response_are_sent_once_and_not_replayed() {
         (StatusCode::CREATED, headers)
     };
     let app = Router::new().route("/", any(handler)).layer(once(&Store::default()));
+
     let first = send(&app, keyed("k"), "").await;
     let again = send(&app, keyed("k"), "").await;
+
     assert!(is_replayed(&again));
     assert_eq!(again.headers()["location"], "/payments/7");
     for name in CREDENTIALS {
@@ -131,12 +141,15 @@ async fn credentials_are_removed_when_a_record_is_stored_and_when_it_is_replayed
     let handler = || async { [("x-csrf-token", "secret"), ("location", "/7")] };
     let store = Store::default();
     let app = |layer| Router::new().route("/", any(handler)).layer(layer);
+
     // A record of an earlier version of the service, which stored credentials.
     send(&app(once(&store).unrecorded_headers([])), keyed("k"), "").await;
     let careless = app(once(&store).unrecorded_headers([]));
     assert!(send(&careless, keyed("k"), "").await.headers().contains_key("x-csrf-token"));
+
     let careful = app(once(&store));
     assert!(!send(&careful, keyed("k"), "").await.headers().contains_key("x-csrf-token"));
+
     send(&careful, keyed("other"), "").await;
     let recorded = send(&careless, keyed("other"), "").await;
     assert!(is_replayed(&recorded));
@@ -200,8 +213,10 @@ async fn a_record_of_release_0_2_is_found_by_a_client_with_an_unusual_spelling()
     let store = Store::default();
     let body = Some("paid".into());
     let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
+
     store.save(&id, record, None).await.unwrap();
     let again = send(&work.app(once(&store)), lower_case(), "").await;
+
     assert!(is_replayed(&again));
     assert_eq!(text(again).await, "paid");
     assert_eq!(work.times(), 0);
@@ -244,12 +259,15 @@ async fn an_instance_of_release_0_2_finds_the_lock_and_the_record_of_an_unusual_
     let first = tokio::spawn(async move { send(&app, lower_case(), "").await });
     work.gate.entered().await;
     assert!(redlock.inspect(format!("idempotency:{id}")).await.unwrap().held);
+
     let begun = store.find(&id).await.unwrap();
     assert!(
         matches!(begun, Some(Entry::Unfinished(attempt)) if attempt.fingerprint == fingerprint)
     );
+
     work.gate.open();
     assert_eq!(first.await.unwrap().status(), StatusCode::CREATED);
+
     let Some(Entry::Finished(record)) = store.find(&id).await.unwrap() else { panic!("no record") };
     assert_eq!(record.fingerprint, fingerprint);
     assert_eq!(record.body, Some("1".into()));
@@ -262,9 +280,11 @@ async fn the_functions_of_an_application_get_the_credentials_as_they_were_sent()
         let user = credentials.strip_prefix("bearer ").ok_or(StatusCode::UNAUTHORIZED)?;
         Ok(user.to_owned())
     }
+
     let layer = once(&Store::default()).caller(user);
     let layer = layer.fingerprint(|parts, _| user(parts).unwrap().into_bytes());
     let app = Work::ungated().app(layer);
+
     for replayed in [false, true] {
         let answer = send(&app, lower_case(), "").await;
         assert_eq!(answer.status(), StatusCode::CREATED);

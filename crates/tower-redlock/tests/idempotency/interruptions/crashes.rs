@@ -385,6 +385,7 @@ async fn requests_of_killed_processes_are_charged_once_with_postgresql() {
         .await;
     let test =
         "interruptions::crashes::requests_of_killed_processes_are_charged_once_with_postgresql";
+
     is_charged_exactly_once::<SqlRecords>(test, database).await;
 }
 

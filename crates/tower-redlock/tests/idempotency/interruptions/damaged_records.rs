@@ -92,7 +92,9 @@ async fn the_recovery_reaches_a_request_behind_a_whole_list_of_damaged_records_i
     let (store, pool) = damaged_table(&url, "id = x'ff00'").await;
     let many = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 10000) \
         INSERT INTO idempotency_records SELECT n, x'', 0, x'', x'', x'', 0, 0, 1, 9999999999 FROM numbers";
+
     sqlx::raw_sql(many).execute(&pool).await.unwrap();
+
     assert_recovered(store, 10_004, &id(1).to_string()).await;
 }
 

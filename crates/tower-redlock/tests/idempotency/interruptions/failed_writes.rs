@@ -94,14 +94,18 @@ async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocke
             let layer = layer(&store, Guarded, Refuse);
             let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
             let app = work.app(layer.clone());
+
             _ = timeout(patience, send(&app, request(), "")).await;
             assert_eq!(attempts(&store).await, 1);
             assert_eq!(work.times(), 0);
+
             store.begin_is_silent.store(false, SeqCst);
             sleep(29 * SECOND).await;
             assert_eq!(attempts(&store).await, 0);
+
             sleep(2 * SECOND).await;
             assert_eq!(send(&app, request(), "").await.status(), 201);
+
             layer.detached().finished().await;
             assert!(is_replayed(&send(&app, request(), "").await));
         }
@@ -116,12 +120,14 @@ async fn a_write_without_a_reply_keeps_the_trace_of_an_earlier_handler() {
             let work = Work::ungated();
             let redlock = locks(safety);
             let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
+
             interrupt(&work.app(first), keyed("k")).await;
             sleep(SECOND).await;
             store.finds_nothing.store(is_unseen, SeqCst);
             let retry = IdempotencyLayer::new(redlock, Arc::clone(&store));
             let app = work.app(retry.clone().on_unfinished(PassToHandler));
             assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
             retry.detached().finished().await;
             assert_eq!(attempts(&store).await, 1, "{safety:?}, unseen: {is_unseen}");
         }
@@ -135,7 +141,9 @@ async fn a_write_without_a_reply_keeps_the_trace_of_a_later_handler() {
         let store = Arc::new(TestStore { abort_delay: 25 * SECOND, ..silent_store() });
         let layer = layer(&store, safety, PassToHandler);
         let app = Work::ungated().app(layer.clone());
+
         assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
         store.begin_is_silent.store(false, SeqCst);
         sleep(31 * SECOND).await;
         interrupt(&app, keyed("k")).await;
@@ -149,7 +157,9 @@ async fn a_late_attempt_is_removed_and_only_a_very_late_one_costs_a_second_call(
     for (seconds, calls) in [(14, 1), (16, 2), (100, 2)] {
         let (store, gate) = slow_store();
         let app = Work::ungated().app(layer(&store, Guarded, Refuse));
+
         assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
         sleep(seconds * SECOND).await;
         gate.open();
         sleep(SECOND).await;
@@ -164,11 +174,13 @@ async fn early_removals_are_tried_once_and_do_not_crowd_out_a_response() {
     own_process!();
     let store = Arc::new(TestStore { abort_fails: true.into(), ..silent_store() });
     let app = Work::ungated().app(layer(&store, Guarded, Refuse).shared_between_callers());
+
     join_all((0..1000).map(|key| send(&app, keyed(&key.to_string()), ""))).await;
     sleep(20 * SECOND).await;
     store.begin_is_silent.store(false, SeqCst);
     store.save_fails.store(true, SeqCst);
     assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+
     store.save_fails.store(false, SeqCst);
     sleep(60 * SECOND).await;
     assert!(is_replayed(&send(&app, keyed("k"), "").await));
@@ -183,7 +195,9 @@ async fn a_late_attempt_does_not_remove_that_of_the_next_holder() {
             let redlock = locks(safety);
             let slow = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
             let app = Work::ungated().app(slow.clone().on_unfinished(policy));
+
             assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
             // The write keeps its key locked for only 30 seconds.
             sleep(60 * SECOND).await;
             let next = IdempotencyLayer::new(redlock, store.records.clone());
@@ -204,7 +218,9 @@ async fn without_fencing_tokens_a_late_attempt_stays_if_a_retry_may_replace_it()
     let store = Arc::new(TestStore { begin_gate, abort_delay, ..TestStore::default() });
     let layer = layer(&store, Plain, PassToHandler);
     let app = Work::ungated().app(layer.clone());
+
     assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
     gate.open();
     sleep(abort_delay - SECOND).await;
     interrupt(&app, keyed("k")).await;
@@ -217,8 +233,10 @@ async fn without_fencing_tokens_a_removal_is_not_repeated_because_it_could_hit_t
     let store = Arc::new(TestStore { lost_answers: usize::MAX.into(), ..TestStore::default() });
     let layer = layer(&store, Plain, Refuse).record_if(|_| false);
     let app = Work::ungated().app(layer.clone());
+
     assert_eq!(send(&app, keyed("k").header("answer", 429), "").await.status(), 429);
     assert_eq!(attempts(&store).await, 0);
+
     interrupt(&Work::ungated().app(self::layer(&store, Plain, Refuse)), keyed("k")).await;
     layer.detached().finished().await;
     assert_eq!(attempts(&store).await, 1);
@@ -236,7 +254,9 @@ async fn a_failed_save_is_repeated_only_if_it_cannot_end_the_attempt_of_a_retry(
         let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
         let layer = layer(&store, safety, policy);
         let app = Work::ungated().app(layer.clone());
+
         assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+
         store.save_fails.store(false, SeqCst);
         layer.detached().finished().await;
         let retry = send(&app, keyed("k"), "").await;
@@ -251,9 +271,11 @@ async fn at_most_1000_responses_wait_in_memory_for_a_store_that_is_down() {
     let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
     let layer = layer(&store, Plain, Refuse).shared_between_callers();
     let app = Work::ungated().app(layer.clone());
+
     join_all((0..1003).map(|key| send(&app, keyed(&key.to_string()), ""))).await;
     store.save_fails.store(false, SeqCst);
     layer.detached().finished().await;
+
     assert_eq!(attempts(&store).await, 3);
 }
 
@@ -261,6 +283,7 @@ async fn at_most_1000_responses_wait_in_memory_for_a_store_that_is_down() {
 async fn a_repeated_save_does_not_take_the_response_of_another_holder_for_its_own() {
     let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
     let app = Work::ungated().app(layer(&store, Plain, Refuse));
+
     let recovers = async {
         sleep(SECOND).await;
         let recovery = layer(&store.records, Plain, Refuse).recovery();
@@ -270,6 +293,7 @@ async fn a_repeated_save_does_not_take_the_response_of_another_holder_for_its_ow
         store.save_fails.store(false, SeqCst);
     };
     let (response, ()) = tokio::join!(send(&app, keyed("k"), ""), recovers);
+
     assert_eq!(text(response).await, "recovered");
 }
 
@@ -287,6 +311,7 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
         let app = work.app(layer(&store, Plain, Rerun));
         let other = post(async move || (status, [("grpc-status", grpc)], "other"));
         let other = Router::new().route("/", other).layer(layer(&store, Plain, Rerun));
+
         let overtakes = async {
             work.gate.entered().await;
             send(&other, keyed("k").header("cookie", cookie), body).await;
@@ -294,6 +319,7 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
         };
         let request = send(&app, keyed("k").header("cookie", "s=ann"), "10");
         let (response, ()) = tokio::join!(request, overtakes);
+
         let case = format!("{cookie}, {body}, {status}, gRPC {grpc}");
         assert_eq!(response.headers().contains_key(EXPIRES_IN), gives_way, "{case}");
         assert_eq!(text(response).await, if gives_way { "other" } else { "1" }, "{case}");
@@ -306,11 +332,13 @@ async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_i
     let work = Work::ungated();
     let app = work.app(layer(&store, Guarded, Refuse));
     let other = work.app(layer(&store.records, Guarded, Refuse));
+
     let overtakes = async {
         gate.entered().await;
         assert_eq!(send(&other, with_jwt(2), "").await.status(), 201);
         gate.open();
     };
+
     assert_eq!(tokio::join!(send(&app, with_jwt(1), ""), overtakes).0.status(), 503);
     assert_eq!(attempts(&store).await, 0);
     assert_eq!(work.times(), 1);
@@ -323,6 +351,7 @@ async fn a_leftover_alias_of_a_403_causes_no_second_charge_while_a_caller_is_add
     let before = layer(&store, Guarded, Refuse);
     let after = before.clone().caller(|_: &Parts| "ann");
     let apps = [before, after.clone().previously_without_caller(), after].map(|one| work.app(one));
+
     assert_eq!(send(&apps[0], with_jwt(1).header("answer", 403), "").await.status(), 403);
     assert_eq!(attempts(&store).await, 1, "the alias is left");
     assert_eq!(send(&apps[1], with_jwt(2), "").await.status(), 201);
@@ -342,14 +371,17 @@ async fn a_response_is_sent_and_replayed_although_the_store_fails_before_it_is_c
             let before = layer(&store, Guarded, Refuse);
             let during = before.clone().caller(|_: &Parts| "ann").previously_without_caller();
             let app = work.app(if adds_caller { during } else { before.clone() });
+
             let fails = async {
                 work.gate.entered().await;
                 store.find_fails.store(true, SeqCst);
                 work.gate.open();
             };
             assert_eq!(tokio::join!(send(&app, request(), ""), fails).0.status(), 201);
+
             store.find_fails.store(false, SeqCst);
             assert!(is_replayed(&send(&app, request(), "").await));
+
             send(&work.app(before), request(), "").await;
             assert_eq!(work.times(), 1);
         }
@@ -368,10 +400,12 @@ async fn a_key_does_not_stay_locked_for_the_removal_of_an_attempt_that_the_datab
         *store.begin_refusal.lock() = Some(refused.unwrap_err().into());
         store.abort_fails.store(true, SeqCst);
         let app = Work::ungated().app(layer(&store, Guarded, Refuse));
+
         if !is_late {
             gate.open();
         }
         assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
         gate.open();
         sleep(SECOND).await;
         assert_eq!(send(&app, keyed("k"), "").await.status(), 201, "late: {is_late}");

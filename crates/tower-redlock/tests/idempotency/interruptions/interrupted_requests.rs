@@ -26,11 +26,13 @@ async fn the_recovery_does_not_lock_a_request_that_is_being_handled() {
     let app = work.app(layer.clone());
     let recovery = layer.recovery();
     let running = app.clone();
+
     let first = tokio::spawn(async move { send(&running, keyed("k"), "").await });
     work.gate.entered().await;
     let unfinished = recovery.unfinished(10).await.unwrap();
     assert_eq!(unfinished.len(), 1);
     assert!(recovery.lock(&unfinished[0].0).await.unwrap().is_none());
+
     work.gate.open();
     assert_eq!(text(first.await.unwrap()).await, "1");
     assert!(recovery.lock(&unfinished[0].0).await.unwrap().is_none(), "it has finished");
@@ -45,10 +47,12 @@ async fn a_tenant_of_an_outer_layer_does_not_change_the_key_of_the_recovery() {
     let tenants = RedlockLayer::scope_only(Redlock::in_memory()).tenant(|_: &Parts| "acme");
     let app = work.app(layer.clone()).layer(tenants);
     let recovery = layer.recovery();
+
     let running = tokio::spawn(async move { send(&app, keyed("k"), "").await });
     work.gate.entered().await;
     let unfinished = recovery.unfinished(10).await.unwrap();
     assert!(recovery.lock(&unfinished[0].0).await.unwrap().is_none());
+
     work.gate.open();
     assert_eq!(text(running.await.unwrap()).await, "1");
 }
@@ -85,12 +89,14 @@ async fn a_paused_handler_does_not_replace_the_response_of_the_recovery() {
     work.gate.entered().await;
     // This layer has other locks, as if the lock of the paused process had expired.
     let recovery = once(&store).recovery();
+
     let (id, _) = recovery.unfinished(1).await.unwrap()[0];
     let attempt = recovery.lock(&id).await.unwrap().unwrap();
     assert_eq!(
         attempt.complete(http::Response::new("recovered")).await.unwrap(),
         WriteResult::Stored
     );
+
     work.gate.open();
     for response in [first.await.unwrap(), send(&app, keyed("k"), "").await] {
         assert_eq!(text(response).await, "recovered");
@@ -104,15 +110,18 @@ async fn the_response_of_the_recovery_is_stored_for_as_long_as_the_interrupted_r
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
     let app = Work::ungated().app(layer.clone());
     let recovery = layer.recovery();
+
     send(&app, keyed("k"), "").await;
     layer.detached().finished().await;
     store.save_fails.store(false, Ordering::SeqCst);
     let (id, _) = recovery.unfinished(1).await.unwrap()[0];
     let attempt = recovery.lock(&id).await.unwrap().unwrap();
+
     assert_eq!(
         attempt.complete(http::Response::new("recovered")).await.unwrap(),
         WriteResult::Stored
     );
+
     let retry = send(&app, keyed("k"), "").await;
     let left: u64 = retry.headers()[EXPIRES_IN].to_str().unwrap().parse().unwrap();
     assert!(left > 29 * 24 * 60 * 60, "{left}");
@@ -138,10 +147,12 @@ async fn a_request_with_a_fencing_token_is_not_recovered_with_plain_locks() {
         let config = Config::memory().safety(safety).build().unwrap();
         IdempotencyLayer::new(config, Arc::clone(&store))
     };
+
     send(&Work::ungated().app(layer(Safety::Guarded)), keyed("k"), "").await;
     let plain = layer(Safety::Plain).recovery();
     let (id, _) = plain.unfinished(1).await.unwrap()[0];
     let error = plain.lock(&id).await.unwrap_err().to_string();
+
     assert!(error.contains("`Safety::Guarded`"), "{error}");
     assert!(layer(Safety::Guarded).recovery().lock(&id).await.unwrap().is_some());
 }
@@ -151,7 +162,9 @@ async fn a_request_whose_lock_has_passed_to_another_one_is_503_and_not_handled()
     let work = Work::ungated();
     let store = TestStore { begin_is_superseded: true.into(), ..TestStore::default() };
     let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), store));
+
     let lost = send(&app, keyed("k"), "").await;
+
     assert_eq!(lost.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(problem(lost).await["type"], "https://docs.rs/tower-redlock/#lock-lost");
     assert_eq!(work.times(), 0);
@@ -162,11 +175,13 @@ async fn a_handler_that_takes_a_pending_record_is_500_without_one() {
     let needed = |_: PendingRecord| async {};
     let optional = |record: Option<PendingRecord>| async move { record.is_some().to_string() };
     let routes = || Router::new().route("/needed", any(needed)).route("/optional", any(optional));
+
     let with_layer = routes().layer(once(&Store::default()).optional());
     for app in [routes(), with_layer.clone()] {
         assert_eq!(send(&app, Request::post("/needed"), "").await.status(), 500);
         assert_eq!(text(send(&app, Request::post("/optional"), "").await).await, "false");
     }
+
     let keyed = |path| Request::post(path).header("idempotency-key", "k");
     assert_eq!(send(&with_layer, keyed("/needed"), "").await.status(), 200);
     assert_eq!(text(send(&with_layer, keyed("/optional"), "").await).await, "true");
@@ -182,7 +197,9 @@ async fn without_fencing_tokens_the_retry_of_a_request_that_had_one_is_refused()
     let unfinished =
         any(async |record: PendingRecord| record.leave_unfinished(StatusCode::OK.into_response()));
     let guarded = Router::new().route("/", unfinished).layer(layer(Safety::Guarded));
+
     assert_eq!(send(&guarded, keyed("k"), "").await.status(), StatusCode::OK);
+
     let plain = Work::ungated().app(layer(Safety::Plain));
     assert_eq!(send(&plain, keyed("k"), "").await.status(), StatusCode::CONFLICT);
 }

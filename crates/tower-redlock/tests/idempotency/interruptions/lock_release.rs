@@ -52,6 +52,7 @@ async fn a_request_that_ends_before_it_reads_the_answer_stays_locked_until_its_a
             let abort_delay = 2 * SECOND;
             let store = Arc::new(TestStore { begin_gate, abort_delay, ..TestStore::default() });
             let app = work.app(inline(safety, store));
+
             let mut request = Box::pin(send(&app, keyed("k"), ""));
             tokio::select! {
                 _ = &mut request => panic!("the store has not answered yet"),
@@ -63,6 +64,7 @@ async fn a_request_that_ends_before_it_reads_the_answer_stays_locked_until_its_a
             drop(request);
             sleep(SECOND).await;
             assert_eq!(send(&app, keyed("k"), "").await.status(), 423, "{safety:?}");
+
             sleep(abort_delay).await;
             assert_eq!(send(&app, keyed("k"), "").await.status(), 201, "{safety:?}");
             assert_eq!(work.times(), 1);

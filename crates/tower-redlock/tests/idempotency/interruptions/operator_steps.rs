@@ -91,6 +91,7 @@ async fn follow_the_runbook(
 async fn the_commands_of_the_guide_recover_requests_in_sqlite_and_postgresql() {
     let directory = tempfile::tempdir().unwrap();
     let server = Postgres::start();
+
     let file = format!("sqlite://{}/records.db", directory.path().display());
     for url in [file, server.url("postgres")] {
         let connect = async || SqlRecords::connect(&url).await;

@@ -43,6 +43,7 @@ async fn a_call_that_fails_or_hangs_stops_no_other_recovery_and_is_repeated() {
     let app = interrupted(&layer, &["a", "b", "c"]).await;
     let calls = Arc::new(Mutex::new(0));
     let counter = Arc::clone(&calls);
+
     let _task = tokio::spawn(layer.recovery().run(Duration::ZERO, move |recovery, id| {
         *counter.lock() += 1;
         let call = *counter.lock();
@@ -56,11 +57,13 @@ async fn a_call_that_fails_or_hangs_stops_no_other_recovery_and_is_repeated() {
             Ok(())
         }
     }));
+
     for (after, left, called) in [(MINUTE * 3 / 2, 2, 3), (MINUTE, 0, 5)] {
         sleep(after).await;
         assert_eq!(layer.recovery().unfinished(9).await.unwrap().len(), left);
         assert_eq!(*calls.lock(), called);
     }
+
     let retry = send(&app, keyed("a"), "").await;
     assert!(retry.status() == 201 && retry.headers()["content-type"] == "application/json");
     assert_eq!(text(retry).await, "7");
@@ -71,10 +74,12 @@ async fn a_recent_request_is_left_to_a_later_pass() {
     let layer = once(&Store::default());
     let _app = interrupted(&layer, &["a"]).await;
     let mut calls = 0;
+
     let task = layer.recovery().run(15 * MINUTE, |_, _| {
         calls += 1;
         async { Ok(()) }
     });
+
     assert!(timeout(3 * MINUTE, task).await.is_err());
     assert_eq!(calls, 0);
 }
@@ -87,6 +92,7 @@ async fn a_request_that_has_begun_again_since_the_list_is_not_locked() {
     let (id, recent) = store.unfinished(1).await.unwrap()[0];
     let other: RecordId = "ab".repeat(32).parse().unwrap();
     let old = Attempt::new(recent.fingerprint, 1, recent.expires_at);
+
     store.begin(&other, old, Existing::Keep, None).await.unwrap();
     let (locked, mut were_locked) = tokio::sync::mpsc::channel(1);
     let _task = tokio::spawn(layer.recovery().run(15 * MINUTE, move |recovery, listed| {
@@ -97,6 +103,7 @@ async fn a_request_that_has_begun_again_since_the_list_is_not_locked() {
             Ok(locked.send((old.is_some(), recent.is_some())).await?)
         }
     }));
+
     assert_eq!(were_locked.recv().await, Some((true, false)));
 }
 
@@ -105,6 +112,7 @@ async fn a_call_that_panics_stops_no_other_recovery_and_is_repeated() {
     let layer = once(&Store::default());
     let _app = interrupted(&layer, &["a", "b", "c"]).await;
     let mut calls = 0;
+
     let _task = tokio::spawn(layer.recovery().run(Duration::ZERO, move |recovery, id| {
         calls += 1;
         assert_ne!(calls, 1, "this panic is part of the test");
@@ -127,7 +135,9 @@ async fn a_pass_with_failures_logs_one_warning() {
     let layer = once(&Store::default());
     let _app = interrupted(&layer, &["a", "b"]).await;
     let task = layer.recovery().run(Duration::ZERO, async |_, _| Err("no provider".into()));
+
     timeout(MINUTE / 2, task).await.unwrap_err();
+
     let warnings = log.lines("no provider");
     assert!(warnings.len() == 1 && warnings[0].contains("failures=2"), "{warnings:?}");
 }
@@ -146,7 +156,9 @@ async fn the_recovery_neither_visits_nor_locks_the_alias_of_an_interrupted_reque
         visited.push(id);
         async { Ok(()) }
     });
+
     timeout(MINUTE / 2, task).await.unwrap_err();
+
     assert_eq!(visited, [request]);
     assert!(layer.recovery().lock(&alias).await.unwrap().is_none());
     assert!(layer.recovery().lock(&request).await.unwrap().is_some());
@@ -205,6 +217,7 @@ async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
     let id: RecordId = "ab".repeat(32).parse().unwrap();
     let usual = Duration::from_secs(MONTH);
     let ever = Duration::MAX;
+
     for (policy, keep_for, expires_at, expected) in [
         (Unfinished::PassToHandler, usual, now() - HOUR + MONTH, WriteResult::Stored),
         (Unfinished::PassToHandler, usual, now() - 60 + MONTH, WriteResult::Superseded),
@@ -217,12 +230,14 @@ async fn an_attempt_without_its_time_is_aborted_only_if_it_cannot_be_recent() {
     ] {
         let store = Store::default();
         let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), now() - HOUR, expires_at);
+
         store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
         assert_eq!(
             abort_all(&once(&store).on_unfinished(policy).keep_for(keep_for)).await,
             [expected],
             "{policy:?}"
         );
+
         for (_, left) in store.unfinished(1).await.unwrap() {
             let ages_from_now_on = left.latest_at.is_some_and(|time| time <= now());
             assert!(ages_from_now_on, "{left:?}");
@@ -240,10 +255,12 @@ async fn a_pass_reaches_a_request_behind_any_number_that_nobody_settles() {
         store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
     }
     let mut calls = 0;
+
     let task = once(&store).recovery().run(15 * MINUTE, |_, _| {
         calls += 1;
         async { Ok(()) }
     });
+
     assert!(timeout(MINUTE / 2, task).await.is_err());
     assert_eq!(calls, 10_001);
 }
@@ -253,9 +270,11 @@ async fn a_response_that_is_too_large_leaves_the_request_unfinished() {
     let layer = once(&Store::default()).max_response_body(4);
     let app = interrupted(&layer, &["a"]).await;
     let recovery = layer.recovery();
+
     let (id, _) = recovery.unfinished(1).await.unwrap()[0];
     let request = recovery.lock(&id).await.unwrap().unwrap();
     let error = request.complete_with("too large").await.unwrap_err().to_string();
+
     assert!(error.contains("max_response_body"), "{error}");
     assert_eq!(send(&app, keyed("a"), "").await.status(), 409);
 }
@@ -272,12 +291,14 @@ async fn each_request_that_a_recovery_completes_or_aborts_is_logged_with_its_id(
         store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
         recovery.lock(&id).await.unwrap().unwrap()
     };
+
     lock(0).await.complete_with(StatusCode::PAYMENT_REQUIRED).await.unwrap();
     lock(1).await.complete_without_body(StatusCode::CREATED).await.unwrap();
     lock(2).await.abort().await.unwrap();
     store.lost_answers.store(2, Ordering::SeqCst);
     lock(3).await.abort().await.unwrap_err();
     lock(4).await.complete_with("paid").await.unwrap_err();
+
     // These change nothing.
     store.save_is_superseded.store(true, Ordering::SeqCst);
     lock(5).await.complete_with("paid").await.unwrap();

@@ -240,7 +240,9 @@ async fn new_payments_succeed_although_all_refused_clients_return_at_the_end_of_
     let connections = Semaphore::new(10);
     let store = Pool { database, connections, admission: Some(Admission::new(10)) };
     let (_cluster, instance) = after_a_restart(store).await;
+
     let payments = load(&[instance], RetryLayer::new(), &[(7, 120)]).await;
+
     let watched: Vec<_> = payments.iter().filter(|paid| (30..60).contains(&paid.arrived)).collect();
     let failed = watched.iter().filter(|paid| !paid.is_made).count();
     assert!(failed <= watched.len() / 10, "{failed} of {}", watched.len());
@@ -274,6 +276,7 @@ async fn large_requests_are_refused_at_once_only_while_over_256_mib_of_bodies_wa
     // The first request needs no wait, so it does not count.
     let sizes = [LARGE, LARGE, LARGE, LARGE, LARGE, ORDINARY + 1, ORDINARY, 0];
     let mut expected = [handled; 8];
+
     expected[5] = refused;
     assert_eq!(burst("first", &sizes).await, expected);
     assert_eq!(log.lines("is overloaded").len(), 1, "{}", log.text());

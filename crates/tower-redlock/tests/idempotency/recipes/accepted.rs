@@ -99,12 +99,14 @@ async fn a_202_is_replayed_after_the_decision_and_its_address_has_the_outcome() 
     for decision in ["Paid", "Declined"] {
         let store = Store::default();
         let app = app(&store);
+
         for (failing, status) in [("open", 503), ("answer", 502), ("search", 502), ("", 202)] {
             FAILING.set(failing);
             assert_eq!(send(&app, keyed("a"), PENDING).await.status(), status);
         }
         assert_eq!(books(), vec![Booking::Open]);
         assert_eq!(store.unfinished(9).await.unwrap(), []);
+
         for (failing, status) in [("book", 503), ("", 200)] {
             FAILING.set(failing);
             assert_eq!(deliver(&app, "decided", Some(decision)).await, status);
@@ -140,9 +142,11 @@ async fn a_retry_does_not_reopen_a_decline_that_the_webhook_has_booked() {
     // The search lags: it shows the charge as pending, or not at all.
     for is_found in [true, false] {
         let app = app(&Store::default());
+
         FAILING.set("answer");
         assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 502);
         assert_eq!(deliver(&app, "decided", Some("Declined")).await, 200);
+
         CHARGES.with_borrow_mut(|charges| charges.retain(|_| is_found));
         FAILING.take();
         assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 202);
@@ -157,6 +161,7 @@ async fn a_new_request_reopens_the_payment_of_an_aborted_one_with_its_own_amount
     for is_declined in [true, false] {
         // An abort leaves a payment without a record.
         let app = app(&Store::default());
+
         payments::open(reference, 90_000).await.unwrap();
         if is_declined {
             payments::book(reference, &Decision::Declined).await.unwrap();
@@ -167,6 +172,7 @@ async fn a_new_request_reopens_the_payment_of_an_aborted_one_with_its_own_amount
             assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 503);
         }
         FAILING.take();
+
         assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 202);
         assert_eq!(books(), [Booking::Open]);
         assert_eq!(payments::cents(reference).await.unwrap(), PENDING.parse().ok());

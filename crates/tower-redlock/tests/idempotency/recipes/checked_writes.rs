@@ -292,6 +292,7 @@ async fn a_version_refuses_no_write_under_one_key() {
 async fn a_load_for_update_books_every_request_and_leaves_the_version_to_the_write() {
     let bank = Bank::start().await;
     let fleet = Fleet::start(1).await;
+
     for (check, paths) in [
         (Check::ForUpdate, ["/usual/ab"; 2]),
         (Check::ForUpdateInTransaction, ["/usual/ab", "/usual/AB"]),
@@ -308,6 +309,7 @@ async fn a_load_that_raises_the_version_fails_on_a_replica() {
     let fleet = Fleet::start(1).await;
     let standby = bank.server.start_standby();
     let replica = connect(&standby).await;
+
     query("SELECT pg_wal_replay_pause()").execute(&replica).await.unwrap();
     for (check, status, booked) in
         [(Check::Nothing, 200, 1), (Check::Version, 503, 0), (Check::ForUpdate, 503, 0)]

@@ -65,6 +65,7 @@ async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> R
         scope.lock("item:1").await?;
         Ok::<_, Rejection>(faulty(headers).await)
     };
+
     assert_survives(&Router::new().route("/", post(order)).layer(locks), "/").await;
     Ok(())
 }
@@ -124,10 +125,12 @@ async fn the_whole_router_of_the_main_readme_locks_only_the_routes_before_its_la
         let send = async || status_of(&app, Request::post(path), "").await == Some(status);
         eventually(HANG, path, send).await;
     };
+
     let _held = other.lock("account:7").wait(HANG).await?;
     gets("/accounts/7/redeem", 423).await;
     assert_eq!(get("/health").await, Some(200));
     assert_eq!(get("/unknown").await, Some(404));
+
     let merged = app.clone().merge(Router::new().route("/later/{account}", post(faulty)));
     assert_eq!(status_of(&merged, Request::post("/later/7"), "").await, Some(200));
 
@@ -156,7 +159,9 @@ async fn the_layer_of_the_main_readme_locks_only_a_parameter_that_is_named_accou
         .route("/orders/{id}/refund", post(faulty))
         .route("/refunds", post(faulty))
         .route_layer(RedlockLayer::new(redlock.clone(), account));
+
     let _held = redlock.lock("account:7").await.unwrap();
+
     for (path, status) in [
         ("/accounts/7/cards/8", 423),
         ("/accounts/07/cards/8", 423),
@@ -181,12 +186,14 @@ async fn five_payments_that_fail_return_their_permits_and_are_not_repeated() {
     for (fault, retry) in [("slow", 200), ("error", 502), ("panic", 409), ("hang", 409)] {
         let limited = post(faulty).layer(five_at_a_time(Redlock::in_memory()).unwrap());
         let app = Router::new().route("/", limited).layer(once(&Store::default()));
+
         join_all(
             ["a", "b", "c", "d", "e"]
                 .map(|key| status_of(&app, keyed(key).header("fault", fault), "")),
         )
         .await;
         sleep(MINUTE).await;
+
         assert_eq!(status_of(&app, keyed("f"), "").await, Some(200), "{fault}");
         assert_eq!(status_of(&app, keyed("a"), "").await, Some(retry), "{fault}");
     }
@@ -221,7 +228,9 @@ async fn the_middleware_without_the_layer_answers_its_limit_and_a_lost_lock_with
     let cluster = Cluster::new(1);
     let app = with_middleware(cluster.redlock());
     let send = |path, fault| status_of(&app, Request::post(path).header("fault", fault), "");
+
     assert_eq!(send("/1", "hang").await, Some(500));
+
     let outage = async {
         sleep(Duration::from_secs(1)).await;
         cluster.server(0).pause();

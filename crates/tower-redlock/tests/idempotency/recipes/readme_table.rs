@@ -59,13 +59,16 @@ fn app(layer: RedlockLayer) -> Router {
 fn each_row_of_the_table_has_the_code_that_is_tested() {
     let without_spaces = |code: &str| code.split_whitespace().collect::<String>();
     let (_, table) = README.split_once("| to | write |\n|---|---|\n").unwrap();
+
     let rows: Vec<_> = table.lines().take_while(|line| line.starts_with('|')).collect();
     assert_eq!(rows.len(), 6);
+
     for row in rows {
         let (_, cell) = row.rsplit_once(" | ").unwrap();
         let code = cell.split('`').nth(1).unwrap().replace("\\|", "|");
         assert!(without_spaces(SOURCE).contains(&without_spaces(&code)), "no test runs {code}");
     }
+
     assert_printed(README, SOURCE);
 }
 
@@ -126,8 +129,10 @@ async fn a_refused_request_gets_the_error_of_the_application() {
     let redlock = Redlock::in_memory();
     let layer = layer(&redlock)
         .on_rejection(|rejection| ApiError::new(rejection.status(), rejection.detail()));
+
     let _held = redlock.lock("account:7").await.unwrap();
     let response = send(app(layer), Request::post("/")).await;
+
     assert_eq!(response.status(), StatusCode::LOCKED);
     assert!(response.headers().contains_key("retry-after"));
     assert!(text(response).await.starts_with("our error: "));

@@ -191,11 +191,14 @@ async fn the_recovery_books_a_charge_of_the_readme_and_leaves_other_routes_alone
         (DECLINED, Decision::Declined, 402, "declined\n"),
     ] {
         let shop = Shop::new();
+
         assert_eq!(send(&shop.app(), keyed("order-1").uri("/refunds"), "").await.status(), 502);
         assert_eq!(shop.pay(cents, "answer").await, 502);
+
         shop.an_hour_later().await;
         assert_eq!(shop.recover("").await, 1);
         assert_eq!(books(), vec![Booking::Decided(decision)]);
+
         let retry = send(&shop.app(), keyed("order-1"), cents).await;
         assert!(is_replayed(&retry));
         assert_eq!(retry.status(), status);
@@ -208,9 +211,11 @@ async fn the_recovery_books_a_charge_of_the_readme_and_leaves_other_routes_alone
 async fn a_recovery_whose_step_fails_is_repeated_until_the_charge_is_booked() {
     for failing in ["cents", "search", "book", "confirmation of the booking"] {
         let shop = Shop::new();
+
         assert_eq!(shop.pay(PAID, "open").await, 503);
         assert_eq!(charges(), 0);
         assert_eq!(shop.pay(PAID, "book").await, 503);
+
         shop.an_hour_later().await;
         assert_eq!([shop.recover(failing).await, shop.recover("").await], [1, 0], "{failing}");
         assert_eq!(books(), vec![Booking::Decided(Decision::Paid)]);
@@ -221,11 +226,14 @@ async fn a_recovery_whose_step_fails_is_repeated_until_the_charge_is_booked() {
 #[tokio::test(start_paused = true)]
 async fn a_payment_without_a_charge_fails_only_after_its_abort_and_can_still_be_paid() {
     let shop = Shop::new();
+
     assert_eq!(shop.pay(PAID, "call").await, 502);
+
     shop.an_hour_later().await;
     assert_eq!(shop.pay(PAID, "call").await, 502);
     assert_eq!(shop.recover("").await, 1);
     assert_eq!(books(), vec![Booking::Open]);
+
     shop.an_hour_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(books(), vec![Booking::Failed]);
@@ -237,12 +245,15 @@ async fn a_payment_without_a_charge_fails_only_after_its_abort_and_can_still_be_
 #[tokio::test(start_paused = true)]
 async fn a_key_that_returns_with_another_amount_after_an_abort_is_booked_with_that_amount() {
     let shop = Shop::new();
+
     assert_eq!(shop.pay("90000", "call").await, 502);
     assert_eq!(shop.pay(PAID, "").await, 422);
+
     shop.an_hour_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(books(), vec![Booking::Failed]);
     assert_eq!(shop.pay(PAID, "answer").await, 502);
+
     shop.an_hour_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(text(send(&shop.app(), keyed("order-1"), PAID).await).await, "charged 500 cents\n");
@@ -251,7 +262,9 @@ async fn a_key_that_returns_with_another_amount_after_an_abort_is_booked_with_th
 #[tokio::test(start_paused = true)]
 async fn a_declined_payment_that_was_settled_as_not_done_is_booked_if_its_retry_is_paid() {
     let shop = Shop::new();
+
     assert_eq!(shop.pay(DECLINED, "confirmation of the booking").await, 503);
+
     let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
     let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
     assert_eq!(request.abort().await.unwrap(), WriteResult::Stored);
@@ -264,12 +277,14 @@ async fn a_declined_payment_that_was_settled_as_not_done_is_booked_if_its_retry_
 async fn a_pending_charge_stays_unfinished_until_the_provider_decides() {
     for (decision, status) in [(Decision::Paid, 201), (Decision::Declined, 402)] {
         let shop = Shop::new();
+
         for _attempt in 0..2 {
             assert_eq!(shop.pay(PENDING, "").await, 502);
             shop.an_hour_later().await;
             assert_eq!(shop.recover("").await, 1);
             assert_eq!(books(), vec![Booking::Open]);
         }
+
         CHARGES.with_borrow_mut(|charges| charges[0].1 = Some(decision));
         assert_eq!(shop.recover("").await, 0);
         assert_eq!(books(), vec![Booking::Decided(decision)]);
@@ -282,7 +297,9 @@ async fn a_pending_charge_stays_unfinished_until_the_provider_decides() {
 async fn an_abort_outside_of_the_task_spares_a_request_that_was_retried_since_the_list() {
     for (is_retried, booking) in [(true, Booking::Open), (false, Booking::Failed)] {
         let shop = Shop::new();
+
         assert_eq!(shop.pay(PAID, "call").await, 502);
+
         shop.an_hour_later().await;
         let (id, listed) = shop.once.recovery().unfinished(1).await.unwrap()[0];
         let search_began = Instant::now();
@@ -290,6 +307,7 @@ async fn an_abort_outside_of_the_task_spares_a_request_that_was_retried_since_th
             assert_eq!(shop.pay(PAID, "answer").await, 502);
         }
         assert!(listed.idle_for() > 30 * MINUTE);
+
         abort_by_hand(&shop, id, search_began).await.unwrap();
         sleep(MINUTE).await;
         let after_abort = books();
@@ -327,7 +345,9 @@ async fn a_running_shop_that_adds_a_service_name_charges_a_retry_again() {
 async fn a_decline_hides_a_new_charge_unless_it_is_settled_as_done() {
     for (is_done, statuses, all_charges) in [(true, [410, 410], 1), (false, [502, 402], 2)] {
         let shop = Shop::new();
+
         assert_eq!(shop.pay(PENDING, "").await, 502);
+
         CHARGES.with_borrow_mut(|charges| charges[0].1 = Some(Decision::Declined));
         let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
         let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
@@ -336,6 +356,7 @@ async fn a_decline_hides_a_new_charge_unless_it_is_settled_as_done() {
         } else {
             request.abort().await
         };
+
         assert_eq!(written.unwrap(), WriteResult::Stored);
         assert_eq!([shop.pay(PENDING, "").await, shop.pay(PENDING, "").await], statuses);
         assert_eq!(charges(), all_charges);
@@ -347,6 +368,7 @@ async fn a_decline_hides_a_new_charge_unless_it_is_settled_as_done() {
 async fn pending_charges_starve_newer_requests_unless_the_recovery_keeps_to_the_quota() {
     for (pause, booked) in [(Duration::ZERO, 0), (Duration::from_millis(100), 10)] {
         let shop = Shop::new();
+
         FAILING.set("answer");
         for (keys, cents) in [(0..30, PENDING), (30..40, PAID)] {
             for key in keys {
@@ -355,6 +377,7 @@ async fn pending_charges_starve_newer_requests_unless_the_recovery_keeps_to_the_
             sleep(MINUTE).await;
             shop.an_hour_later().await;
         }
+
         let mut searches = Vec::new();
         let task = shop.once.recovery().run(15 * MINUTE, |recovery, id| {
             // The provider allows 20 searches a second.

@@ -36,6 +36,7 @@ async fn retries_run_again_with_a_table_in_each_schema_and_not_after_the_tables_
         run(format!("SET search_path = {schema}, public")).await;
         text(send(&app, keyed(key), "").await).await
     };
+
     assert_eq!(receipt("acme", "repeated").await, "1");
     assert_eq!(receipt("globex", "repeated").await, "2");
     assert_eq!(receipt("globex", "earlier").await, "3");

@@ -56,7 +56,9 @@ async fn work_that_a_stream_only_awaits_in_a_spawned_task_outlasts_a_disconnect(
         let task = tokio::spawn(work());
         ending_with(async { task.await.unwrap() })
     };
+
     assert_eq!(disconnect_and_retry(Router::new().route("/", post(handler))).await, 410);
+
     gate.open();
     eventually(HANG, "the work is done", async || gate.finished() == 1).await;
 }

@@ -46,6 +46,7 @@ async fn each_user_of_each_company_gets_a_receipt_of_their_own_for_one_key() {
     let fleet = Fleet::start(1).await;
     let once = IdempotencyLayer::new(redlock_on(&fleet), Store::default());
     let app = Work::ungated().app(once.caller(key::extension(company_and_user)));
+
     for _attempt in 0..2 {
         for (company, user, receipt) in
             [(1, 7, "1"), (2, 7, "2"), (1, 8, "3"), (1, 17, "4"), (11, 7, "5")]

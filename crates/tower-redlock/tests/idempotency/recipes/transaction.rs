@@ -116,6 +116,7 @@ async fn a_transaction_that_fails_panics_or_hangs_is_repeated_and_commits_once()
     let once = IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers();
     let once = once.lock(|lock| Ok(lock.wait(HANG))).and_then(with_printed_settings).unwrap();
     let app = Router::new().route("/", post(order).layer(once)).with_state(database.clone());
+
     for status in [Some(503), None, Some(500), Some(201), Some(201)] {
         assert_eq!(status_of(&app, keyed("a"), "").await, status);
     }
@@ -135,5 +136,6 @@ async fn a_transaction_that_reads_first_commits_although_another_connection_writ
     let once = IdempotencyLayer::new(redlock_on(&fleet), records).shared_between_callers();
     let once = with_printed_settings(once).unwrap();
     let app = Router::new().route("/", post(order).layer(once)).with_state(database);
+
     assert_eq!(status_of(&app, keyed("a"), "").await, Some(201));
 }

@@ -177,10 +177,12 @@ async fn an_event_is_not_handled_while_its_object_is_locked() {
     let redlock = Redlock::in_memory();
     let app = stripe(redlock.clone(), MemoryRecords::new()).unwrap();
     let event = r#"{"id": "evt_1", "data": {"object": {"id": "sub_1"}}}"#;
+
     let guard = redlock.lock(Key::hashed("stripe:sub_1")).renew(true).await.unwrap();
     RUNS.set(0);
     assert_eq!(status_of(&app, signed_for(event), event).await, Some(503));
     assert_eq!(RUNS.get(), 0);
+
     guard.release().await;
     assert_eq!(status_of(&app, signed_for(event), event).await, Some(200));
     assert_eq!(RUNS.get(), 1);

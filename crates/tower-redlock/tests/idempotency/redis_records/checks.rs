@@ -46,6 +46,7 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
     let safe = RedisServer::start().await;
     let evicts = RedisServer::options().maxmemory(1 << 30, "allkeys-lru").start().await;
     let replica = RedisServer::options().config("replica-read-only", "no").start().await;
+
     safe.config_set("repl-diskless-sync-delay", "0").await;
     replica.follow(safe.port()).await;
     for (policy, next) in
@@ -55,19 +56,24 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
         let work = Work::ungated();
         let records = RedisRecords::connect(&address.url()).await.unwrap();
         let app = work.app(layer(&records).on_unfinished(policy));
+
         assert!(records.find(&id(1)).await.unwrap().is_none());
+
         // The lookup has started a count, which would reconnect. These calls end after it.
         for _ in 0..2 {
             records.unfinished(1).await.unwrap();
         }
         address.lead_new_connections_to(&[next]);
         address.cut().await;
+
         // The store sees the end of its connection while it is idle, so no call fails.
         eventually(HANG, "the end of the connection", async || address.connections() == 0).await;
         skip(SECOND / 10).await;
+
         assert_eq!(pay(&app, "new").await, (503, false), "{policy:?}");
         assert_eq!(work.times(), 0, "{policy:?}");
     }
+
     assert_eq!(evicts.keys().await, Vec::<String>::new());
 }
 
@@ -93,6 +99,7 @@ async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
         ),
         (&["REPLICAOF", "127.0.0.1", &port], &["REPLICAOF", "NO", "ONE"], SECOND),
     ];
+
     for (change, undo, within) in changes {
         // Only the check of the settings notices a replica that accepts writes.
         server.config_set("replica-read-only", if within.is_zero() { "yes" } else { "no" }).await;
@@ -103,7 +110,9 @@ async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
             skip(within).await;
             let new = format!("{old}-new");
             let answers = [pay(&app, &new).await, pay(&app, &old).await];
+
             assert_eq!(answers, [(503, false), (201, true)], "{change:?}, {policy:?}");
+
             server.run(undo).await;
             // The refused request has left no attempt behind.
             assert_eq!(pay(&app, &new).await, (201, false), "{change:?}");
@@ -116,10 +125,12 @@ async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
 async fn a_read_only_replica_is_not_trusted_about_an_attempt_even_right_after_a_check() {
     let (server, other) = tokio::join!(RedisServer::start(), RedisServer::start());
     let records = RedisRecords::connect(&server.url()).await.unwrap();
+
     other.pause();
     begin(&records, 1, attempt(1, u64::MAX)).await;
     server.run(&["REPLICAOF", "127.0.0.1", &other.port().to_string()]).await;
     let error = records.find(&id(1)).await.unwrap_err().to_string();
+
     assert!(error.contains("is a replica"), "{error}");
 }
 
@@ -128,13 +139,16 @@ async fn a_permission_that_is_taken_away_stops_the_next_handler() {
     needs(Optional::Redis7); // Redis 6.2 lets no script check its permissions
     let server = RedisServer::start().await;
     let url = format!("redis://app:pw@127.0.0.1:{}", server.port());
+
     for policy in POLICIES {
         for command in ["-zrem", "-del", "-hgetall", "-hset", "-zadd"] {
             server.run(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all"]).await;
             let work = Work::ungated();
             let (app, _) = accepted(&url, policy, &work).await;
+
             server.run(&["ACL", "SETUSER", "app", command]).await;
             let paid = pay(&app, "new").await;
+
             assert_eq!(paid, (503, false), "{command}, {policy:?}");
             assert_eq!(work.times(), 1, "{command}, {policy:?}");
         }
@@ -145,6 +159,7 @@ async fn a_permission_that_is_taken_away_stops_the_next_handler() {
 async fn the_lookup_before_the_lock_finds_what_the_script_finds() {
     let server = RedisServer::start().await;
     let records = RedisRecords::connect(&server.url()).await.unwrap();
+
     for (number, expires_at) in [(1, u64::MAX), (2, now()), (3, u64::MAX), (4, now())] {
         begin(&records, number, attempt(1, expires_at)).await;
     }
@@ -154,6 +169,7 @@ async fn the_lookup_before_the_lock_finds_what_the_script_finds() {
     let live = Some(true);
     let missing = Some(false);
     let unreadable = None;
+
     for (number, expected) in
         (0..).zip([missing, live, missing, unreadable, missing, missing, unreadable])
     {

@@ -26,6 +26,7 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
     let other = (owner + 1) % 3;
     let replica = cluster.replica_of(owner).await;
     let records = RedisRecords::connect(&cluster.url()).await.unwrap();
+
     // The tags `a`, `b` and `c` are on three different nodes.
     for prefix in ["", "app:", "{a}:", "{b}:", "{c}:"] {
         let records = records.clone().key_prefix(prefix);
@@ -33,6 +34,7 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
         begin(&records, 3, attempt(1, 2)).await;
         assert_eq!(records.delete_expired().await.unwrap(), 1);
     }
+
     begin(&records, 4, attempt(1, u64::MAX)).await;
     assert!(refusal(&records.key_prefix("{}")).await.contains("with a hash tag"));
 
@@ -47,6 +49,7 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
         let records = RedisRecords::connect(&url).await.unwrap();
         assert!(records.find(&id(4)).await.unwrap().is_some(), "{url}");
     }
+
     let error = refusal(&RedisRecords::new(pool(&cluster.node_url(other)))).await;
     assert!(error.contains("`RedisRecords::connect(\"redis+cluster://"), "{error}");
 }
@@ -62,7 +65,9 @@ async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks()
     provision(&redlock).await;
     let records = RedisRecords::from_redlock(&redlock).unwrap().key_prefix("{records}:");
     let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
+
     assert_eq!([pay(&app, "a").await, pay(&app, "a").await], [(201, false), (201, true)]);
+
     for (node, expected) in [(of_locks, 0), (of_records, 2)] {
         let keys: Vec<String> = cluster[node].try_run("KEYS *:records:*").await.unwrap();
         assert_eq!(keys.len(), expected, "a record and the index: {keys:?}");
@@ -108,9 +113,11 @@ async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cl
         node.run(&["ACL", "SETUSER", "few", "on", ">pw", "~*", "+@all", "-cluster"]).await;
     }
     let redirected = RedisRecords::connect(&url.replace("://", "://few:pw@")).await.unwrap();
+
     for records in [&records, &redirected] {
         assert!(records.find(&id(1)).await.unwrap().is_none());
     }
+
     cluster.partition(&[old]);
     cluster.take_over(new).await;
     let on_new = RedisRecords::connect(&cluster.node_url(new)).await.unwrap();
@@ -129,6 +136,7 @@ async fn a_half_migrated_slot_does_not_look_like_a_missing_record() {
     let cluster = RedisCluster::start().await;
     let target = (cluster.owner(&key(0)).await + 1) % 3;
     let records = RedisRecords::connect(&cluster.url()).await.unwrap();
+
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let migration = cluster.begin_migration(&key(1), target).await;
     for moved in [key(1)].into_iter().chain(migration.keys().await) {
@@ -141,6 +149,7 @@ async fn a_half_migrated_slot_does_not_look_like_a_missing_record() {
             }
         }
     }
+
     migration.finish().await;
     assert!(records.find(&id(1)).await.unwrap().is_some());
 }

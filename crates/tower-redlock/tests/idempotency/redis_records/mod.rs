@@ -116,6 +116,7 @@ async fn redis_records_are_not_replaced_with_an_older_token() {
 async fn tokens_that_lua_can_not_tell_apart_as_numbers_are_compared_exactly() {
     let server = RedisServer::start().await;
     let records = records(&server);
+
     let forever = attempt(1, u64::MAX);
     for (token, result) in [
         (9, WriteResult::Stored),
@@ -127,6 +128,7 @@ async fn tokens_that_lua_can_not_tell_apart_as_numbers_are_compared_exactly() {
         let token = Some(FencingToken::new(token));
         assert_eq!(records.begin(&id(1), forever, Existing::Replace, token).await.unwrap(), result);
     }
+
     assert_eq!(records.delete_expired().await.unwrap(), 0);
     assert_eq!(records.unfinished(usize::MAX).await.unwrap(), [(id(1), forever)]);
 }
@@ -171,6 +173,7 @@ async fn format_1_is_read_and_written_byte_by_byte() {
     let server = RedisServer::start().await;
     let mut redis = server.connection().await;
     let ids = ["a", "b", "c"].map(|digit| digit.repeat(64));
+
     for (id, fields) in ids.iter().zip(&stored) {
         let key = format!("{{redlock}}:records:{id}");
         cmd("HSET").arg(key).arg(fields).exec_async(&mut redis).await.unwrap();
@@ -183,6 +186,7 @@ async fn format_1_is_read_and_written_byte_by_byte() {
     let [a, b, c] = ids.each_ref().map(|id| id.parse::<RecordId>().unwrap());
     let begun = attempt(1_700_000_000, 9_999_999_999);
     assert_eq!(old.unfinished(9).await.unwrap(), [(a, begun)]);
+
     let Some(Entry::Finished(whole)) = old.find(&b).await.unwrap() else { panic!() };
     assert_eq!(whole.status, StatusCode::CREATED);
     assert_eq!(whole.expires_at, 9_999_999_999);
@@ -190,6 +194,7 @@ async fn format_1_is_read_and_written_byte_by_byte() {
     let values: Vec<_> = whole.headers.get_all("x").iter().map(HeaderValue::as_bytes).collect();
     assert_eq!(values, [&b"\xff: \t"[..], b""]);
     assert_eq!(whole.trailers["grpc-status"], "0");
+
     let Some(Entry::Finished(bodiless)) = old.find(&c).await.unwrap() else { panic!() };
     assert_eq!(bodiless.status, 500);
     assert_eq!(bodiless.body, None);
@@ -203,6 +208,7 @@ async fn format_1_is_read_and_written_byte_by_byte() {
         let written = server.try_run(&format!("HGETALL app:{{redlock}}:records:{id}")).await;
         assert_eq!(Some(fields), written.ok());
     }
+
     for index in ["expiry", "unfinished"] {
         let read = async |prefix| -> Vec<String> {
             let range = format!("ZRANGE {prefix}{{redlock}}:records:{index} 0 -1 WITHSCORES");
@@ -210,6 +216,7 @@ async fn format_1_is_read_and_written_byte_by_byte() {
         };
         assert_eq!(read("app:").await, read("").await);
     }
+
     let keyspace: String = server.try_run("INFO keyspace").await.unwrap();
     assert!(keyspace.contains("keys=10,expires=0"), "{keyspace}");
 }
@@ -227,6 +234,7 @@ async fn an_entry_that_can_not_be_read_is_an_error_and_is_not_replaced() {
         server.run(&["HSET", &key(number), field, value]).await;
         let found = records.find(&id(number)).await.unwrap_err().to_string();
         assert!(found.contains(error), "{found}");
+
         let begun = records.begin(&id(number), attempt(1, u64::MAX), Existing::Replace, None).await;
         let aborted = records.abort(&id(number), None).await;
         assert_eq!([begun.unwrap(), aborted.unwrap()], [WriteResult::Superseded; 2]);
@@ -265,6 +273,7 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
     .await;
     // The monitor leaves these out.
     let commands = fleet[0].command_stats().await;
+
     assert!(!commands.contains_key("ping") && !commands.contains_key("select"), "{commands:?}");
 }
 
@@ -275,8 +284,10 @@ async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
     let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
     let body = Some(vec![7; 17 << 20].into());
     let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
+
     records.save(&id(1), record.clone(), None).await.unwrap();
     let Some(Entry::Finished(found)) = records.find(&id(1)).await.unwrap() else { panic!() };
+
     assert!(found.body == record.body);
 }
 
@@ -284,6 +295,7 @@ async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
 async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
     let server = RedisServer::start().await;
     let records = records(&server);
+
     // More than one page of each kind. The expired ones are the oldest, and must not hide the
     // others.
     for number in 0..600 {
@@ -291,6 +303,7 @@ async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
         begin(&records, number, attempt(number, expires_at)).await;
     }
     let listed = records.unfinished(280).await.unwrap().into_iter().map(|(id, _)| id);
+
     assert!(listed.eq((300..580).map(id)));
     // An index that is wrong deletes no live entry.
     server.run(&["ZADD", "{redlock}:records:expiry", "2", &id(599).to_string()]).await;
@@ -303,6 +316,7 @@ async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
         assert!(audited.find(&id(0)).await.unwrap().is_none());
         assert!(records.find(&id(0)).await.unwrap().is_none());
     }
+
     eventually(HANG, "the cleanup", async || key_count(&server).await == 302 + 3).await;
     for index in ["expiry", "unfinished"] {
         let ids = server.try_run::<usize>(&format!("ZCARD {{redlock}}:records:{index}")).await;
@@ -316,9 +330,11 @@ async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
 async fn an_instance_whose_clock_is_ahead_of_the_server_deletes_no_entry() {
     let server = RedisServer::options().own_clock().start().await;
     let records = records(&server);
+
     begin(&records, 1, attempt(1, now())).await;
     server.set_clock(-3_600_000);
     assert_eq!(records.delete_expired().await.unwrap(), 0);
+
     server.set_clock(3_600_000);
     begin(&records, 2, attempt(1, now() + 1800)).await;
     assert_eq!(records.delete_expired().await.unwrap(), 1);
@@ -330,12 +346,14 @@ async fn records_stay_while_volatile_lru_evicts_a_cache() {
     let work = Work::ungated();
     let app = work.app(layer(&records(&server)));
     let cached = "x".repeat(50_000);
+
     for replayed in [false, true] {
         for number in 0..100 {
             assert_eq!(pay(&app, &number.to_string()).await, (201, replayed));
             server.set_foreign(&format!("{replayed}{number}"), &cached, LONG_TTL).await;
         }
     }
+
     let stats: String = server.try_run("INFO stats").await.unwrap();
     assert!(!stats.contains("evicted_keys:0"), "{stats}");
     assert_eq!(work.times(), 100);
@@ -358,16 +376,20 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
     let cache = async || {
         server.set_foreign(&format!("cache:{}", fastrand::u64(..)), &cached, LONG_TTL).await
     };
+
     crowd_out_locks(&server).await;
     assert_eq!(pay(&other, "running").await, (423, false));
+
     work.gate.open();
     assert!(running.await.unwrap());
+
     for number in 0..20 {
         for (app, replayed) in [(&one, false), (&other, true)] {
             cache().await;
             assert_eq!(pay(app, &number.to_string()).await, (201, replayed));
         }
     }
+
     assert_eq!(work.times(), 21);
 }
 
@@ -380,11 +402,13 @@ async fn a_full_cache_of_few_large_values_refuses_no_request() {
     }
     let app = Work::ungated().app(layer(&records));
     let page = "x".repeat(50_000);
+
     for number in 0..200 {
         server.set_foreign(&format!("page:{number}"), &page, LONG_TTL).await;
         assert_eq!(pay(&app, &number.to_string()).await, (201, false), "{number}");
     }
     let stats: String = server.try_run("INFO stats").await.unwrap();
+
     assert!(!stats.contains("evicted_keys:0"), "{stats}");
 }
 
@@ -409,6 +433,7 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
         }
         let records = records(&server);
         let work = Work::default();
+
         let [one, other] =
             processes.map(|redlock| work.app(IdempotencyLayer::new(redlock, records.clone())));
         let running = start(&work, &one, "running").await;
@@ -425,6 +450,7 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
             number += 1;
         };
         assert!(error.contains("Redis is full"), "{error}");
+
         let stats: String = server.try_run("INFO stats").await.unwrap();
         assert!(!stats.contains("evicted_keys:0"), "{stats}");
 
@@ -446,10 +472,12 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
     let records = records(&server);
     let work = Work::default();
     let app = work.app(layer(&records));
+
     let running = start(&work, &app, "running").await;
     server.config_set("maxmemory", "1gb").await;
     work.gate.open();
     assert!(running.await.unwrap());
+
     skip(Duration::from_secs(1)).await;
     for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
         server.config_set("maxmemory-policy", policy).await;
@@ -457,12 +485,14 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
             [pay(&app, "new").await, pay(&app, "running").await],
             [(503, false), (201, true)]
         );
+
         let connected = RedisRecords::connect(&server.url()).await.unwrap_err().to_string();
         let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
         for error in [connected, begun.unwrap_err().to_string()] {
             assert!(error.contains(&format!("`maxmemory-policy {policy}`")), "{error}");
         }
     }
+
     server.config_set("maxmemory-policy", "volatile-lfu").await;
     assert_eq!(pay(&app, "new").await, (201, false));
     assert_eq!(work.times(), 2);
@@ -476,11 +506,13 @@ async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_
         let work = Work::default();
         let layer = layer(&records).on_unfinished(policy);
         let app = work.app(layer.clone());
+
         begin(&records, 1, attempt(1, u64::MAX)).await;
         begin(&records, 2, attempt(1, 2)).await;
         let running = start(&work, &app, "running").await;
         server.config_set("maxmemory", "1").await;
         work.gate.open();
+
         assert!(running.await.unwrap(), "{policy:?}");
         assert_eq!(
             [pay(&app, "new").await, pay(&app, "running").await],
@@ -504,6 +536,7 @@ async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_cr
     let work = Work::default();
     let app = work.app(layer(&records(&server)));
     let request = |scheme| keyed("k").header("authorization", format!("{scheme} 1"));
+
     let fill = async {
         work.gate.entered().await;
         server.config_set("maxmemory", "1").await;
@@ -511,6 +544,7 @@ async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_cr
     };
     tokio::join!(send(&app, request("bearer"), ""), fill);
     server.config_set("maxmemory", "0").await;
+
     assert!(is_replayed(&send(&app, request("Bearer"), "").await));
 }
 
@@ -526,10 +560,13 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
     let records = RedisRecords::new(pool(&address.url()));
     let work = Work::ungated();
     let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
+
     assert_eq!(pay(&app, "early").await, (201, false));
+
     new.follow(old.port()).await;
     new.promote().await;
     old.follow(new.port()).await;
+
     for is_read_only in ["yes", "no"] {
         old.config_set("replica-read-only", is_read_only).await;
         assert_eq!(
@@ -538,6 +575,7 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
         );
         assert!(refusal(&records).await.contains("is a replica"));
     }
+
     address.lead_new_connections_to(&[&new]);
     eventually(HANG, "a new connection", async || pay(&app, "late").await == (201, false)).await;
     assert_eq!(work.times(), 2);
@@ -551,11 +589,13 @@ async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
     let work = Work::default();
     // With this policy, the layer does not repeat a save.
     let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
+
     let running = start(&work, &app, "k").await;
     address.cut().await;
     server.flush_scripts().await;
     work.gate.open();
     assert!(running.await.unwrap());
+
     address.cut().await;
     assert_eq!(pay(&app, "k").await, (201, true));
 }
@@ -575,19 +615,23 @@ async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
         .await;
     let login = |user| pool(&format!("redis://{user}:secret@127.0.0.1:{}", server.port()));
     let warnings = || ["appendonly yes", "can't check"].map(|text| log.lines(text).len());
+
     for (user, appends, expected) in
         [("all", "yes", [0, 0]), ("all", "no", [1, 0]), ("blind", "no", [2, 1])]
     {
         server.config_set("appendonly", appends).await;
         server.run(&["FLUSHALL"]).await;
         let records = RedisRecords::new(login(user));
+
         check_store(&records, id(1), id(2)).await;
+
         server.run(&["CLIENT", "KILL", "USER", user]).await;
         records.find(&id(1)).await.unwrap();
         begin(&records, 3, attempt(1, 2)).await;
         assert_eq!(records.delete_expired().await.unwrap(), 1);
         assert_eq!(warnings(), expected, "{}", log.text());
     }
+
     let error = refusal(&RedisRecords::new(login("few"))).await;
     assert!(error.contains("lacks a permission"), "{error}");
 }
@@ -604,9 +648,11 @@ async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
         let url = format!("redis://{command}:pw@127.0.0.1:{}", server.port());
         let records = RedisRecords::connect(&url).await.unwrap();
         let work = Work::ungated();
+
         let paid = pay(&work.app(layer(&records)), "k").await;
         assert_eq!(paid, (503, false), "{command}");
         assert_eq!(work.times(), 0, "{command}");
+
         let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
         let error = records.find(&id(2)).await.and(begun).unwrap_err().to_string();
         assert!(error.contains("lacks a permission"), "{error}");
@@ -619,7 +665,9 @@ async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}", server.port());
     let records = RedisRecords::connect(&url).await.unwrap().key_prefix("app:");
+
     check_store(&records, id(1), id(2)).await;
+
     begin(&records, 3, attempt(1, 2)).await;
     assert_eq!(records.delete_expired().await.unwrap(), 1);
 }
@@ -628,6 +676,7 @@ async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
 async fn errors_and_debug_output_contain_no_password() {
     let server = RedisServer::options().password("hunter2").start().await;
     let address = format!("127.0.0.1:{}", server.port());
+
     for (url, advice) in [
         (format!("redis://:hunter3@{address}"), "authentication failed"),
         (format!("redis://{address}"), "authentication failed"),
@@ -644,6 +693,7 @@ async fn errors_and_debug_output_contain_no_password() {
         let error = format!("{error} {error:?}");
         assert!(error.contains(advice) && !error.contains("hunter"), "{error}");
     }
+
     let records = RedisRecords::connect(&format!(" {}\n", server.url())).await.unwrap();
     assert!(!format!("{records:?}").contains("hunter"));
 }
@@ -656,8 +706,10 @@ async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
     let server = options.config("appendfsync", "always").start().await;
     let handler = async || fastrand::u64(..).to_string();
     let app = Router::new().route("/", post(handler)).layer(layer(&records(&server)));
+
     let first = crate::support::text(send(&app, keyed("k"), "").await).await;
     server.restart_torn(0).await;
+
     assert_eq!(crate::support::text(send(&app, keyed("k"), "").await).await, first);
 }
 
@@ -669,15 +721,19 @@ async fn a_server_that_comes_back_empty_logs_a_warning_and_a_first_start_does_no
     let server = RedisServer::start().await;
     let redlock = Redlock::new(guarded_config([server.url()]).build().unwrap());
     let is_logged = async || !log.lines("server is in quarantine").is_empty();
+
     eventually(HANG, "the first quarantine", is_logged).await;
     for losses in 0..2 {
         redlock_tests::provision(&redlock).await;
         redlock_tests::all_vote(&redlock).await;
+
         assert_eq!(log.lines(EMPTY).len(), losses, "{}", log.text());
+
         match losses {
             0 => server.run(&["FLUSHALL"]).await,
             _ => server.restart().await,
         }
+
         eventually(HANG, "the warning", async || {
             let _refused = redlock.try_lock("order").await;
             if log.lines(EMPTY).len() > losses { Ok(()) } else { Err(log.text()) }

@@ -64,6 +64,7 @@ async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are
     own_process!();
     let log = Log::listen(Level::WARN);
     let server = RedisServer::start().await;
+
     for (before, after) in [("", "{locks}:"), ("{locks}:", ""), ("app:", "{app}:")] {
         server.run(&["FLUSHALL"]).await;
         let advice = format!("`RedisRecords::key_prefix({before:?})`");
@@ -95,6 +96,7 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
     let url = server.url();
     let in_cluster = cluster.url();
     let database = format!("{url}5");
+
     for ((old_url, old_prefix), (new_url, new_prefix)) in [
         ((&url, "a:"), (&url, "b:")),
         ((&url, "c:"), (&database, "c:")),

@@ -33,10 +33,12 @@ async fn a_short_list_of_unfinished_requests_does_not_load_all_of_them() {
     const REQUESTS: u64 = 300;
     let server = RedisServer::start().await;
     let records = RedisRecords::connect(&server.url()).await.unwrap();
+
     for number in 1..=REQUESTS {
         begin(&records, number, attempt(number, u64::MAX)).await;
     }
     assert_eq!(records.unfinished(usize::MAX).await.unwrap().len() as u64, REQUESTS);
+
     // A list fails if it reads this record.
     server.run(&["HDEL", &key(REQUESTS), "fingerprint"]).await;
     records.unfinished(usize::MAX).await.unwrap_err();

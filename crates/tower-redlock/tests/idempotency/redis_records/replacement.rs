@@ -61,9 +61,11 @@ async fn a_store_on_the_server_of_the_locks_leaves_a_cut_off_primary_within_half
         .build()
         .unwrap();
     let store = RedisRecords::from_redlock(&Redlock::new(config)).unwrap();
+
     begin(&store, 1, attempt(1, u64::MAX)).await;
     name.lead_new_connections_to(&[&new]);
     skip(max_ttl / 2).await;
+
     assert!(store.find(&id(1)).await.unwrap().is_none());
 }
 
@@ -83,8 +85,10 @@ async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_th
         Ok(vec![before.into()])
     });
     let store = RedisRecords::connect(&format!("redis://records.test:{port}")).await.unwrap();
+
     begin(&store, 1, attempt(1, u64::MAX)).await;
     resolve_by("records.test", move || Ok(vec![after.into()]));
+
     eventually(HANG, "the new server", async || matches!(store.find(&id(1)).await, Ok(None))).await;
 }
 
@@ -131,6 +135,7 @@ async fn connections(server: &RedisServer) -> u64 {
 async fn busy_and_idle_times_of_a_store_need_no_new_connection() {
     let server = RedisServer::start().await;
     let records = RedisRecords::connect(&server.url()).await.unwrap();
+
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let before = connections(&server).await;
     // More calls than the queue and the connection hold.
@@ -139,6 +144,7 @@ async fn busy_and_idle_times_of_a_store_need_no_new_connection() {
         assert!(found.into_iter().all(|(n, entry)| entry.unwrap().is_some() == (n % 2 == 1)));
         skip(MAX_AGE / 2).await;
     }
+
     assert_eq!(connections(&server).await, before);
 }
 
@@ -171,8 +177,10 @@ async fn a_silent_connection_is_replaced() {
     let server = RedisServer::start().await;
     let address = Proxy::in_front_of(&server).await;
     let records = RedisRecords::connect(&address.url()).await.unwrap();
+
     begin(&records, 1, attempt(1, u64::MAX)).await;
     address.hold_open_connections();
+
     // This deadline is the claim: sooner than the two minutes for which a call waits for its reply.
     eventually(Duration::from_secs(60), "a new connection", async || {
         let found = tokio::time::timeout(Duration::from_secs(1), records.find(&id(1))).await;
@@ -206,6 +214,7 @@ async fn a_connection_that_was_silent_gets_no_call_while_its_address_leads_to_no
         };
         let (_late, ()) = tokio::join!(records.find(&id), stall);
         let without_server = records.find(&id).await;
+
         assert!(without_server.is_err(), "the call went to the old primary; pool: {has_pool}");
 
         address.lead_new_connections_to(&[&new]);
@@ -259,5 +268,6 @@ async fn a_call_that_waited_during_a_stall_goes_to_the_new_primary() {
         tokio::join!(records.find(&id), failover).0
     };
     let (_late, waiting) = tokio::join!(records.find(&id), during_stall);
+
     assert!(!matches!(waiting, Ok(Some(_))), "the call was sent to the old primary");
 }

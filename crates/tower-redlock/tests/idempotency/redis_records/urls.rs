@@ -176,7 +176,9 @@ async fn a_service_starts_while_redis_is_down_and_pays_when_it_is_back() {
     let redlock = Redlock::new(config.build().unwrap());
     let records = RedisRecords::from_redlock(&redlock).unwrap();
     let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
+
     assert_eq!(pay(&app, "k").await, (503, false));
+
     server.restart().await;
     eventually(HANG, "the payment", async || pay(&app, "k").await == (201, false)).await;
 }
@@ -199,7 +201,9 @@ async fn a_record_that_the_released_version_left_in_database_0_prevents_a_second
     let app = async |end: &str| {
         work.app(layer(&RedisRecords::connect(&format!("{}{end}", server.url())).await.unwrap()))
     };
+
     assert_eq!(pay(&app("?db=0").await, "old").await, (201, false));
+
     let moved = app("?protocol=resp3&db=3").await;
     for (key, paid) in [("old", (503, false)), ("new", (201, false)), ("new", (201, true))] {
         assert_eq!(pay(&moved, key).await, paid, "{key}");
@@ -230,6 +234,7 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
         (format!("{}?timeout=5", cluster.url()), cluster.url()),
         (format!("{}?client_name=shop@hunter2", cluster.url()), cluster.url()),
     ];
+
     for (before, (url, meaning)) in urls.into_iter().enumerate() {
         let number = before.try_into().unwrap();
         begin(&RedisRecords::connect(&url).await.unwrap(), number, attempt(1, u64::MAX)).await;
@@ -237,6 +242,7 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
         assert!(same.find(&id(number)).await.unwrap().is_some(), "{url}");
         assert_eq!(log.lines("connects as version 0.2.2 did").len(), before + 1, "{url}");
     }
+
     assert!(!log.text().contains("hunter2"));
 }
 

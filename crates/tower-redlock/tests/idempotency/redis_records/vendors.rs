@@ -47,7 +47,9 @@ async fn allkeys_eviction_is_refused_if_only_scripts_can_not_run_info() {
     let server = RedisServer::options().maxmemory(1 << 30, "volatile-lru").start().await;
     let (url, _relay) = relay(&server, &[NO_INFO_IN_SCRIPTS]).await;
     let records = RedisRecords::connect(&url).await.unwrap();
+
     assert!(records.find(&id(0)).await.unwrap().is_none());
+
     server.config_set("maxmemory-policy", "allkeys-lru").await;
     skip_a_minute().await;
     let connected = RedisRecords::connect(&url).await.unwrap_err().to_string();

@@ -46,10 +46,13 @@ fn multipart(boundary: &str, amount: &str) -> (http::request::Builder, String) {
 async fn the_boundary_of_a_multipart_body_is_not_part_of_the_fingerprint() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
+
     let (request, body) = multipart("one", "5");
     assert_eq!(send(&app, request, body).await.status(), StatusCode::CREATED);
+
     let (request, body) = multipart("two-and-longer", "5");
     assert!(is_replayed(&send(&app, request, body).await));
+
     let (request, body) = multipart("one", "6");
     assert_eq!(send(&app, request, body).await.status(), StatusCode::UNPROCESSABLE_ENTITY);
     assert_eq!(work.times(), 1);
@@ -60,9 +63,11 @@ async fn the_boundary_is_ignored_if_the_content_type_is_part_of_the_fingerprint(
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).fingerprint_headers([header::CONTENT_TYPE]));
     let (request, body) = multipart("one", "5");
+
     send(&app, request, body).await;
     let (request, body) = multipart("two-and-longer", "5");
     assert!(is_replayed(&send(&app, request, body).await));
+
     let (_, body) = multipart("one", "5");
     let related = keyed("k").header(header::CONTENT_TYPE, "multipart/related; boundary=one");
     assert_eq!(send(&app, related, body).await.status(), StatusCode::UNPROCESSABLE_ENTITY);
@@ -81,14 +86,17 @@ async fn a_custom_fingerprint_decides_which_requests_are_equal() {
     let request = |query: &str, host: &str| {
         Request::post(format!("/?{query}")).header("idempotency-key", "k").header("host", host)
     };
+
     send(&app, request("EUR", "a"), "12").await;
     assert!(is_replayed(&send(&app, request("eur", "a"), "21").await));
+
     for (request, body) in
         [(request("usd", "a"), "12"), (request("eur", "a"), "13"), (request("eur", "b"), "12")]
     {
         let refused = send(&app, request, body).await;
         assert_eq!(refused.status(), StatusCode::UNPROCESSABLE_ENTITY);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -96,9 +104,11 @@ async fn a_custom_fingerprint_decides_which_requests_are_equal() {
 async fn the_rejection_of_a_reused_key_does_not_suggest_a_new_key_for_a_retry() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()));
+
     send(&app, keyed("k"), r#"{"a":1,"b":2}"#).await;
     let refused = send(&app, keyed("k"), r#"{"b":2,"a":1}"#).await;
     assert_eq!(refused.status(), StatusCode::UNPROCESSABLE_ENTITY);
+
     let problem = problem(refused).await;
     let detail = problem["detail"].as_str().unwrap();
     assert!(!detail.contains("send a new"), "{detail}");

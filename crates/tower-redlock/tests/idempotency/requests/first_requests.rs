@@ -99,6 +99,7 @@ async fn a_response_waits_for_a_release_only_if_the_next_request_needs_the_key()
     let cluster = Cluster::new(1);
     let store = Arc::default();
     let redlock = cluster.redlock();
+
     redlock.lock("connect").await.unwrap().release().await;
     cluster.server(0).delay(TRIP);
     let began = Instant::now();
@@ -109,6 +110,7 @@ async fn a_response_waits_for_a_release_only_if_the_next_request_needs_the_key()
     let locks = async |scope: LockScope| drop(scope.lock("account").await.unwrap());
     let locking = Router::new().route("/", post(locks)).layer(layer.clone());
     let app = Work::ungated().app(layer);
+
     for (case, app, request, of_store, of_locks) in [
         ("first", &app, keyed("a"), 3, 1),
         ("replay", &app, keyed("a"), 1, 0),
@@ -121,6 +123,7 @@ async fn a_response_waits_for_a_release_only_if_the_next_request_needs_the_key()
         assert!(began.elapsed().abs_diff(expected) < TRIP / 2, "{case}: {:?}", began.elapsed());
         sleep(10 * TRIP).await;
     }
+
     // The record has expired at once, so the request needs its key again.
     let app = Work::ungated().app(once(&redlock, &store).keep_for(Duration::ZERO));
     for _ in 0..2 {
@@ -138,10 +141,12 @@ async fn duplicates_that_all_find_nothing_before_the_lock_are_handled_as_later_o
         let work = Work::ungated();
         let layer = once(&Redlock::in_memory(), &Arc::default());
         let app = work.app(layer.on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap());
+
         let first = keyed("k").header("answer", first_answer).body(Body::empty()).unwrap();
         tokio::spawn(app.clone().oneshot(first));
         sleep(TRIP / 2).await;
         let second = send(&app, keyed("k"), "").await;
+
         assert_eq!(second.status(), status);
         assert_eq!(work.times(), runs);
         assert_eq!(is_replayed(&second), first_answer == 201);
@@ -156,9 +161,11 @@ async fn a_failure_of_the_store_does_not_remove_an_attempt_that_the_request_has_
         let store = Arc::<Distant>::default();
         let app = work.app(once(&redlock, &store).lock(|lock| Ok(lock.wait(HANG))).unwrap());
         let panics = keyed("k").header("answer", 666).body(Body::empty()).unwrap();
+
         tokio::spawn(app.clone().oneshot(panics)).await.unwrap_err();
         store.misses_then_fails.store(true, Ordering::SeqCst);
         assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
+
         store.fails.store(false, Ordering::SeqCst);
         assert_eq!(send(&app, keyed("k"), "").await.status(), 409);
         assert_eq!(work.times(), 1);

@@ -66,6 +66,7 @@ async fn a_permit_of_an_inner_limit_is_returned_after_each_request() {
     });
     let limited = tower::limit::ConcurrencyLimit::new(service, 1);
     let mut service = once(&Store::default()).optional().layer(limited);
+
     for key in [Some("a"), None, Some("a"), Some(""), None, Some("b")] {
         let request = key.map_or_else(|| Request::post("/"), keyed).body(Body::empty()).unwrap();
         let response = async {
@@ -79,9 +80,11 @@ async fn a_permit_of_an_inner_limit_is_returned_after_each_request() {
 async fn an_attempt_and_its_record_have_the_fencing_token_of_their_lock() {
     let store = Arc::new(TestStore::default());
     let app = Work::ungated().app(IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)));
+
     send(&app, keyed("a"), "").await;
     send(&app, keyed("b").header("answer", "500"), "").await;
     let tokens = store.tokens.lock().clone();
+
     let [a, a_saved, b, b_saved] = tokens[..] else { panic!("{tokens:?}") };
     assert!(a.is_some() && b.is_some(), "{tokens:?}");
     assert_eq!((a, b), (a_saved, b_saved));
@@ -109,12 +112,14 @@ async fn services_with_one_store_and_different_names_have_different_records() {
         let layer = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
         work.app(layer.service(service))
     };
+
     for (service, replayed) in
         [("billing", false), ("shipping", false), ("billing", true), ("shipping", true)]
     {
         let answer = send(&app(service), keyed("k"), "").await;
         assert_eq!(is_replayed(&answer), replayed, "{service}");
     }
+
     assert_eq!(work.times(), 2);
 }
 
@@ -135,10 +140,13 @@ async fn a_request_is_locked_for_as_long_as_the_layer_tries_to_store_its_respons
             None => Ok(lock),
         });
         let app = Work::ungated().app(layer.unwrap());
+
         let retry_at = Instant::now() + Duration::from_secs(after);
         assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
+
         sleep_until(retry_at).await;
         assert_eq!(send(&app, keyed("k"), "").await.status(), status, "{max_hold:?}, {after} s");
+
         store.save_fails.store(false, Ordering::SeqCst);
         sleep(Duration::from_secs(3)).await;
         assert_eq!(is_replayed(&send(&app, keyed("k"), "").await), after < 120);

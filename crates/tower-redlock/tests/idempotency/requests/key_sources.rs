@@ -13,9 +13,11 @@ async fn a_key_may_be_in_a_header_with_another_name() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).key_header(HeaderName::from_static("webhook-id")));
     let event = |id: &str| Request::post("/").header("webhook-id", id);
+
     assert!(!is_replayed(&send(&app, event("msg_1"), "").await));
     assert!(is_replayed(&send(&app, event("\"msg_1\""), "").await));
     assert!(!is_replayed(&send(&app, event("msg_2"), "").await));
+
     for (request, detail) in [
         (keyed("k"), "`webhook-id` is missing; this request requires a unique key there"),
         (event("a b"), "`webhook-id` must be 1 to 255 visible ASCII characters, in quotes or not"),
@@ -25,6 +27,7 @@ async fn a_key_may_be_in_a_header_with_another_name() {
         assert_eq!(refused.status(), StatusCode::BAD_REQUEST);
         assert_eq!(problem(refused).await["detail"], detail);
     }
+
     assert_eq!(work.times(), 2);
 }
 
@@ -41,11 +44,13 @@ async fn a_key_may_be_a_field_of_the_json_body() {
     ] {
         let work = Work::ungated();
         let app = work.app(once(&Store::default()).key_field(field));
+
         for (body, replayed) in [(first, false), (first, true), (other, false)] {
             let answer = send(&app, Request::post("/"), body).await;
             assert_eq!(answer.status(), StatusCode::CREATED);
             assert_eq!(is_replayed(&answer), replayed);
         }
+
         let optional = work.app(once(&Store::default()).key_field(field).optional());
         for (body, fault) in [
             ("", "is missing"),
@@ -66,6 +71,7 @@ async fn a_key_may_be_a_field_of_the_json_body() {
                 assert_eq!(refused.status(), StatusCode::BAD_REQUEST);
             }
         }
+
         assert_eq!(work.times(), 2);
     }
 }
@@ -78,13 +84,17 @@ async fn a_key_may_come_from_a_function_whose_place_the_errors_name() {
         Some(format!("{query}{}", String::from_utf8_lossy(body)))
     };
     let app = work.app(once(&Store::default()).key_from("the event number", id).min_key_len(3));
+
     let missing = problem(send(&app, Request::post("/"), "").await).await;
     assert!(missing["detail"].as_str().unwrap().starts_with("the event number is missing"));
+
     let short = problem(send(&app, Request::post("/?1"), "ü").await).await;
     assert_eq!(short["detail"], "the event number has 2 characters; send 3 or more");
+
     let long = problem(send(&app, Request::post("/?1"), "ü".repeat(255)).await).await;
     assert_eq!(long["detail"], "the event number must have 1 to 255 characters");
     assert_eq!(work.times(), 0);
+
     for replayed in [false, true] {
         let answer = send(&app, Request::post("/?1"), "ü".repeat(254)).await;
         assert_eq!(answer.status(), StatusCode::CREATED);
@@ -98,9 +108,11 @@ async fn the_body_of_a_request_without_a_key_in_it_reaches_the_handler() {
         .route("/", axum::routing::any(async |body: String| body))
         .layer(once(&Store::default()).key_field("id").optional());
     let frames = stream::iter(["{\"a\":", "1}"].map(Ok::<_, std::io::Error>));
+
     let answer = send(&app, Request::post("/"), Body::from_stream(frames)).await;
     assert!(!answer.headers().contains_key("idempotency-expires-in"));
     assert_eq!(text(answer).await, "{\"a\":1}");
+
     let unrecorded = send(&app, Request::put("/"), "{\"id\":1}").await;
     assert_eq!(text(unrecorded).await, "{\"id\":1}");
 }
@@ -134,7 +146,9 @@ async fn the_key_is_found_whatever_the_other_fields_have() {
         let store = Store::default();
         let layer = || once(&store).fingerprint(|_, _| "");
         let app = work.app(layer().key_field(field).optional());
+
         assert_eq!(send(&app, Request::post("/"), body.to_vec()).await.status(), 201);
+
         let again = send(&work.app(layer()), keyed("e1"), "").await;
         assert!(is_replayed(&again), "{:.60}", body.escape_ascii().to_string());
     }
@@ -144,6 +158,7 @@ async fn the_key_is_found_whatever_the_other_fields_have() {
 async fn an_unreadable_body_is_refused_with_its_cause_although_the_key_is_optional() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).key_field("id").optional());
+
     for (body, cause) in [
         (&br#"{"id":"e1","#[..], "EOF while parsing"),
         (br#"{"id":"e1"} {}"#, "trailing characters"),
@@ -157,6 +172,7 @@ async fn an_unreadable_body_is_refused_with_its_cause_although_the_key_is_option
         let detail = problem(refused).await["detail"].to_string();
         assert!(detail.contains("can't be read") && detail.contains(cause), "{detail}");
     }
+
     assert_eq!(work.times(), 0);
 }
 
@@ -171,10 +187,12 @@ async fn the_key_of_a_large_body_is_found_without_building_its_tree() {
     };
     let app = Work::ungated().app(once(&Store::default()).key_field("id"));
     let body = format!(r#"{{"items":[{}0],"id":"e1"}}"#, r#"{"a":0},"#.repeat(250_000));
+
     // Loads the code of a request.
     send(&app, Request::post("/"), r#"{"id":"e0"}"#).await;
     let before = peak_in_mib();
     assert_eq!(send(&app, Request::post("/"), body).await.status(), StatusCode::CREATED);
+
     let growth = peak_in_mib().saturating_sub(before);
     assert!(growth < 20, "{growth} MiB");
 }

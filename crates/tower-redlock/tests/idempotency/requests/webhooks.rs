@@ -28,11 +28,13 @@ async fn an_event_is_handled_once_although_its_deliveries_differ() {
             let body = format!(r#"{{"id":"{event}","pending":{attempt},"note":"\ud83d"}}"#);
             send(&app, request, body).await
         };
+
         let first = deliver("/", "e1", 1).await;
         let days = first.headers()[EXPIRES_IN].to_str().unwrap().parse::<u64>().unwrap() / 86_400;
         assert!((29..=30).contains(&days), "{days}");
         assert_eq!(text(deliver("/", "e2", 1).await).await, "2");
         assert_eq!(text(deliver("/other", "e1", 1).await).await, "3", "another sender");
+
         let again = deliver("/", "e1", 2).await;
         assert!(is_replayed(&again));
         assert_eq!(text(again).await, "1");
@@ -45,6 +47,7 @@ async fn an_event_is_handled_until_a_delivery_succeeds() {
     let work = Work::ungated();
     let layer = once(&Store::default()).webhooks(EventId::field("id"));
     let app = work.app(layer.lock(|lock| Ok(lock.wait(HANG))).unwrap());
+
     // The handler panics at 666.
     for (attempt, (answer, status)) in
         [(500, Some(500)), (666, None), (400, Some(400)), (200, Some(200)), (500, Some(200))]
@@ -56,6 +59,7 @@ async fn an_event_is_handled_until_a_delivery_succeeds() {
         let response = tokio::spawn(app.clone().oneshot(request)).await.ok();
         assert_eq!(response.map(|response| response.unwrap().status().as_u16()), status);
     }
+
     assert_eq!(work.times(), 4);
 }
 
@@ -64,6 +68,7 @@ async fn a_delivery_is_locked_out_while_another_one_is_handled() {
     let work = Work::default();
     let app = work.app(once(&Store::default()).webhooks(EventId::field("id")));
     let running = app.clone();
+
     let first =
         tokio::spawn(async move { send(&running, Request::post("/"), r#"{"id":1}"#).await });
     work.gate.entered().await;
@@ -71,6 +76,7 @@ async fn a_delivery_is_locked_out_while_another_one_is_handled() {
     assert_eq!(second.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(second.headers().contains_key("retry-after"));
     assert_eq!(problem(second).await["status"], 503);
+
     work.gate.open();
     assert_eq!(first.await.unwrap().status(), StatusCode::CREATED);
     assert_eq!(work.times(), 1);
@@ -85,6 +91,7 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
     let layer = once(&Store::default()).webhooks(EventId::header(id.clone())).max_response_body(0);
     let app = work.app(layer.clone());
     let recovery = layer.recovery();
+
     for (event, status) in [("settled", StatusCode::OK), ("refused", StatusCode::FORBIDDEN)] {
         interrupt(&app, delivery(event)).await;
         let (id, _) = recovery.unfinished(1).await.unwrap()[0];
@@ -93,6 +100,7 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
         request.complete_without_body(status).await.unwrap();
     }
     assert_eq!(text(send(&app, delivery("too-large"), "").await).await, "3");
+
     for (event, status) in [("settled", 200), ("refused", 403), ("too-large", 201)] {
         let again = send(&app, delivery(event), "").await;
         assert_eq!(again.status(), status, "{event}: {again:?}");
@@ -109,6 +117,7 @@ async fn layers_with_and_without_the_call_find_the_events_of_each_other() {
         let work = Work::ungated();
         let store = Store::default();
         let layer = if is_shared { once(&store).shared_between_callers() } else { once(&store) };
+
         let earlier = work.app(layer.clone().key_field("id").on_unfinished(Unfinished::Rerun));
         let later = work.app(layer.webhooks(EventId::field("id")));
         for (first, second, event) in
@@ -138,10 +147,12 @@ async fn each_temporary_refusal_of_a_delivery_is_a_503() {
     let locks = async |scope: LockScope| scope.lock("account").await.map(drop);
     let route = Router::new().route("/", post(locks));
     let by_account = RedlockLayer::new(redlock.clone(), |_: &_| "account");
+
     let _held = redlock.lock("account").renew(true).await.unwrap();
     let _permit = redlock.lock("seats").permits(2).renew(true).await.unwrap();
     let _other = redlock.lock("seats").permits(2).renew(true).await.unwrap();
     let by_seats = RedlockLayer::new(redlock.clone(), |_: &_| "seats").permits(2).unwrap();
+
     for (stack, app) in [
         route.clone().layer(once.clone()),
         route.clone().layer(once.clone()).layer(RedlockLayer::scope_only(redlock.clone())),
@@ -178,6 +189,7 @@ async fn a_delivery_whose_event_may_be_lost_is_logged_once_for_each_cause() {
         assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
     };
     let running = app.clone();
+
     let first =
         tokio::spawn(async move { send(&running, Request::post("/"), r#"{"id":1}"#).await });
     work.gate.entered().await;

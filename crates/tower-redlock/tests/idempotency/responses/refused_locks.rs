@@ -121,11 +121,14 @@ async fn a_handler_that_has_waited_before_its_refused_lock_is_logged_once() {
     let warnings = || log.lines("`Rejection::after_work`");
     let at_once =
         async |scope: LockScope| scope.lock("account").await.map(drop).map_err(ApiError::from);
+
     assert_handled_again(at_once, 423).await;
+
     let argument = async |account: Result<Locked<Path<Account>>, _>| {
         account.map(drop).map_err(|_| StatusCode::CONFLICT)
     };
     assert_handled_again(argument, 409).await;
+
     let declared = async |scope: LockScope| {
         call_another_service().await;
         scope.lock("account").await.map(drop).map_err(Rejection::after_work).map_err(ApiError::from)
@@ -139,6 +142,7 @@ async fn a_handler_that_has_waited_before_its_refused_lock_is_logged_once() {
     };
     assert_handled_again(own_error, 423).await;
     assert_eq!(warnings().len(), 4, "one for each stack");
+
     let rejection = async |scope: LockScope| {
         call_another_service().await;
         scope.lock("account").await.map(drop)
@@ -178,7 +182,9 @@ async fn an_own_423_for_the_first_lock_is_not_stored_after_a_rollback() {
 #[tokio::test(start_paused = true)]
 async fn the_response_of_a_handler_that_goes_on_without_its_lock_is_stored() {
     let succeeds = async |scope: LockScope| assert!(scope.lock("account").await.is_err());
+
     assert_stored(succeeds, 200).await;
+
     for status in [402, 409, 500, 503] {
         let charge = move |scope: LockScope| async move {
             assert!(scope.lock("account").await.is_err());
@@ -189,6 +195,7 @@ async fn the_response_of_a_handler_that_goes_on_without_its_lock_is_stored() {
         let in_a_task = move |scope| async move { tokio::spawn(charge(scope)).await.unwrap() };
         assert_stored(in_a_task, status).await;
     }
+
     let stale = async |scope: LockScope| {
         assert!(scope.lock("account").await.is_err());
         Rejection::stale_token()
@@ -202,13 +209,16 @@ async fn an_own_error_for_a_lock_after_work_is_stored() {
         scope.lock("account").await.map_err(Rejection::after_work)?;
         Ok::<_, ApiError>(())
     };
+
     assert_stored(declared, 423).await;
+
     let second = async |scope: LockScope| {
         scope.lock("other").await?;
         scope.lock("account").await?;
         Ok::<_, ApiError>(())
     };
     assert_stored(second, 423).await;
+
     let after_a_refused_one = async |scope: LockScope| {
         assert!(scope.lock("account").await.is_err());
         scope.lock("other").await?;
@@ -226,7 +236,9 @@ async fn a_request_that_is_left_unfinished_after_a_refused_lock_is_not_handled_a
         assert!(scope.lock("account").await.is_err());
         record.leave_unfinished(StatusCode::GATEWAY_TIMEOUT.into_response())
     });
+
     let _held = redlock.lock("account").await.unwrap();
+
     for app in &apps {
         assert_eq!(pay(app).await.0, 504);
         assert_eq!(pay(app).await.0, 409);
@@ -254,7 +266,9 @@ async fn a_handler_that_has_waited_before_a_refused_lock_of_its_own_is_logged_on
     let at_once = async |Extension(redlock): Extension<Redlock>, _: Locked<Path<Other>>| {
         redlock.lock("account").await.map(drop).map_err(Rejection::from)
     };
+
     assert_handled_again(at_once, 423).await;
+
     let declared = async |Extension(redlock): Extension<Redlock>| {
         call_another_service().await;
         redlock.lock("account").await.map(drop).map_err(|error| Rejection::from(error).after_work())
@@ -268,11 +282,13 @@ async fn a_handler_that_has_waited_before_a_refused_lock_of_its_own_is_logged_on
     };
     assert_handled_again(first, 423).await;
     assert_eq!(warnings(), 4, "one for each stack");
+
     let later = async |Extension(redlock): Extension<Redlock>| {
         redlock.lock("provider").permits(3).run(|_| call_another_service()).await?;
         Ok::<_, Rejection>(redlock.lock("account").run(async |_| ()).await?)
     };
     assert_handled_again(later, 423).await;
+
     let after_the_scope = async |Extension(redlock): Extension<Redlock>, scope: LockScope| {
         scope.lock("provider").await?;
         call_another_service().await;
@@ -316,6 +332,7 @@ async fn a_lock_that_the_handler_loses_leaves_the_request_unfinished() {
         let once = IdempotencyLayer::new(redlock, Store::default());
         let app = Router::new().route("/{account}", post(pending::<()>));
         let app = app.layer(inner.on_rejection(Rejection::convert::<ApiError>)).layer(once.clone());
+
         assert_eq!([pay(&app).await, pay(&app).await], [(500, false), (409, false)]);
         assert_eq!(once.recovery().unfinished(9).await.unwrap().len(), 1);
     }
@@ -361,13 +378,16 @@ async fn each_error_after_the_work_has_begun_leaves_the_request_unfinished() {
         scope.lock("account").await?;
         Ok::<_, ApiError>(work.finish("paid"))
     };
+
     assert_unfinished(of_scope, 423).await;
+
     let own = async |record: PendingRecord, Extension(redlock): Extension<Redlock>| {
         let work = record.begin_work();
         let _ledger = redlock.lock("account").await?;
         Ok::<_, Rejection>(work.finish("paid"))
     };
     assert_unfinished(own, 423).await;
+
     for status in [400, 402, 500, 504] {
         let fails = move |record: PendingRecord| async move {
             let work = record.begin_work();
@@ -376,17 +396,20 @@ async fn each_error_after_the_work_has_begun_leaves_the_request_unfinished() {
         };
         assert_unfinished(fails, status).await;
     }
+
     let after_finish = async |record: PendingRecord, scope: LockScope| {
         let receipt = record.begin_work().finish("paid");
         scope.lock("account").await.map(|_| receipt)
     };
     assert_unfinished(after_finish, 423).await;
+
     let unused_discard = async |record: PendingRecord, scope: LockScope| {
         let work = record.begin_work();
         let _if_busy = record.discard(StatusCode::SERVICE_UNAVAILABLE.into_response());
         scope.lock("account").await.map(|_| work.finish("paid"))
     };
     assert_unfinished(unused_discard, 423).await;
+
     let second_step = async |record: PendingRecord| {
         let _charge = record.begin_work();
         record.begin_work().finish(StatusCode::BAD_GATEWAY)
@@ -406,12 +429,15 @@ async fn finished_work_is_stored_whatever_its_response_is() {
 async fn a_refusal_before_the_work_or_a_discarded_response_means_that_nothing_was_done() {
     let argument =
         async |record: PendingRecord, _: Locked<Path<Account>>| record.begin_work().finish("paid");
+
     assert_handled_again(argument, 423).await;
+
     let before = async |record: PendingRecord, scope: LockScope| {
         scope.lock("account").await?;
         Ok::<_, ApiError>(record.begin_work().finish("paid"))
     };
     assert_handled_again(before, 423).await;
+
     let discarded = async |record: PendingRecord, scope: LockScope| {
         let work = record.begin_work();
         match scope.lock("account").await {
@@ -439,8 +465,10 @@ async fn the_retry_of_a_charge_whose_later_lock_was_refused_knows_of_the_charge(
     // An error that `record_if` excludes would otherwise remove the attempt.
     let once = once.on_unfinished(Unfinished::PassToHandler).record_if(|ok| ok.status.is_success());
     let app = Router::new().route("/{account}", post(handler)).layer(once);
+
     let ledger = redlock.lock("ledger").await.unwrap();
     assert_eq!([pay(&app).await, pay(&app).await], [(423, false); 2]);
+
     ledger.release().await;
     assert_eq!([pay(&app).await, pay(&app).await], [(200, false), (200, true)]);
     assert_eq!(charges.load(Ordering::SeqCst), 1);

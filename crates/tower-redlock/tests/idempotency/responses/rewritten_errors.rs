@@ -87,6 +87,7 @@ async fn an_unknown_outcome_in_an_envelope_stays_unfinished() {
             let Some(status) = status else { return pending().await };
             record.leave_unfinished(answer(status))
         };
+
         let envelope = map_response(move |old: Response| async move {
             if old.status() == 201 { old } else { answer(new_status) }
         });

@@ -97,9 +97,11 @@ async fn trailers_are_stored_without_credentials() {
             let read = response.into_body().collect().await.unwrap();
             (read.trailers().cloned().unwrap(), read.to_bytes())
         };
+
         let (first, sent) = read(send(&app, keyed("k"), "").await).await;
         let answer = send(&app, keyed("k"), "").await;
         assert!(is_replayed(&answer));
+
         let (again, replayed) = read(answer).await;
         assert_eq!(sent, replayed);
         assert_eq!(first["grpc-status"], "0");
@@ -112,9 +114,11 @@ async fn trailers_are_stored_without_credentials() {
 #[tokio::test]
 async fn a_response_body_that_fails_is_sent_with_its_error_and_the_request_is_not_repeated() {
     let (app, done) = app(10, || stream::iter([data("1"), Err(io::Error::other("cut"))]));
+
     let first = send(&app, keyed("k"), "").await;
     assert_eq!(first.status(), StatusCode::CREATED);
     assert_eq!(first.body().size_hint().exact(), None);
+
     let mut body = first.into_body();
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "1");
     assert!(!body.is_end_stream());
@@ -147,6 +151,7 @@ async fn trailers_of_a_replayed_response_are_sent_over_http_1_and_http_2() {
     let connections = [tokio::spawn(connection.map(drop))];
     let (mut two, connection) =
         http2::handshake(TokioExecutor::new(), connect().await).await.unwrap();
+
     let connections = connections.into_iter().chain([tokio::spawn(connection.map(drop))]);
     for round in 0..4 {
         let request = http::Request::post(format!("http://{address}/"))
@@ -160,6 +165,7 @@ async fn trailers_of_a_replayed_response_are_sent_over_http_1_and_http_2() {
             _ => two.send_request(request).await.unwrap(),
         };
         assert_eq!(answer.headers().contains_key("idempotent-replayed"), round > 0);
+
         let read = answer.into_body().collect().await.unwrap();
         let status = read.trailers().map(|trailers| trailers["grpc-status"].clone());
         assert_eq!(status.as_ref().map(|status| status.as_bytes()), Some(&b"0"[..]), "{round}");

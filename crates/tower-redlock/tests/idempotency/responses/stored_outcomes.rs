@@ -38,11 +38,13 @@ async fn a_timeout_response_below_the_layer_is_stored_with_any_status() {
         let timeout = TimeoutLayer::with_status_code(status, Duration::from_secs(1));
         let app =
             Router::new().route("/", any(handler)).layer(timeout).layer(once(&Store::default()));
+
         for replayed in [false, true, true] {
             let answer = send(&app, keyed("k"), "").await;
             assert_eq!(answer.status(), status);
             assert_eq!(is_replayed(&answer), replayed);
         }
+
         assert_eq!(charged.load(Ordering::SeqCst), 1, "{status}");
     }
 }
@@ -54,21 +56,25 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored() {
         scope.lock("account").await?;
         Ok::<_, Rejection>(StatusCode::CREATED)
     };
+
     let rendered = RedlockLayer::scope_only(redlock.clone()).on_rejection(|rejection| {
         http::Response::builder().status(409).body(rejection.detail().to_owned()).unwrap()
     });
+
     for (layer, refused) in [
         (RedlockLayer::scope_only(redlock.clone()), StatusCode::LOCKED),
         (rendered, StatusCode::CONFLICT),
     ] {
         let app =
             Router::new().route("/", any(handler)).layer(layer).layer(once(&Store::default()));
+
         let held = redlock.lock("account").await.unwrap();
         for _ in 0..2 {
             let answer = send(&app, keyed("k"), "").await;
             assert_eq!(answer.status(), refused);
             assert!(!is_replayed(&answer));
         }
+
         held.release().await;
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::CREATED);
@@ -89,18 +95,21 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_lay
     };
     let once = IdempotencyLayer::new(redlock.clone(), Store::default());
     let app = Router::new().route("/", any(handler)).layer(once);
+
     let held = redlock.lock("account").await.unwrap();
     for _ in 0..2 {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::LOCKED);
         assert!(!is_replayed(&answer));
     }
+
     held.release().await;
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::CREATED);
         assert_eq!(is_replayed(&answer), replayed);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -117,12 +126,14 @@ async fn the_rejection_of_a_second_lock_in_the_handler_is_stored() {
     };
     let layer = RedlockLayer::scope_only(redlock.clone());
     let app = Router::new().route("/", any(handler)).layer(layer).layer(once(&Store::default()));
+
     let _held = redlock.lock("b").await.unwrap();
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::LOCKED);
         assert_eq!(is_replayed(&answer), replayed);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -139,12 +150,14 @@ async fn the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_reje
     };
     let layer = RedlockLayer::scope_only(redlock.clone());
     let app = Router::new().route("/", any(handler)).layer(layer).layer(once(&Store::default()));
+
     let _held = redlock.lock_all(["optional", "ledger"]).await.unwrap();
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::LOCKED);
         assert_eq!(is_replayed(&answer), replayed);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -160,10 +173,12 @@ async fn the_rejection_of_a_lease_that_ends_too_soon_is_stored() {
         Ok::<_, Rejection>(StatusCode::CREATED)
     };
     let app = Router::new().route("/", any(handler)).layer(once(&Store::default()));
+
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(is_replayed(&answer), replayed);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -179,12 +194,14 @@ async fn the_rejection_of_a_first_lock_after_work_is_stored() {
     };
     let layer = RedlockLayer::scope_only(redlock.clone());
     let app = Router::new().route("/", any(handler)).layer(layer).layer(once(&Store::default()));
+
     let _held = redlock.lock("ledger").await.unwrap();
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::LOCKED);
         assert_eq!(is_replayed(&answer), replayed);
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -220,12 +237,14 @@ async fn the_rejection_of_a_locked_argument_is_not_stored() {
     let closed = Redlock::in_memory();
     closed.close(Duration::ZERO).await;
     let redlock = Redlock::in_memory();
+
     let held = redlock.lock("alice").await.unwrap();
     for (app, refused) in [(app(closed), 503), (app(redlock.clone()), 423)] {
         let answer = send(&app, request(), "").await;
         assert_eq!(answer.status(), refused);
         assert!(!is_replayed(&answer));
     }
+
     held.release().await;
     let answer = send(&app(redlock), request(), "").await;
     assert_eq!(answer.status(), StatusCode::CREATED);
@@ -240,8 +259,10 @@ async fn the_rejection_of_an_inner_lock_layer_is_not_stored() {
     let inside = work.clone();
     let handler = move |request: Request<Body>| async move { inside.handle(request).await };
     let app = Router::new().route("/", any(handler)).layer(below).layer(once(&Store::default()));
+
     let held = redlock.lock("account").await.unwrap();
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+
     held.release().await;
     assert_eq!(text(send(&app, keyed("k"), "").await).await, "1");
 }
@@ -254,7 +275,9 @@ async fn the_rejection_of_an_inner_fence_layer_is_not_stored() {
     let handler = move |request: Request<Body>| async move { inside.handle(request).await };
     let app = Router::new().route("/", any(handler)).layer(fence).layer(once(&Store::default()));
     let with_token = |key: &str, token: &str| keyed(key).header("fencing-token", token);
+
     send(&app, with_token("another", "7"), "").await;
+
     for (request, status) in
         [(keyed("k"), 428), (with_token("k", "6"), 412), (with_token("k", "7"), 201)]
     {
@@ -272,6 +295,7 @@ async fn the_rejection_of_another_service_that_a_handler_passes_on_is_stored() {
     let discards = async |record: PendingRecord| record.discard(Response::new(Body::empty()));
     let discards = Router::new().route("/", any(discards)).layer(once(&Store::default()));
     let without_key = Router::new().route("/", any(async || ())).layer(once(&Store::default()));
+
     for (service, key, status) in [(locked, "k", 423), (discards, "k", 200), (without_key, "", 400)]
     {
         let work = Work::ungated();
@@ -281,11 +305,13 @@ async fn the_rejection_of_another_service_that_a_handler_passes_on_is_stored() {
             send(&service, keyed(key), "").await
         };
         let app = Router::new().route("/", any(pay)).layer(once(&Store::default()));
+
         for replayed in [false, true] {
             let answer = send(&app, keyed("k"), "").await;
             assert_eq!(answer.status(), status);
             assert_eq!(is_replayed(&answer), replayed);
         }
+
         assert_eq!(work.times(), 1, "{status}");
     }
 }
@@ -300,7 +326,9 @@ async fn handlers_lock_with_the_settings_of_the_redlock_layer_around_the_record(
     };
     let around = RedlockLayer::scope_only(redlock).wait(Duration::from_secs(2));
     let app = Router::new().route("/", any(withdraw)).layer(once(&Store::default())).layer(around);
+
     let (one, other) = tokio::join!(send(&app, keyed("1"), ""), send(&app, keyed("2"), ""));
+
     assert_eq!((one.status(), other.status()), (StatusCode::CREATED, StatusCode::CREATED));
 }
 
@@ -310,12 +338,14 @@ async fn the_rejection_of_a_lock_of_the_layer_around_the_record_is_not_stored() 
     let withdraw = async |scope: LockScope| scope.lock("account").await.map(drop);
     let around = RedlockLayer::scope_only(redlock.clone());
     let app = Router::new().route("/", any(withdraw)).layer(once(&Store::default())).layer(around);
+
     let held = redlock.lock("account").await.unwrap();
     for _ in 0..2 {
         let locked = send(&app, keyed("k"), "").await;
         assert_eq!(locked.status(), StatusCode::LOCKED);
         assert!(!is_replayed(&locked));
     }
+
     held.release().await;
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::OK);
 }
@@ -335,10 +365,12 @@ async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again(
     let below = RedlockLayer::new(redlock, |_: &_| "account");
     let below = below.ttl(Duration::from_secs(3)).unwrap();
     let app = Router::new().route("/", any(handler)).layer(below).layer(once(&Store::default()));
+
     for kind in ["lock-lost", "outcome-unknown"] {
         let refused = problem(send(&app, keyed("k"), "").await).await;
         assert_eq!(refused["type"], format!("https://docs.rs/tower-redlock/#{kind}"));
     }
+
     assert_eq!(work.times(), 1);
 }
 
@@ -354,6 +386,7 @@ async fn the_lock_lost_response_of_an_inner_layer_is_not_stored_if_the_handler_h
     let handler = move |request: Request<Body>| async move { inside.handle(request).await };
     let layers = ServiceBuilder::new().layer(once(&store)).layer(below).layer(limit);
     let app = Router::new().route("/", any(handler).layer(layers));
+
     let close = async {
         eventually(HANG, "the inner lock is held", async || {
             redlock.inspect("account").await.unwrap().held
@@ -362,6 +395,7 @@ async fn the_lock_lost_response_of_an_inner_layer_is_not_stored_if_the_handler_h
         redlock.close(Duration::ZERO).await
     };
     let (lost, _) = tokio::join!(send(&app, keyed("k"), ""), close);
+
     assert_eq!(problem(lost).await["type"], "https://docs.rs/tower-redlock/#lock-lost");
     assert_eq!(work.times(), 0);
     assert!(format!("{store:?}").contains("len: 0"), "{store:?}");
@@ -381,6 +415,7 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
         inside.done.fetch_add(1, Ordering::SeqCst);
         inside.gate.pass().await;
     };
+
     let app = Router::new()
         .route("/", any(handler))
         .layer(below.on_disconnect(Disconnect::Detach))
@@ -388,6 +423,7 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
 
     let first = runtime();
     let second = runtime();
+
     // Not by `send`, whose timeout would end with the first runtime.
     let request = keyed("k").body(Body::empty()).unwrap();
     let mut answer = Box::pin(app.clone().oneshot(request));
@@ -399,8 +435,10 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
     });
     first.shutdown_timeout(HANG);
     let stopped = second.block_on(answer).unwrap();
+
     assert_eq!(stopped.status(), StatusCode::INTERNAL_SERVER_ERROR);
     assert!(!is_replayed(&stopped));
+
     let stopped = second.block_on(problem(stopped));
     assert_eq!(stopped["type"], "https://docs.rs/tower-redlock/#closing");
 
@@ -421,6 +459,7 @@ async fn after_an_error_of_the_inner_service_the_outcome_is_unknown() {
     });
     let service = once(&Store::default()).layer(service);
     let send = || service.clone().oneshot(keyed("k").body(Body::from(Bytes::new())).unwrap());
+
     assert_eq!(send().await.unwrap_err().to_string(), "cut off");
     assert_eq!(send().await.unwrap().status(), StatusCode::CONFLICT);
     assert_eq!(done.load(Ordering::SeqCst), 1);
@@ -437,13 +476,16 @@ async fn the_answer_of_an_instance_without_the_route_is_not_stored() {
         other.clone().fallback(json),
         Router::new().nest("/v1", other.clone().fallback(json)),
     ];
+
     for (number, old) in routers.into_iter().enumerate() {
         let refund = || {
             let path = if number == 2 { "/v1/refunds" } else { "/refunds" };
             Request::post(path).header("idempotency-key", number)
         };
+
         let answer = send(&old.layer(once(&store)), refund(), "").await;
         assert_eq!(answer.status(), StatusCode::NOT_FOUND);
+
         let new = Router::new().route("/refunds", post(created));
         let new = new.clone().nest("/v1", new).layer(once(&store));
         for replayed in [false, true] {
@@ -459,6 +501,7 @@ async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
     let missing = async || StatusCode::NOT_FOUND;
     let passed_on = async || StatusCode::METHOD_NOT_ALLOWED;
     let routes = Router::new().route("/", post(missing));
+
     let plain = once(&Store::default()).layer(routes.clone());
     for (app, path, status) in [
         (routes.clone().layer(once(&Store::default())), "/", 404),
@@ -474,6 +517,7 @@ async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
             assert_eq!(is_replayed(&answer), replayed);
         }
     }
+
     // Around a router, the layer can't see whether a route matches.
     for replayed in [false, true] {
         let answer = plain.clone().oneshot(keyed("k").body(Body::empty()).unwrap()).await.unwrap();

@@ -85,7 +85,9 @@ async fn a_response_is_saved_in_a_sqlite_transaction_of_the_handler() {
     let app = |path, handler| Router::new().route(path, handler).layer(layer.clone());
     is_charged_once(app("/", any(generic)), &any_pool).await;
     let native = Router::new().nest("/native", app("/", any(native)));
+
     let first = send(&native, http::Request::post("/native").header("idempotency-key", "k"), "");
+
     assert_eq!(first.await.status(), StatusCode::CREATED);
     assert_eq!(charges(&any_pool).await, 2);
 }
@@ -108,6 +110,7 @@ async fn a_response_is_saved_in_a_postgresql_transaction_of_the_handler() {
     let pool = any_pool.clone();
     let generic = async move |record: PendingRecord| charge!(pool, record, PAID).unwrap();
     let app = Router::new().route("/", any(generic)).layer(layer);
+
     is_charged_once(app, &any_pool).await;
 }
 
@@ -140,6 +143,7 @@ async fn a_response_that_is_not_the_saved_one_is_stored_unless_it_is_discarded()
             let response = send(&app, keyed(key).header("ends", ends), "").await;
             (response.status().as_u16(), is_replayed(&response))
         };
+
         assert_eq!(sends("a", "rollback").await, (503, false));
         assert_eq!(sends("a", "commit").await, (503, true), "{policy:?}");
         assert_eq!(sends("b", "rollback, discard").await, (503, false));
@@ -177,7 +181,9 @@ async fn one_of_two_handlers_without_a_common_lock_commits_its_transaction() {
     let two = app();
     let (first, second) = tokio::join!(send(&one, keyed("k"), ""), send(&two, keyed("k"), ""));
     let mut statuses = [first.status().as_u16(), second.status().as_u16()];
+
     statuses.sort_unstable();
+
     assert_eq!(statuses, [201, 503]);
     assert_eq!(charges(&pool).await, 1);
     for app in [one, two] {

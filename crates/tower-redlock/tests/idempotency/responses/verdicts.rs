@@ -301,7 +301,9 @@ async fn an_outer_layer_stores_no_unknown_outcome() {
     for (steps, answer) in [("begin", "502"), ("leave", "202"), ("begin finish commit", "201")] {
         for decision in ["201", "402"] {
             let (app, outer, inner) = nested(layer(PassToHandler));
+
             call(&app, steps, answer).await;
+
             assert_eq!(unfinished(&outer).await, 1, "{steps}");
             assert_eq!(unfinished(&inner).await, 1, "{steps}");
             assert_eq!(call(&app, "begin finish", decision).await.status().as_str(), decision);
@@ -346,7 +348,9 @@ async fn an_outer_layer_that_excludes_the_response_lets_retries_reach_the_inner_
     let (app, outer, inner) = nested(layer(Refuse).record_if(|response| response.status != 502));
     let outermost = layer(PassToHandler).service("outermost");
     let app = app.route_layer(outermost.clone());
+
     assert_eq!(call(&app, "begin", "502").await.status(), 502);
+
     let listed = [unfinished(&outermost).await, unfinished(&outer).await, unfinished(&inner).await];
     assert_eq!(listed, [1, 0, 1]);
     assert_eq!(call(&app, "begin finish", "201").await.status(), 201);
@@ -361,6 +365,7 @@ async fn a_response_that_stays_unfinished_by_mistake_is_logged_once_for_each_rou
     let layer = IdempotencyLayer::new(redlock, Store::default()).shared_between_callers();
     let layer = layer.on_unfinished(PassToHandler).record_if(|response| response.status != 202);
     let app = routes().route_layer(layer.clone());
+
     let rerun = routes().route_layer(self::layer(Rerun));
     for (app, path, steps, answer, warning) in [
         (&app, "/", "begin finish", "201", None),
@@ -464,6 +469,7 @@ async fn an_error_of_tonic_in_a_retry_does_not_hide_the_payment() {
         }
         client.clone().check(request).await.map_or_else(|status| status.code(), |_| Code::Ok)
     };
+
     assert_eq!(pay(None).await, Code::DeadlineExceeded);
     for code in [Code::Unavailable, Code::Internal, Code::ResourceExhausted] {
         assert_eq!(pay(Some(code)).await, code);

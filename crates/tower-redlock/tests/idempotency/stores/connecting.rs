@@ -81,6 +81,7 @@ async fn connecting_logs_the_connection_limit_of_postgresql_and_goes_on_waiting(
         let _ = postgres.run("ALTER ROLE limited CONNECTION LIMIT -1");
     };
     let (records, ()) = tokio::join!(SqlRecords::connect(&url), raises_the_limit);
+
     records.unwrap();
 }
 

@@ -186,11 +186,13 @@ async fn sqlite_records_are_not_replaced_with_an_older_token() {
 #[tokio::test]
 async fn a_record_that_never_expires_is_stored_in_sqlite_and_replayed() {
     use tower_redlock::idempotency::SqlRecords;
+
     let records = SqlRecords::connect("sqlite::memory:").await.unwrap();
     records.create_table().await.unwrap();
     let work = Work::ungated();
     let layer = IdempotencyLayer::new(Redlock::in_memory(), records.clone());
     let app = work.app(layer.keep_for(Duration::MAX));
+
     for replayed in [false, true] {
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), StatusCode::CREATED);
@@ -199,6 +201,7 @@ async fn a_record_that_never_expires_is_stored_in_sqlite_and_replayed() {
         let century = 100 * 365 * 24 * 3_600;
         assert_eq!(left, century);
     }
+
     assert_eq!(records.delete_expired().await.unwrap(), 0);
     assert_eq!(work.times(), 1);
 }
@@ -208,6 +211,7 @@ async fn a_record_that_never_expires_is_stored_in_sqlite_and_replayed() {
 async fn a_response_is_stored_when_another_program_has_ended_its_transaction_in_sqlite() {
     use sqlx::sqlite::{SqliteConnectOptions, SqlitePool};
     use tower_redlock::idempotency::SqlRecords;
+
     let directory = tempfile::tempdir().unwrap();
     let file = SqliteConnectOptions::new().filename(directory.path().join("records.db"));
     let file = file.create_if_missing(true).busy_timeout(Duration::ZERO);
@@ -218,12 +222,14 @@ async fn a_response_is_stored_when_another_program_has_ended_its_transaction_in_
     let app = work.app(layer.clone());
     let detached = layer.detached();
     let first = app.clone();
+
     let running = tokio::spawn(async move { send(&first, keyed("k"), "").await });
     work.gate.entered().await;
     let other = SqlitePool::connect_with(file).await.unwrap();
     let transaction = other.begin_with("BEGIN IMMEDIATE").await.unwrap();
     work.gate.open();
     assert!(!running.await.unwrap().headers().contains_key(EXPIRES_IN));
+
     transaction.rollback().await.unwrap();
     detached.finished().await;
     assert!(is_replayed(&send(&app, keyed("k"), "").await));
@@ -316,6 +322,7 @@ async fn are_replaced(records: &SqlRecords, pool: &AnyPool) {
 async fn an_expired_record_stays_if_a_request_replaces_it_while_expired_records_are_deleted() {
     let (_server, records, pool) = postgres().await;
     let expired = Attempt::new(Fingerprint::from_bytes([7; 32]), 1, 2);
+
     records.begin(&two_ids().await[0], expired, Existing::Keep, None).await.unwrap();
     let mut replaces = pool.begin().await.unwrap();
     let replace = sqlx::query("UPDATE idempotency_records SET expires_at = 9999999999");
@@ -325,6 +332,7 @@ async fn an_expired_record_stays_if_a_request_replaces_it_while_expired_records_
     blocked(&pool, 1).await;
     replaces.commit().await.unwrap();
     assert_eq!(deletes.await.unwrap().unwrap(), 0);
+
     sqlx::query("UPDATE idempotency_records SET expires_at = 2").execute(&pool).await.unwrap();
     assert_eq!(records.delete_expired().await.unwrap(), 1);
 }
@@ -334,9 +342,11 @@ async fn memory_records_are_limited_in_number_and_the_oldest_is_evicted() {
     let work = Work::ungated();
     let records = MemoryRecords::new().max_records(2).max_bytes(usize::MAX);
     let app = work.app(once(&Arc::new(records)));
+
     for key in ["a", "b", "c"] {
         send(&app, keyed(key), "").await;
     }
+
     assert!(is_replayed(&send(&app, keyed("b"), "").await));
     assert!(is_replayed(&send(&app, keyed("c"), "").await));
     assert!(!is_replayed(&send(&app, keyed("a"), "").await));
@@ -350,15 +360,18 @@ async fn memory_records_are_limited_in_bytes_and_evicted_from_the_largest_caller
     let of = |caller: &str, number: usize| {
         keyed(&number.to_string()).header(http::header::AUTHORIZATION, caller)
     };
+
     for number in 0..4 {
         send(&app, of("alice", number), "").await;
     }
     for number in 0..30 {
         send(&app, of("mallory", number), "").await;
     }
+
     for number in 0..4 {
         assert!(is_replayed(&send(&app, of("alice", number), "").await), "{number}");
     }
+
     let mut kept = 0;
     for number in (0..30).rev() {
         let answer = send(&app, of("mallory", number), "").await;
@@ -374,11 +387,13 @@ async fn memory_records_are_limited_in_bytes_and_evicted_from_the_largest_caller
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_instances_create_the_postgresql_table_concurrently() {
     use tower_redlock::idempotency::SqlRecords;
+
     let server = redlock_tests::Postgres::start();
     let url = server.url("postgres");
     eventually(HANG, "PostgreSQL accepts connections", async || SqlRecords::connect(&url).await)
         .await;
     let pool = AnyPool::connect(&url).await.unwrap();
+
     for _ in 0..5 {
         let together = Arc::new(tokio::sync::Barrier::new(10));
         let create = |_| {
@@ -426,10 +441,12 @@ async fn sqlite_in_memory_is_a_single_database() {
         records.create_table().await.unwrap();
         let work = Work::ungated();
         let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), records));
+
         let sent = (0..20).map(|number| {
             let app = app.clone();
             async move { send(&app, keyed(&number.to_string()), "").await.status() }
         });
+
         for status in futures_util::future::join_all(sent).await {
             assert_eq!(status, StatusCode::CREATED, "{url}");
         }
@@ -442,7 +459,9 @@ async fn sqlite_in_memory_is_a_single_database() {
 async fn a_pool_with_several_connections_to_sqlite_in_memory_is_rejected() {
     use sqlx::any::AnyPoolOptions;
     use tower_redlock::idempotency::SqlRecords;
+
     sqlx::any::install_default_drivers();
+
     for (connections, works) in [(1, true), (2, false)] {
         let pool = AnyPoolOptions::new().max_connections(connections);
         let records = SqlRecords::new(pool.connect("sqlite::memory:").await.unwrap());

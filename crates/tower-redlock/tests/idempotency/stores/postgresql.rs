@@ -60,7 +60,9 @@ async fn after_a_failover_of_postgresql_requests_are_handled_and_responses_repla
     let address = PostgresAddress::of(&old);
     let work = Work::ungated();
     let app = work.app(once(&records(&address.url("postgres")).await));
+
     assert_eq!(send_together(&app, "before").await, [(201, false); TOGETHER]);
+
     let _new = address.fail_over(&old).await;
     assert_eq!(send_together(&app, "after").await, [(201, false); TOGETHER]);
     for name in ["before", "after"] {
@@ -77,9 +79,11 @@ async fn a_missing_record_is_looked_up_again_if_its_server_has_become_read_only(
     let work = Work::ungated();
     let rerun = |records: &SqlRecords| work.app(once(records).on_unfinished(Unfinished::Rerun));
     let app = rerun(&records(&address.url("postgres")).await);
+
     send(&app, keyed("before"), "").await;
     let new = address.fail_over(&old).await;
     let other = rerun(&records(&new.url("postgres")).await);
+
     assert!(!is_replayed(&send(&other, keyed("after"), "").await));
     assert!(is_replayed(&send(&app, keyed("after"), "").await));
 }
@@ -89,12 +93,15 @@ async fn a_read_only_database_replays_responses_and_refuses_new_requests() {
     let server = Postgres::start();
     let work = Work::ungated();
     let app = work.app(once(&records(&server.url("postgres")).await));
+
     assert_eq!(send(&app, keyed("old"), "").await.status(), StatusCode::CREATED);
+
     server.set_read_only(true).await;
     assert!(is_replayed(&send(&app, keyed("old"), "").await));
     for _ in 0..3 {
         assert_eq!(send(&app, keyed("new"), "").await.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
+
     server.set_read_only(false).await;
     let answer = send(&app, keyed("new"), "").await;
     assert_eq!(answer.status(), StatusCode::CREATED);
@@ -110,6 +117,7 @@ async fn a_response_is_stored_when_its_database_accepts_writes_again() {
     let app = work.app(layer.clone());
     let detached = layer.detached();
     let first = app.clone();
+
     let running = tokio::spawn(async move { send(&first, keyed("k"), "").await });
     work.gate.entered().await;
     server.set_read_only(true).await;
@@ -117,6 +125,7 @@ async fn a_response_is_stored_when_its_database_accepts_writes_again() {
     let answer = running.await.unwrap();
     assert_eq!(answer.status(), StatusCode::CREATED);
     assert!(!answer.headers().contains_key(EXPIRES_IN));
+
     server.set_read_only(false).await;
     detached.finished().await;
     assert!(is_replayed(&send(&app, keyed("k"), "").await));
@@ -128,6 +137,7 @@ async fn a_table_that_is_locked_for_long_uses_up_no_connections() {
     let server = Postgres::start();
     let url = server.url("postgres");
     let records = records(&url).await;
+
     let operator = connect(&url).await;
     let mut vacuum = operator.begin().await.unwrap();
     sqlx::query("LOCK TABLE idempotency_records").execute(&mut *vacuum).await.unwrap();
@@ -136,6 +146,7 @@ async fn a_table_that_is_locked_for_long_uses_up_no_connections() {
         assert!(join_all(lookups).await.iter().all(Result::is_err));
     }
     let count = "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'";
+
     // This deadline is the claim: after a minute, the pool would close idle connections anyway.
     eventually(Duration::from_secs(50), "few connections", async || {
         let connections: i64 = sqlx::query_scalar(count).fetch_one(&operator).await.unwrap();
@@ -143,6 +154,7 @@ async fn a_table_that_is_locked_for_long_uses_up_no_connections() {
     })
     .await;
     vacuum.commit().await.unwrap();
+
     eventually(HANG, "an answer", async || records.unfinished(1).await).await;
 }
 
@@ -153,6 +165,7 @@ async fn requests_are_handled_and_replayed_with_serializable_as_the_default() {
     let url = server.url("postgres") + "&options=-c%20default_transaction_isolation%3Dserializable";
     let work = Work::ungated();
     let app = work.app(once(&records(&url).await));
+
     for round in 0..10 {
         for replayed in [false, true] {
             let sent = send_together(&app, &round.to_string()).await;
@@ -179,7 +192,9 @@ async fn requests_that_did_nothing_are_handled_again_with_serializable_as_the_de
         }
     };
     let app = Router::new().route("/", any(handler)).layer(once(&records(&url).await));
+
     assert_eq!(send_together(&app, "first").await, [(201, false); TOGETHER]);
+
     // The server does so by itself after a minute.
     let _ = server.run("ANALYZE idempotency_records");
     for round in 0..5 {
@@ -208,6 +223,7 @@ async fn requests_are_handled_and_replayed_although_deadlocks_end_some_statement
          CREATE TRIGGER deadlock BEFORE INSERT OR UPDATE ON idempotency_records
            FOR EACH ROW EXECUTE FUNCTION deadlock()",
     );
+
     deadlocks.execute(&connect(&url).await).await.unwrap();
     for key in ["a", "b", "c"] {
         for replayed in [false, true] {
@@ -225,7 +241,9 @@ async fn requests_are_handled_and_replayed_behind_a_pooler_that_loses_prepared_s
     drop(connect(&server.url("postgres")).await);
     let pooler = PgBouncer::start(&server, "transaction");
     let records = records(&pooler.url("postgres")).await;
+
     assert!(records.loses_prepared_statements().await.unwrap());
+
     let app = Work::ungated().app(once(&records));
     for round in 0..5 {
         for replayed in [false, true] {
@@ -239,8 +257,10 @@ async fn requests_are_handled_and_replayed_behind_a_pooler_that_loses_prepared_s
 async fn a_pooler_with_sessions_keeps_prepared_statements() {
     needs(Optional::PgBouncer);
     let server = Postgres::start();
+
     let direct = records(&server.url("postgres")).await;
     assert!(!direct.loses_prepared_statements().await.unwrap());
+
     let pooler = PgBouncer::start(&server, "session");
     let pooled = records(&pooler.url("postgres")).await;
     assert!(!pooled.loses_prepared_statements().await.unwrap());
@@ -273,6 +293,7 @@ async fn responses_are_saved_in_transactions_behind_a_pooler_that_loses_prepared
     records.create_table().await.unwrap();
     let handler = async move |record: PendingRecord| charge(&pool, &record).await.unwrap();
     let app = Router::new().route("/", any(handler)).layer(once(&records));
+
     for round in 0..3 {
         for replayed in [false, true] {
             let sent = send_together(&app, &round.to_string()).await;
@@ -295,12 +316,14 @@ async fn create_table_warns_of_a_table_in_another_schema_and_creates_no_second_o
         )
     };
     let work = Work::ungated();
+
     send(&work.app(once(&records(&server.url("postgres")).await)), keyed("k"), "").await;
     let _ = server.run("CREATE SCHEMA billing; CREATE SCHEMA shop");
     // The current schema is the first one that exists.
     for path in ["public", "public,billing", "missing,public", "shop", "shop,public"] {
         records(&url(path)).await;
     }
+
     assert_eq!(schemas(), "public,shop");
     assert_eq!(warnings(), Vec::<String>::new());
 
@@ -332,6 +355,7 @@ async fn create_table_works_and_warns_for_a_user_who_cannot_read_the_catalog() {
          CREATE SCHEMA forbidden; REVOKE SELECT ON pg_class, pg_namespace FROM PUBLIC",
     );
     let url = server.url("postgres").replace("redlock@", "app@");
+
     for (path, warnings) in [
         ("public", 0),
         ("forbidden,public", 0),
@@ -343,5 +367,6 @@ async fn create_table_works_and_warns_for_a_user_who_cannot_read_the_catalog() {
         assert_eq!(send(&Work::ungated().app(once(&records)), keyed("k"), "").await.status(), 201);
         assert_eq!(log.lines("outside of the current schema").len(), warnings, "{path}");
     }
+
     assert_eq!(log.lines("My.Shop").len(), 1, "{}", log.text());
 }

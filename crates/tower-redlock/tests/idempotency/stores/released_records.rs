@@ -24,9 +24,12 @@ async fn responses_that_the_released_version_stored_are_replayed() {
     std::fs::write(&file, RECORDS).unwrap();
     let records = SqlRecords::connect(&format!("sqlite://{}", file.display())).await.unwrap();
     records.create_table().await.unwrap();
+
     assert_eq!(records.delete_expired().await.unwrap(), 1);
+
     let once = || IdempotencyLayer::new(Redlock::in_memory(), records.clone());
     let acme = |_: &http::request::Parts| "acme";
+
     #[expect(deprecated, reason = "released programs have this name")]
     let tenant = once().tenant(acme);
     let mut app = Router::new()
@@ -38,9 +41,11 @@ async fn responses_that_the_released_version_stored_are_replayed() {
     let renamed = Router::new().route("/tenant", post(handle).layer(once().caller(acme)));
     let request = Request::post("/tenant").header("idempotency-key", "tenant-1");
     assert!(is_replayed(&send(&renamed, request, "amount=5").await));
+
     let nobody = ("accept", "*/*");
     let text = "grüße".as_bytes();
     let bytes: Vec<u8> = (0..=255).collect();
+
     for (route, caller, status, body) in [
         ("text", nobody, 200, Some(text)),
         ("text", ("authorization", "Bearer alice"), 200, Some(text)),
@@ -64,6 +69,7 @@ async fn responses_that_the_released_version_stored_are_replayed() {
             .header(caller.0, caller.1);
         let response =
             app.clone().oneshot(request.body(Body::from("amount=5")).unwrap()).await.unwrap();
+
         let answer = (response.status().as_u16(), is_replayed(&response));
         assert_eq!(answer, (status, body.is_some()), "{route} {caller:?}");
         assert!(!response.headers().contains_key(header::SET_COOKIE), "{route}");

@@ -85,6 +85,7 @@ async fn a_request_takes_four_round_trips_and_a_replay_one_with_records_in_postg
         let pool = PgPoolOptions::new().test_before_acquire(pings).connect_lazy(&url);
         SqlRecords::from_pool(pool.unwrap())
     };
+
     for (records, expected) in
         [(records, [4, 1]), (on_pool(false), [4, 1]), (on_pool(true), [7, 2])]
     {
@@ -159,6 +160,7 @@ async fn idle_connections_that_postgresql_has_closed_cost_no_call() {
     };
     let id: RecordId = "7".repeat(64).parse().unwrap();
     let attempt = Attempt::new(Fingerprint::from_bytes([7; 32]), 1, u64::from(u32::MAX));
+
     for token in [Some(FencingToken::new(1)), None] {
         close_a_full_pool().await;
         assert!(matches!(records.find_or_begin(&id, attempt, token).await.unwrap(), Begun::Stored));
@@ -183,7 +185,9 @@ async fn an_attempt_whose_reply_is_lost_is_removed_although_its_second_try_is_re
          CREATE TRIGGER refuse BEFORE INSERT ON idempotency_records FOR EACH ROW EXECUTE FUNCTION refuse()",
     );
     let app = app(&Work::ungated(), &Redlock::in_memory(), records);
+
     network.lose_reply_to(2);
+
     assert_eq!(send(&app, keyed("key"), "").await.status(), 503);
     pay(&app, "key", false).await;
 }

@@ -53,6 +53,7 @@ async fn a_connection_that_goes_silent_after_any_answer_is_replaced() {
         .await;
         pool.acquire().await.unwrap();
     };
+
     join_all(cases.map(check)).await;
 }
 
@@ -66,6 +67,7 @@ async fn a_connection_that_goes_silent_after_an_abandoned_statement_is_replaced(
     let mut vacuum = operator.begin().await.unwrap();
     sqlx::query("LOCK TABLE idempotency_records").execute(&mut *vacuum).await.unwrap();
     let waits = async || server.run("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1";
+
     tokio::select! {
         answer = records.unfinished(1) => panic!("the table is not locked: {answer:?}"),
         () = eventually(HANG, "the statement waits", waits) => {}
@@ -74,6 +76,7 @@ async fn a_connection_that_goes_silent_after_an_abandoned_statement_is_replaced(
     network.go_silent_at(2);
     vacuum.commit().await.unwrap();
     is_idle(&pool).await;
+
     assert!(network.has_gone_silent());
 }
 
@@ -89,11 +92,13 @@ async fn a_connection_that_answers_is_reused_and_passes_the_hook_of_its_pool() {
     let backend = || sqlx::query_scalar::<_, i32>("SELECT pg_backend_pid()").fetch_one(&pool);
     let first = backend().await.unwrap();
     let records = SqlRecords::from_pool(pool.clone());
+
     records.unfinished(1).await.unwrap();
     is_idle(&pool).await;
     let _ = server.run("DROP TABLE idempotency_records");
     records.unfinished(1).await.unwrap_err();
     is_idle(&pool).await;
+
     assert_eq!(RELEASES.load(SeqCst), 3);
     assert_eq!(backend().await.unwrap(), first);
 }

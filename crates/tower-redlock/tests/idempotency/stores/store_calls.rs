@@ -72,6 +72,7 @@ async fn calls(caller: &str, authorization: &str, policy: Unfinished, requests: 
 async fn each_kind_of_caller_has_its_calls_to_the_store_in_a_fixed_order() {
     let token = format!("Bearer {}", jwt(r#"{"sub":"ann","exp":1}"#));
     let mut seen = String::new();
+
     for caller in ["named", "guessed", "added"] {
         for (credentials, authorization) in
             [("a fixed token", "Bearer ann"), ("another spelling", "bearer ann"), ("a JWT", &token)]
@@ -86,5 +87,6 @@ async fn each_kind_of_caller_has_its_calls_to_the_store_in_a_fixed_order() {
             }
         }
     }
+
     assert!(seen == include_str!("store_calls.txt"), "the calls are now:\n{seen}");
 }

@@ -65,6 +65,7 @@ async fn a_handler_that_ignores_its_record_is_logged_once_for_each_route() {
         .route("/transfers/{id}", ignoring())
         .route("/refunds", ignoring())
         .layer(layer(PassToHandler));
+
     for (path, key, replayed, warnings) in [
         ("/careful", "s3cret", false, 0),
         ("/transfers/1", "s3cret", false, 1),
@@ -78,6 +79,7 @@ async fn a_handler_that_ignores_its_record_is_logged_once_for_each_route() {
         assert_eq!(is_replayed(&response), replayed);
         assert_eq!(log.text().lines().count(), warnings, "{path}: {}", log.text());
     }
+
     let warnings = log.lines(WARNING);
     assert!(warnings[0].contains("/transfers/{id}"), "{warnings:?}");
     assert!(warnings[0].contains("`_: PendingRecord`"), "{warnings:?}");
@@ -90,8 +92,10 @@ async fn each_kind_of_success_without_a_look_at_the_record_is_logged() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let passing = || layer(PassToHandler);
+
     let with_id = post(async |_: Extension<RecordId>| ());
     let two_layers = (passing().service("outer"), passing());
+
     for (case, route, status) in [
         ("only the id", with_id.layer(passing()), 200),
         ("no call", without_extractor(|_| Response::default()).layer(passing()), 200),
@@ -146,6 +150,7 @@ async fn a_handler_that_only_saves_its_record_in_a_transaction_is_not_logged() {
     let layer = IdempotencyLayer::new(redlock_core::Redlock::in_memory(), records)
         .shared_between_callers()
         .on_unfinished(PassToHandler);
+
     assert_eq!(warnings_of(&log, post(handler).layer(layer), 200).await, 0);
 }
 
@@ -169,7 +174,9 @@ async fn an_outer_layer_leaves_the_warning_to_the_layer_inside_of_it() {
     let log = Log::listen(Level::WARN);
     let careful = || post(async |_: PendingRecord| StatusCode::CREATED);
     let outer = || layer(PassToHandler).service("outer");
+
     let inner = layer(PassToHandler);
+
     for (case, route) in [
         ("inner layer handles", careful().layer((outer(), inner.clone()))),
         ("inner layer replays", careful().layer((outer(), inner))),
@@ -188,6 +195,7 @@ async fn an_error_before_the_handler_is_not_logged() {
     let refusing = |status: StatusCode| {
         ignoring().layer(from_fn(move |_: Request, _: Next| async move { status }))
     };
+
     for (route, status) in [
         (post(async |_: Json<u64>| ()), 415),
         (refusing(StatusCode::SEE_OTHER), 303),

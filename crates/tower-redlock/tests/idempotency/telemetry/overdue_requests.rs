@@ -93,6 +93,7 @@ async fn a_first_count_that_has_failed_is_repeated_after_a_second() {
     let fleet = Fleet::start(1).await;
     let records = RedisRecords::connect(&fleet.urls()[0]).await.unwrap();
     let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), 1, u32::MAX.into());
+
     records.begin(&id(1), attempt, Existing::Keep, None).await.unwrap();
     for (permission, line) in
         [("-@scripting", "could not list its unfinished"), ("+@all", "more than 15 minutes ago")]

@@ -60,6 +60,7 @@ async fn a_request_is_logged_before_the_store_has_its_attempt() {
     let store = Arc::new(TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() });
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store).log_requests(true);
     let app = Work::ungated().app(layer);
+
     let at_the_store = async {
         gate.entered().await;
         let logged = events(&log);
@@ -131,6 +132,7 @@ async fn a_request_with_several_ids_is_logged_once_with_the_listed_id_and_no_cre
         (IdempotencyLayer::shared_between_callers, ""),
         (|layer| layer.caller(|_: &Parts| "alice").previously_without_caller(), " caller=alice"),
     ];
+
     for (setting, caller) in cases {
         let log = Log::listen(Level::INFO);
         let store = Store::default();

@@ -26,6 +26,7 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
     let refusing =
         TestStore { begin_fails: true.into(), abort_fails: true.into(), ..TestStore::default() };
     let recover = "then run `IdempotencyLayer::recovery`";
+
     for (store, status, expected) in [
         (refusing, 503, ["WARN", "did not save the outcome of this request", recover]),
         (failing, 200, ["WARN", "did not save the outcome of this request", recover]),
@@ -35,8 +36,10 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
         let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
         let app = Router::new().route("/", post(async || "done")).layer(layer.clone());
         let request = Request::post("/").header("idempotency-key", "very-secret");
+
         let response = app.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(response.status(), status);
+
         layer.detached().finished().await;
         let text = log.text().split_off(earlier);
         assert!(expected.iter().all(|part| text.contains(part)), "{text}");
@@ -47,6 +50,7 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
     let endless = || Body::from_stream(stream::pending::<io::Result<&str>>());
     let cut = || Body::from_stream(stream::iter([Ok("1"), Err(io::Error::other("cut"))]));
     let bodies: [(fn() -> Body, _); 3] = [(large, None), (endless, None), (cut, Some("error=cut"))];
+
     for (body, error) in bodies {
         let earlier = log.text().len();
         let service =
@@ -54,7 +58,9 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
         let layer = IdempotencyLayer::new(Redlock::in_memory(), TestStore::default());
         let request = Request::post("/").header("idempotency-key", "very-secret");
         let request = request.body(Body::empty()).unwrap();
+
         layer.max_response_body(4).layer(service).oneshot(request).await.unwrap();
+
         let text = log.text().split_off(earlier);
         for part in ["WARN", "status=200", "get a 410"].into_iter().chain(error) {
             assert!(text.contains(part), "{part}: {text}");

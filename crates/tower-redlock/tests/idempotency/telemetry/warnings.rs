@@ -35,6 +35,7 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
     let longer = by_user.clone().keep_for(Duration::MAX);
     let app =
         |layer| Router::new().route("/", post(async || ())).layer::<IdempotencyLayer<_>>(layer);
+
     let alice = ("cookie", "user=alice");
     for (app, header, warning) in [
         (app(by_user.clone()), alice, None),
@@ -58,6 +59,7 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
         assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{logged}");
         assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
     }
+
     assert_eq!(log.lines(" tower_redlock::idempotency::entries::matching: ").len(), 1);
 }
 
@@ -66,6 +68,7 @@ async fn the_first_unsafe_request_whose_key_has_no_effect_is_logged() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let app = Work::ungated().app(once(&Store::default()));
+
     for (request, warnings) in [
         (keyed("k").method("GET"), 0),
         (Request::put("/"), 0),
@@ -85,6 +88,7 @@ async fn the_first_live_record_that_a_store_in_memory_evicts_is_logged() {
     let store = Store::new(MemoryRecords::new().max_records(2));
     let day = Duration::from_secs(86_400);
     let expired = Duration::ZERO;
+
     for (key, keep_for, warnings) in
         [("a", expired, 0), ("b", day, 0), ("c", day, 0), ("d", day, 1), ("e", day, 1)]
     {
@@ -99,6 +103,7 @@ async fn an_interrupted_request_is_logged_once_however_often_it_is_repeated() {
     let log = Log::listen(Level::WARN);
     let app =
         Work::ungated().app(once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap());
+
     for (key, warnings) in [("a", 1), ("b", 2)] {
         interrupt(&app, keyed(key)).await;
         for _ in 0..3 {
@@ -124,6 +129,7 @@ async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_h
     own_process!();
     let log = Log::listen(Level::WARN);
     let layer = || once(&Store::default());
+
     let name = HeaderName::from_static;
     for (layer, header, expected) in [
         (layer().key_field("id"), "id", 0),
@@ -135,17 +141,20 @@ async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_h
         let warnings = || log.lines("`IdempotencyLayer::methods`");
         let app = Work::ungated().app(layer);
         let before = warnings().len();
+
         send(app.clone(), Request::put("/")).await;
         for method in ["GET", "POST"] {
             send(app.clone(), Request::builder().method(method).header(header, "s3cret")).await;
         }
         assert_eq!(warnings().len(), before, "{header}");
+
         for _ in 0..2 {
             send(app.clone(), Request::put("/").header(header, "s3cret")).await;
         }
         assert_eq!(warnings().len(), before + expected, "{header}");
         assert!(warnings()[before..].iter().all(|line| line.contains(header)), "{}", log.text());
     }
+
     assert!(!log.text().contains("s3cret"));
 }
 

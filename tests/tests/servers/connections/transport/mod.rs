@@ -87,6 +87,7 @@ async fn locks_work_with_default_settings_on_servers_that_are_80_ms_away() {
         urls.push(proxy.url());
         proxies.push(proxy);
     }
+
     for safety in [Safety::Plain, Safety::Guarded] {
         let redlock = Redlock::new(Config::servers(urls.clone()).safety(safety).build().unwrap());
         provision(&redlock).await;
@@ -120,11 +121,13 @@ async fn a_lookup_that_takes_longer_than_a_connection_may_goes_on_and_its_result
     let (resolver, lookups) = slow_resolver("slow.test");
     let config = Config::servers([format!("redis://slow.test:{}", server.port())]);
     let redlock = Redlock::new(config.safety(Safety::Plain).build().unwrap());
+
     // Two errors are further apart than the deadline of a connection.
     for _ in 0..2 {
         cannot_lock(&redlock, &["the resolver of this machine has not answered"]).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+
     assert_eq!(lookups.load(Ordering::SeqCst), 1);
     drop(resolver);
     can_lock(&redlock).await;
@@ -136,10 +139,12 @@ async fn the_slow_lookups_of_sentinels_go_on_and_their_results_are_used() {
     let (resolver, lookups) = slow_resolver("sentinel.test");
     let url = sentinels.url().replace("127.0.0.1", "sentinel.test");
     let redlock = redlock([url]);
+
     for _ in 0..2 {
         cannot_lock(&redlock, &["the resolver of this machine has not answered"]).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+
     assert_eq!(lookups.load(Ordering::SeqCst), 1, "the Sentinels have one host");
     drop(resolver);
     can_lock(&redlock).await;
@@ -182,7 +187,9 @@ async fn a_connection_fails_if_only_one_side_uses_tls() {
     let server = RedisServer::options().tls_and_plain().start().await;
     let tls_port = server.tls_url().rsplit(':').next().unwrap().trim_end_matches('/').to_owned();
     let tls_to_plain = Server::new("127.0.0.1").port(server.port()).tls_ca(server.ca_pem());
+
     is_refused(tls_to_plain, &["127.0.0.1", "refused: "]).await;
+
     let plain_to_tls = Server::new("127.0.0.1").port(tls_port.parse().unwrap());
     is_refused(plain_to_tls, &["127.0.0.1", "use rediss://"]).await;
     assert!(server.keys().await.is_empty());
@@ -217,9 +224,11 @@ async fn a_renewed_client_certificate_works_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let client = Certificates::create_in(dir.path()).unwrap();
     let redlock = redlock([with_certificate(&server, &client)]);
+
     let wrong = with_certificate(&server, &client);
     is_refused(Server::from(wrong), &["does not accept the client certificate", "cert in a URL"])
         .await;
+
     let signed = server.certificates();
     std::fs::copy(signed.cert_path(), client.cert_path()).unwrap();
     std::fs::copy(signed.key_path(), client.key_path()).unwrap();
@@ -232,6 +241,7 @@ async fn a_changed_authority_file_works_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let old = Certificates::create_in(dir.path()).unwrap();
     let redlock = redlock([Server::from(server.tls_url()).tls_ca_file(old.ca_path())]);
+
     cannot_lock(&redlock, &["unknown authority"]).await;
     std::fs::copy(server.ca_path(), old.ca_path()).unwrap();
     can_lock(&redlock).await;
@@ -245,6 +255,7 @@ async fn a_changed_password_file_works_without_a_restart() {
     std::fs::write(&path, "s3cret-old\n").unwrap();
     let url = format!("redis://127.0.0.1:{}?password_file={}", server.port(), path.display());
     let redlock = redlock([url]);
+
     cannot_lock(&redlock, &["authentication failed", path.to_str().unwrap()]).await;
     std::fs::remove_file(&path).unwrap();
     cannot_lock(&redlock, &["can't be read", path.to_str().unwrap()]).await;

@@ -93,7 +93,9 @@ async fn locks_work_on_a_pool_with_another_database_than_0() {
         pooled(&server, format!("redis://127.0.0.1:{}/{number}", server.port())).database(number)
     };
     let redlock = redlock([in_database(5)]);
+
     let guard = redlock.lock("order").await.unwrap();
+
     assert_eq!(keyspace(&server).await, ["db5:keys=1"]);
     assert_eq!(guard.release().await, Released::Released);
     is_refused(in_database(16), &["the pool", "database"]).await;

@@ -211,9 +211,11 @@ mod tests {
     fn the_address_that_others_name_is_tried_first_and_kept_whatever_any_node_says_later() {
         let mut answers = Answers::from([(target("b:2", Some("b")), answer(Ok(view("b", MOVED))))]);
         assert!(plan(&answers).starts_with("new:1 -> new:1: no answer so far"));
+
         answers.insert(target("new:1", Some("a")), answer(Ok(view("a", BEFORE))));
         answers.insert(target("b:2", Some("b")), answer(Ok(view("b", BEFORE))));
         assert_eq!(plan(&answers), "new:1 -> new:1");
+
         let remembered = Routes::of(&answers).to_remember(&view("a", BEFORE).members[0]);
         assert_eq!(remembered.addresses[0].to_string(), "new:1");
     }
@@ -230,8 +232,10 @@ mod tests {
         let seed = |address| (target(address, None), answer(Ok(view("a", BEFORE))));
         let mut answers = Answers::from([seed("0-name:7"), seed("10.0.0.1:7")]);
         assert_eq!(plan(&answers), "old:1 0-name:7 10.0.0.1:7 -> old:1: no answer so far");
+
         fail(&mut answers, "old:1");
         assert_eq!(plan(&answers), "old:1 0-name:7 10.0.0.1:7 -> 10.0.0.1:7");
+
         answers.insert(target("old:1", Some("a")), answer(Ok(view("a", BEFORE))));
         assert_eq!(plan(&answers), "old:1 -> old:1");
     }

@@ -364,9 +364,11 @@ mod tests {
     fn the_second_address_of_a_node_is_used_if_the_first_one_fails() {
         let mut answers = answers(&[("b", BEFORE), ("c", BEFORE)]);
         let address = |answers: &Answers| Tally::of(answers).confirmation(0).unwrap().address;
+
         answers.insert(target("a"), answer(1, Err(Cause::other("no route"))));
         assert_eq!(hosts(Tally::of(&answers).voters()), "a a.test b c");
         assert!(address(&answers).unwrap_err().message.starts_with("a:1: no route"));
+
         let by_name = Target { id: Some("a".into()), ..target("a.test") };
         answers.insert(by_name, answer(1, Ok(view("a", BEFORE))));
         assert_eq!(hosts(Tally::of(&answers).voters()), "a.test b c");

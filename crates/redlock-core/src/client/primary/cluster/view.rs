@@ -142,6 +142,7 @@ mod tests {
             let owner = parse(NODES, slot).unwrap().owner?;
             Some((owner.id, owner.epoch, owner.has_failed))
         };
+
         for slot in [0, 99, 200] {
             assert_eq!(owner(slot), Some(("a".into(), 1, false)));
         }

@@ -566,11 +566,13 @@ mod tests {
     #[test]
     fn only_the_token_that_holds_a_key_extends_or_releases_it() {
         let mut server = Server::new();
+
         let mine = token("me");
         let other = token("you");
         let extend = Op::Extend { ttl: TTL };
         assert_eq!(server.answer(extend, &mine), ServerAnswer::NotHeld);
         assert_eq!(server.answer(acquire(0), &mine), ServerAnswer::Granted);
+
         server.pass(TTL / 4);
         let held = ServerAnswer::Held { label: Some("me".into()), remaining: Some(TTL * 3 / 4) };
         for op in [extend, Op::Release, Op::Inspect] {
@@ -588,6 +590,7 @@ mod tests {
     fn a_counter_is_only_raised_to_a_larger_value() {
         let mut server = Server::new();
         let mut bucket = |op| server.vote(op, "k", &token("me")).0;
+
         assert_eq!(bucket(Op::Raise { to: 7 }).answer, ServerAnswer::Granted);
         assert_eq!(bucket(Op::Raise { to: 7 }).answer, ServerAnswer::NotHeld);
         assert_eq!(bucket(Op::Raise { to: 6 }).answer, ServerAnswer::NotHeld);
@@ -598,12 +601,16 @@ mod tests {
     #[test]
     fn a_flushed_server_raises_no_counter_and_can_be_opened_after_its_quarantine() {
         let mut server = Server::new();
+
         assert_eq!(server.raised(5), Some(1));
+
         server.dataset.flush();
         assert_eq!(server.raised(6), Some(0), "its counters are gone");
         assert_eq!(server.closed(), (Reason::New, quarantine()));
+
         server.pass(quarantine());
         assert_eq!(server.closed(), (Reason::New, Duration::ZERO));
+
         server.open(90, OpenReason::Due);
         assert_eq!([server.raised(90), server.raised(91)], [Some(0), Some(1)]);
     }
@@ -613,7 +620,9 @@ mod tests {
     #[test]
     fn counters_that_a_restarted_server_still_knows_do_not_go_back() {
         let mut server = Server::new();
+
         assert_eq!(server.raised(70), Some(1));
+
         for _ in 0..2 {
             server.dataset.restart();
             assert_eq!(server.closed().0, Reason::Restarted);
@@ -641,12 +650,14 @@ mod tests {
     #[test]
     fn a_larger_epoch_begins_a_quarantine_and_keeps_the_counters() {
         let mut server = Server::new();
+
         server.raised(70);
         server.parameters = parameters(1, 2 * TTL);
         let State::Quarantined(closed) = server.state(Op::ReadState) else { panic!("it is open") };
         assert_eq!(closed.reason, Reason::Epoch);
         assert_eq!(closed.highest_counter, Some(70));
         assert_eq!(closed.time_left, Duration::from_millis(server.parameters.quarantine_ms));
+
         server.parameters = parameters(0, TTL);
         let State::Refused(Vote { answer: refused, .. }) = server.state(Op::ReadState) else {
             panic!("it is not")
@@ -657,9 +668,11 @@ mod tests {
     #[test]
     fn a_lock_for_a_longer_time_makes_quarantines_longer() {
         let mut server = Server::new();
+
         server.parameters = parameters(0, 5 * TTL);
         server.parameters.note_requested_ttl(5 * TTL);
         assert!(matches!(server.state(Op::ReadState), State::Voting(_)));
+
         let longest = Duration::from_millis(server.parameters.quarantine_ms);
         server.parameters = parameters(0, TTL);
         server.dataset.restart();

@@ -475,6 +475,7 @@ mod tests {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         let id = |number: u64| format!("{number:064x}").parse::<RecordId>().unwrap();
         let kept = [now + 3600, u64::MAX];
+
         for (number, expires_at) in (0..250).map(|_| now).chain(kept).enumerate() {
             let attempt = Attempt::new(Fingerprint::from_bytes([7; 32]), now, expires_at);
             let id = id(number as u64);
@@ -482,18 +483,22 @@ mod tests {
         }
         records.find(&id(0)).await.unwrap();
         assert!(records.state.cleanup.lock().task.is_empty(), "not in the first minute");
+
         records.state.cleanup.lock().next = Some(Instant::now());
         records.clone().keep_expired().find(&id(0)).await.unwrap();
         assert!(records.state.cleanup.lock().task.is_empty(), "it is turned off");
+
         records.find(&id(0)).await.unwrap();
         let mut task = std::mem::take(&mut records.state.cleanup.lock().task);
         task.join_next().await.unwrap().unwrap();
         records.find(&id(0)).await.unwrap();
         assert!(records.state.cleanup.lock().task.is_empty(), "once a minute");
+
         let Pool::Any(pool) = &records.pool else { panic!("`connect` makes an `AnyPool`") };
         let left = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM idempotency_records");
         assert_eq!(left.fetch_one(pool).await.unwrap(), 2);
         assert_eq!(records.unfinished(9).await.unwrap().len(), 2);
+
         let of_fast_clock = row::delete_expired(now as i64 + 7200, 9);
         assert_eq!(records.run(of_fast_clock).await.unwrap().changed, 0);
     }

@@ -109,12 +109,14 @@ async fn three_servers_bear_lost_packets_as_well_as_one() {
         }
         // Both run at once, so that a stall of the machine hits both.
         let load = |service| refusals(service, redemption, 2000, 200);
+
         let began = Instant::now();
         let (one, three) = tokio::join!(load(one.1), load(three.1));
         eprintln!(
             "{percent} % loss, 2000 requests in {:.0?}: one server fails {one}, three fail {three}",
             began.elapsed()
         );
+
         assert!(three <= one + margin);
     }
 }
@@ -144,6 +146,7 @@ async fn payments_go_on_after_a_firewall_has_forgotten_a_whole_pool() {
     let Some(firewall) = Firewall::in_own_network() else { return };
     let (_server, _proxy, records) = postgres_behind(&firewall).await;
     let (_locks, service) = payments(&Work::ungated(), records.clone()).await;
+
     firewall.forget_flows_that_ping();
     eventually(HANG, "no connection is left", async || {
         let lookups = (0..10).map(|_| timeout(SECOND, records.unfinished(1)));
@@ -153,6 +156,7 @@ async fn payments_go_on_after_a_firewall_has_forgotten_a_whole_pool() {
     firewall.recover();
     let refused = refusals(service, payment, 500, 50).await;
     eprintln!("a forgotten pool: {refused} of the next 500 payments fail");
+
     assert!(refused < 400);
     // TCP would give these connections up only after a quarter of an hour.
     eventually(HANG, "a payment", async || status(service, payment()).await == 201).await;

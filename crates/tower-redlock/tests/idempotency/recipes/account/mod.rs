@@ -88,7 +88,9 @@ async fn an_account_that_locks_and_then_loads_books_every_request_of_two_instanc
     let log = Log::listen(Level::WARN);
     let bank = Bank::start().await;
     let instances = [(); 2].map(|()| bank.routes().layer(bank.locks().wait(HANG)));
+
     let requests = instances.iter().cycle().take(20).map(|app| status(app, "/7"));
+
     assert_eq!(join_all(requests).await, [200; 20]);
     assert_eq!(bank.spent().await, 20);
     assert_eq!(log.lines("may be stale"), [""; 0]);
@@ -129,11 +131,13 @@ async fn a_refused_write_is_logged_and_its_retry_books_once() {
     let app = Router::new().route("/{account}", post(slow)).with_state(bank.pool.clone());
     let app = app.layer(bank.once());
     let with_another_key = bank.routes().layer(bank.locks().tenant(|_: &Parts| "acme"));
+
     let overtake = async {
         gate.entered().await;
         assert_eq!(status(&with_another_key, "/7").await, 200);
         gate.open();
     };
+
     assert_eq!(tokio::join!(status(&app, "/7"), overtake).0, 409);
     assert_eq!(bank.spent().await, 1);
     assert_eq!(log.lines("the write was refused").len(), 1);
@@ -159,6 +163,7 @@ async fn a_write_that_is_committed_but_ends_in_an_error_is_not_repeated() {
     let other = bank.redlock();
     let held = other.lock("account:7").wait(HANG).await.unwrap();
     assert_eq!(status(&app, "/7").await, 423);
+
     held.release().await;
     for (damage, refusal, repair) in [
         ("ALTER TABLE accounts RENAME TO gone", 503, "ALTER TABLE gone RENAME TO accounts"),
@@ -169,6 +174,7 @@ async fn a_write_that_is_committed_but_ends_in_an_error_is_not_repeated() {
         bank.run(repair).await;
         assert_eq!(status(&app, "/7").await, 409);
     }
+
     assert_eq!(bank.spent().await, 1);
 }
 
@@ -194,6 +200,7 @@ async fn a_load_whose_commit_fails_overwrites_no_update() {
     };
     let app = Router::new().route("/{account}", post(slow)).with_state(bank.pool.clone());
     let app = app.layer(bank.once());
+
     let overtake = async {
         gate.entered().await;
         bank.run("DROP TRIGGER fail").await;
@@ -202,6 +209,7 @@ async fn a_load_whose_commit_fails_overwrites_no_update() {
     };
     let first = tokio::join!(status(&app, "/7"), overtake).0;
     let retry = status(&app, "/7").await;
+
     assert_eq!(first, 503);
     assert_eq!(retry, 200);
     assert_eq!(bank.spent().await, 11);

@@ -293,6 +293,7 @@ async fn both_layers_refuse_with_the_error_type_of_the_application_and_store_no_
         let changed = service.send(Order { body: "{}", ..order }).await;
         assert_eq!(changed.error(), (422, Some("idempotency-key-reused")), "{order:?}");
     }
+
     let invalid = service.send(Order { body: "{", key: Some("invalid"), ..WRAPPED }).await;
     assert_eq!(invalid.error(), (400, Some("bad-json")));
     assert_eq!(bank.balances().await, [970, 1020]);
@@ -302,6 +303,7 @@ async fn both_layers_refuse_with_the_error_type_of_the_application_and_store_no_
 async fn an_old_client_without_a_key_locks_both_accounts_of_its_body() {
     let Some(bank) = Bank::start().await else { return };
     let service = bank.instance(SERVE).await;
+
     for order in [TRANSFER, WRAPPED].map(|order| Order { key: None, ..order }) {
         for account in ["account:1", "account:2"] {
             let held = bank.redlock.lock(account).wait(HANG).await.unwrap();
@@ -311,6 +313,7 @@ async fn an_old_client_without_a_key_locks_both_accounts_of_its_body() {
             assert_eq!(service.send(order).await.status, 200, "{account}, {order:?}");
         }
     }
+
     assert_eq!(bank.balances().await, [960, 1040], "each request without a key is handled");
 
     // The guide adds `scope_only` because of this difference.
@@ -325,6 +328,7 @@ async fn concurrent_copies_on_two_instances_are_booked_once_and_lose_no_update()
     let services = [bank.instance(SERVE).await, bank.instance(SERVE).await];
     let back = Order { body: r#"{"from": 2, "to": 1, "cents": 1}"#, ..WRAPPED };
     let mut copies = Vec::new();
+
     for key in ["a", "b", "c"] {
         for order in [WITHDRAWAL, TRANSFER, back] {
             let order = Order { key: Some(key), ..order };
@@ -332,6 +336,7 @@ async fn concurrent_copies_on_two_instances_are_booked_once_and_lose_no_update()
         }
     }
     let answers = join_all(copies).await;
+
     assert!(answers.iter().all(|answer| answer.status == 200), "{answers:?}");
     assert_eq!(answers.iter().filter(|answer| !answer.is_replayed).count(), 9);
     assert_eq!(bank.balances().await, [1000 - 30 - 30 + 3, 1000 + 30 - 3]);
@@ -346,10 +351,12 @@ async fn a_shutdown_finishes_the_handler_of_a_client_that_has_disconnected() {
     {
         let stopped = bank.instance(server).await;
         let (client, stall) = bank.stall(&stopped, order).await;
+
         drop(client);
         stopped.stop(signal).await;
         stall.commit().await.unwrap();
         stopped.assert_ends().await;
+
         let retry = other.send(order).await;
         assert_eq!(retry.status, 200, "{server}");
         assert!(retry.is_replayed, "{server}");
@@ -371,6 +378,7 @@ async fn a_shutdown_finishes_the_handler_of_a_client_that_has_disconnected() {
 #[tokio::test]
 async fn the_retry_after_a_kill_during_the_commit_gets_a_409_and_books_nothing() {
     let Some(bank) = Bank::start().await else { return };
+
     let other = bank.instance(SERVE).await;
     for (order, balances) in [(WITHDRAWAL, [990, 1000]), (TRANSFER, [980, 1010])] {
         let mut killed = bank.instance(SERVE).await;
@@ -385,5 +393,6 @@ async fn the_retry_after_a_kill_during_the_commit_gets_a_409_and_books_nothing()
         }
         assert_eq!(bank.balances().await, balances, "{order:?}");
     }
+
     assert_eq!(other.send(Order { key: Some("second"), ..TRANSFER }).await.status, 200);
 }

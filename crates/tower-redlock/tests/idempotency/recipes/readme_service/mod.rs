@@ -126,6 +126,7 @@ fn a_payment_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
     }
     let test = std::thread::current().name().unwrap().to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+
     runtime.block_on(async {
         let fleet = Fleet::start(1).await;
         provision(&Redlock::new(Config::servers(fleet.urls()).build().unwrap())).await;
@@ -154,6 +155,7 @@ fn the_retries_finish_the_payments_of_a_killed_service_and_each_is_charged_once(
     }
     let test = std::thread::current().name().unwrap().to_owned();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+
     runtime.block_on(async {
         let fleet = Fleet::start(1).await;
         let folder = tempfile::tempdir().unwrap();
