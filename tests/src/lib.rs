@@ -1,29 +1,9 @@
-//! The tests of redlock.
+//! The tools that the tests of redlock share.
 //!
 //! - [`testkit`] starts real Redis servers and fake ones, and networks that fail on demand.
 //! - [`verify`] checks histories of locks, searches models and simulates runs.
-//! - `tests/` holds the claims, one module for each subject.
 //!
-//! Functions of this crate panic with the cause when they fail, because a test has no caller that
-//! could handle an error.
-//!
-//! The tests of each part of the code are in these programs and modules:
-//!
-//! | part | test program: modules |
-//! |---|---|
-//! | `protocol/` | unit tests and properties beside the code; the models |
-//! | `lock/`, `request/` | `servers`: `lease`, `permits`, `readers_and_writers`, `hand_off`, `orphans`, `release_notifications`, `mutual_exclusion`; `library`: `progress`, `min_hold`, `wait_queue`, `retries`, `standby`; `api`: `jobs`, `long_holds` |
-//! | `election/` | `library`: `election` |
-//! | `quarantine/`, `recovery/`, `fencing/` | `servers`: `guarded_mode`, `quarantine_scenarios`, `resharding`, `time_without_locks` |
-//! | `node/lane/` | `servers`: `batches`, `late_commands`, `refused_releases`, `server_failures`, `stalls`; `library`: `stalls`, `runtimes`, `own_thread`, `release_at_exit`; the simulator |
-//! | `client/`, `node/redis/` | `servers`: `transport`, `credentials`, `sentinel`, `cluster`, `refused_servers`, `pools`; `fuzz/` |
-//! | `node/memory/`, `testing/` | `servers`: `differential`; `api` |
-//! | `config/` | `library`: `settings`; `servers`: `secrets` |
-//! | `tower-redlock` | `http` and `idempotency`, over real sockets |
-//! | metrics, also those of the core | `http` and `idempotency`: `metrics` |
-//! | `redlock-cli` | `cli`, which runs the program |
-//! | `deploy/` | `cli`: `deployment`; `servers`: `documented_config_files` |
-//! | everything together | `faults`; `project`: `simulation`, `released_versions`; `service` |
+//! `tests/README.md` has the map of the tests, and the rules for writing them.
 #![allow(
     clippy::expect_used,
     clippy::missing_panics_doc,
