@@ -96,8 +96,8 @@ impl Scene {
     }
 
     async fn grants_after(&self, stall: Duration) -> bool {
-        in_long_steps_with(&self.servers, self.old_primary_grants_after(stall, Duration::ZERO))
-            .await
+        let locking = Box::pin(self.old_primary_grants_after(stall, Duration::ZERO));
+        in_long_steps_with(&self.servers, locking).await
     }
 }
 
@@ -124,7 +124,7 @@ async fn a_stall_counts_from_the_last_answer_if_it_begins_while_the_lane_is_idle
     let scene = Scene::start(Safety::Plain, Server::from).await;
     let _nowhere = scene.lead(Nowhere::Refused).await;
 
-    let locking = scene.old_primary_grants_after(LONG_STALL, Duration::from_secs(1));
+    let locking = Box::pin(scene.old_primary_grants_after(LONG_STALL, Duration::from_secs(1)));
 
     assert!(!in_long_steps_with(&scene.servers, locking).await);
 }
@@ -134,7 +134,7 @@ async fn a_handshake_that_has_waited_for_the_old_primary_is_not_completed() {
     let scene = Scene::start(Safety::Plain, Server::from).await;
 
     // The deadline passes at 1.3 s, and the new connection then has a second for its handshake.
-    let locking = scene.old_primary_grants_after(LONG_STALL, Duration::from_millis(800));
+    let locking = Box::pin(scene.old_primary_grants_after(LONG_STALL, Duration::from_millis(800)));
     let failover = async {
         scene.address.delay_handshakes(Duration::from_millis(450));
         sleep(Duration::from_millis(1_500)).await;
@@ -174,7 +174,7 @@ async fn maxclients_speaks_for_the_old_primary_only_until_another_attempt_fails(
         scene.address.refuse().await;
     };
     let stall = Duration::from_millis(2_200);
-    let locking = scene.old_primary_grants_after(stall, Duration::ZERO);
+    let locking = Box::pin(scene.old_primary_grants_after(stall, Duration::ZERO));
     let (grants, ()) =
         in_long_steps_with(&scene.servers, async { tokio::join!(locking, failover) }).await;
 
