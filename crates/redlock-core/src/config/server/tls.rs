@@ -193,11 +193,11 @@ impl ClientCertificate {
         let key = read(&self.key)?;
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| {
             let cause = if is_der(&key) {
-" (it is binary; if it is in DER, convert it with `openssl pkey -inform der -in FILE -out NEW`, \
-                     and if in PKCS #12, with `openssl pkcs12 -nocerts -nodes -in FILE -out NEW`)"
-} else {
-""
-};
+                " (it is binary; if it is in DER, convert it with `openssl pkey -inform der -in FILE -out NEW`, \
+                 and if in PKCS #12, with `openssl pkcs12 -nocerts -nodes -in FILE -out NEW`)"
+            } else {
+                ""
+            };
             format!("{} has no private key in PEM without a passphrase{cause}", self.key.display())
         })?;
         Ok((chain, key))
