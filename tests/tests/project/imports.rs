@@ -67,6 +67,7 @@ const IDEMPOTENCY: &[Module<'_>] = &[
     ("layer", ALL_BELOW),
     ("service", ALL_BELOW),
     ("recorder", ALL_BELOW),
+    ("request_log", "settings, identity"),
     ("recovery", ALL_BELOW),
     ("transaction", "pending, store"),
     ("writes", "pending, settings, store, identity"),
