@@ -1,4 +1,4 @@
-# Attaches the program `redlock` to the GitHub release of a tag. `scripts/release` pushes the tag, and publishes the crates.
+# Attaches the `redlock` CLI to the GitHub release of a tag. `scripts/release` pushes the tag, and publishes the crates.
 name: Release
 
 on:

@@ -341,7 +341,7 @@ impl Holder {
 
 /// Which other holders of its key a lock excludes.
 ///
-/// Each holder has locked keys of its own, and these are recorded. The check that no key has two
+/// Each holder has locked its own keys, and these are recorded. The check that no key has two
 /// holders therefore also finds a holder without a permit, and a writer beside a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sharing {

@@ -1,6 +1,6 @@
 //! A run on a primary with a replica, behind a host name that follows each failover.
 //!
-//! Each client has a name of its own, which stands for the resolver of its machine. Every second
+//! Each client has its own name, which stands for the resolver of its machine. Every second
 //! resolver is late, within the documented limit. The previous primary stays reachable for all
 //! clients until it becomes the replica of the new one.
 

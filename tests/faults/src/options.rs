@@ -18,7 +18,7 @@ use super::Kind;
 ///
 /// After a change to quarantines, renewal or anything on the servers, run `--seconds 60`, also with
 /// `--servers 1`. With `--guard off`, the plain mode, the run has to find overlaps. Other parts
-/// have runs of their own:
+/// have their own runs:
 ///
 /// Evictions: `--only evict --servers 1 --every 2s` and `--full-cache volatile-lru --servers 1`,
 /// also with `--servers 3`. With `--eviction-check off` they have to find overlaps. `--full-cache`
@@ -277,7 +277,7 @@ impl Options {
             kinds.retain(|kind| !kind.needs_a_cluster());
         }
         kinds.retain(|kind| self.may_leave_locks() || !kind.requires_a_short_ttl());
-        // A resharding has epochs of its own.
+        // A resharding has its own epochs.
         kinds.retain(|kind| !self.reshard || *kind != Kind::Epoch);
         // Growth is measured in one process, and the locks of a killed service would outlive their
         // requests.

@@ -154,8 +154,8 @@ impl Processes {
         slot.start_another(client, &self.program);
     }
 
-    /// For this time, replaces one client after the other by the other version. About half of them
-    /// are killed.
+    /// For this time, replaces one client after the other with the other version. About half of
+    /// them are killed.
     pub(crate) async fn deploy_in_turn(&self, lasts: Duration) {
         let end = Instant::now() + lasts;
         for client in (0..self.slots.len()).cycle() {
@@ -173,14 +173,14 @@ impl Processes {
         }
     }
 
-    /// Replaces one client after the other by a client whose configuration has this epoch.
+    /// Replaces one client after the other with a client whose configuration has this epoch.
     pub(crate) async fn change_to(&self, epoch: u32) {
         for client in 0..self.slots.len() {
             self.change(client, |job| job.epoch = epoch).await;
         }
     }
 
-    /// Replaces one client after the other by a client with these groups.
+    /// Replaces one client after the other with a client of these groups.
     pub(crate) async fn change_groups(&self, clients: Range<usize>, groups: Groups) {
         for client in clients {
             self.change(client, |job| job.groups = groups).await;

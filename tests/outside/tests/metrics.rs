@@ -1,4 +1,4 @@
-//! The metrics of both libraries reach an exporter for either version of the crate `metrics`.
+//! The metrics of both libraries reach an exporter for either version of the `metrics` crate.
 
 use std::convert::Infallible;
 

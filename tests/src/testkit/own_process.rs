@@ -1,4 +1,4 @@
-//! A process of its own for a test that uses or measures what all threads of a process share: the
+//! A separate process for a test that uses or measures what all threads of a process share: the
 //! log, signals, the memory, or the list of threads.
 
 use std::{env, thread};

@@ -203,7 +203,7 @@ impl PostgresAddress {
         std::fs::rename(new, self.directory.path().join("server")).unwrap();
     }
 
-    /// Replaces a server by a standby with the same data, and returns that. Open connections stay
+    /// Replaces a server with a standby of the same data, and returns that. Open connections stay
     /// on the old server, which is read-only from now on. Panics if this fails.
     pub async fn fail_over(&self, old: &Postgres) -> Postgres {
         let new = old.start_standby();

@@ -24,7 +24,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(50);
 /// `false`, `None` and `Err` mean "not yet". The panic message contains the last `Err`. A probe
 /// that hangs is cancelled at the deadline.
 ///
-/// Probes are up to 50 ms apart, so work that takes many steps belongs in a loop of its own.
+/// Probes are up to 50 ms apart, so work that takes many steps belongs in its own loop.
 ///
 /// # Panics
 ///

@@ -1,4 +1,4 @@
-//! The archives of the program `redlock`, and the files that have to agree with `scripts/dist`.
+//! The archives of the `redlock` CLI, and the files that have to agree with `scripts/dist`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;

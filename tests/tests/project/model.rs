@@ -1,4 +1,4 @@
-//! The searches of the models report mistakes and limits. The program `model` runs them all.
+//! The searches of the models report mistakes and limits. The `model` program runs them all.
 
 use clap::ValueEnum;
 use redlock_tests::model::cases::{Effort, Verdict, all};

@@ -57,10 +57,10 @@ releases! {
 /// The holds of a process that show that it is at work.
 const SOME: usize = 5;
 
-/// The program `peer`, built with this version of the library.
+/// The `peer` program, built with this version of the library.
 const CURRENT: &str = env!("CARGO_BIN_EXE_peer");
 
-/// The program `peer`, built with the library of this commit.
+/// The `peer` program, built with the library of this commit.
 fn released(commit: &str) -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let program = target.join(format!("released/debug/peer-{commit}"));

@@ -1,4 +1,4 @@
-//! The program `redlock` on real servers.
+//! The `redlock` CLI on real servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod causes;

@@ -192,7 +192,7 @@ async fn the_end_of_the_lock_kills_programs_in_other_process_groups() {
 #[tokio::test]
 async fn a_command_that_ends_by_itself_leaves_its_background_programs_running() {
     let fleet = Fleet::start(1).await;
-    // In a session of its own, so that the signal for the command does not reach it.
+    // In its own session, so that the signal for the command does not reach it.
     let script = "trap 'exit 0' USR1; setsid sleep 900 >/dev/null 2>&1 & echo $!; wait";
     let mut running =
         Running::start(redlock(&fleet, &["run", "--wait", WAIT, "job", "--", "sh", "-c", script]));

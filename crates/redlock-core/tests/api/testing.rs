@@ -1,4 +1,4 @@
-//! The simulated servers of the module `testing`, as tests of users rely on them.
+//! The simulated servers of the `testing` module, as tests of users rely on them.
 #![cfg(feature = "test-util")]
 
 use std::time::Duration;

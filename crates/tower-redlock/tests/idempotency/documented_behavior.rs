@@ -839,7 +839,7 @@ async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_
 async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
     let work = Work::default();
     let store = Arc::new(TestStore::default());
-    // Each instance has locks of its own, like servers that have forgotten a lock after a failover.
+    // Each instance has its own locks, like servers that have forgotten a lock after a failover.
     let instance = || {
         let plain = Config::memory().safety(Safety::Plain).build().unwrap();
         work.app(IdempotencyLayer::new(plain, Arc::clone(&store)))

@@ -55,7 +55,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Each test creates a database of its own, because each run deletes all orders.
+    /// Each test creates its own database, because each run deletes all orders.
     fn create() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let file = SqliteConnectOptions::new().filename(folder.path().join("shop.db"));

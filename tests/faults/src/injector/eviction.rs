@@ -1,6 +1,6 @@
 //! A cache that shares a server with the locks, and fills it until the server evicts them.
 //!
-//! The cache has a database of its own. A server evicts from all databases, and the checks see only
+//! The cache has its own database. A server evicts from all databases, and the checks see only
 //! that of the locks.
 
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Many instances of a service start together on one server with TLS, which then restarts.
 //!
-//! The instances are routers in this process, each with a `Redlock` of its own.
+//! The instances are routers in this process, each with its own `Redlock`.
 
 mod throttle;
 

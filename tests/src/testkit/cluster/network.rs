@@ -1,6 +1,6 @@
 //! Relays on the ports that the nodes announce, which can hold the traffic between some nodes back.
 //!
-//! Each node opens its connections from a loopback address of its own. So a relay knows both ends
+//! Each node opens its connections from its own loopback address. So a relay knows both ends
 //! of a connection. It passes those of the cluster bus on from the IP address of the caller, which
 //! is how the other nodes learn that address.
 

@@ -99,7 +99,7 @@ impl RedisCluster {
     /// another for failed, and each replica of a running primary has its data. This can't happen
     /// during a partition.
     ///
-    /// A primary that has come back keeps the flag `fail` for twice the node timeout.
+    /// A primary that has come back keeps the `fail` flag for twice the node timeout.
     pub async fn settle(&self) {
         let deadline = Instant::now() + HANG + 2 * self.options.node_timeout;
         let mut next_gossip = Instant::now() + GOSSIP_INTERVAL;

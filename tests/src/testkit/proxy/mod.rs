@@ -18,7 +18,7 @@ use self::pump::{Counts, Flow, Treatment};
 use super::server::free_port;
 use crate::{HANG, Postgres, RedisServer, eventually};
 
-/// A TCP proxy on a port of its own. By default it forwards everything. It stops when it is
+/// A TCP proxy on its own port. By default it forwards everything. It stops when it is
 /// dropped.
 ///
 /// It does only what a network can do. The bytes of a connection arrive late but in order, or they

@@ -9,7 +9,7 @@ use std::path::Path;
 /// of an older value.
 const WIDTH: usize = 20;
 
-/// A counter without protection of its own: it reads, yields, and writes the value plus one.
+/// An unprotected counter: it reads, yields, and writes the value plus one.
 ///
 /// If a lock protects it, [`total`](Self::total) equals the number of increments. A smaller total
 /// proves that two clients were inside at the same time.

@@ -7,8 +7,8 @@
 //! the notice instead of the count. Holders set their keys again during the quarantine, with
 //! entries. So when it ends, every valid lock has an entry, and further evictions do not matter.
 //!
-//! Processes of version 0.2.2 know no entries. Their script replaces a notice by a quarantine, and
-//! begins that quarantine again at each eviction.
+//! Processes of version 0.2.2 know no entries. Their script replaces a notice with a quarantine,
+//! and begins that quarantine again at each eviction.
 //!
 //! A durable server keeps its record through a restart, but not its count. So a quarantine follows
 //! if the server may evict, or if it has a notice. Entries end with a quarantine if the server

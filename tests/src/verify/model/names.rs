@@ -12,7 +12,7 @@
 //! 2. The quarantine of the new primary is [`EXTRA`] ticks longer than `max_ttl`. Otherwise a lock
 //!    whose TTL is `max_ttl` has two holders even without a lag (M68).
 //! 3. The new primary sets the key of a held lock again only if that key outlasts the quarantine.
-//!    Otherwise the holder goes on there, while its key expires on the previous primary, and
+//!    Otherwise the holder continues there, while its key expires on the previous primary, and
 //!    another process acquires it (M67). That also applies to a new primary that has restarted, and
 //!    has forgotten its promotion (M70).
 //! 4. A process that has found the previous primary to be a replica sets its key again at once. A

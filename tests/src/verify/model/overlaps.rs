@@ -7,7 +7,7 @@
 //!
 //! Extensions reach the server in the order in which they were sent, or never. The client reads
 //! their confirmations in any order and at any later time, or never, because each call of `extend`
-//! is a future of its own.
+//! is a separate future.
 
 use std::fmt;
 

@@ -48,7 +48,7 @@ impl Kind {
     }
 }
 
-/// A handle with connections of its own.
+/// A handle with its own connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Process {
     /// The latency to the servers, in each direction.
@@ -146,7 +146,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Runs the workload in a runtime of its own. The same seed always gives the same run.
+    /// Runs the workload in its own runtime. The same seed always gives the same run.
     #[must_use]
     pub fn run(&self, seed: u64) -> Run {
         let mut runtime = tokio::runtime::Builder::new_current_thread();

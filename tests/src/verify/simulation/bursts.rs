@@ -29,7 +29,7 @@ impl Bursts {
     }
 
     /// Sends bursts until it is stopped. Returns the largest number of requests of a burst that got
-    /// their locks in one round trip to far servers. Each of these had a batch of its own, and all
+    /// their locks in one round trip to far servers. Each of these had its own batch, and all
     /// these batches were in flight together.
     pub(super) async fn send(mut self, stopping: watch::Receiver<bool>) -> usize {
         let mut widest = 0;

@@ -146,7 +146,7 @@ impl Simulation {
         self.seed % 16 == 12
     }
 
-    /// Runs the simulation in a runtime of its own.
+    /// Runs the simulation in its own runtime.
     #[must_use]
     pub fn run(&self) -> Outcome {
         let mut runtime = tokio::runtime::Builder::new_current_thread();

@@ -130,7 +130,7 @@ async fn a_name_that_leads_to_two_distant_servers_in_turn_is_refused() {
         proxy.delay_replies(Duration::from_millis(150));
         proxies.push(proxy);
     }
-    // Each try has a name of its own, so that all of its connections begin with the same answer.
+    // Each try has its own name, so that all of its connections begin with the same answer.
     let tries = AtomicUsize::new(0);
 
     eventually(HANG, "a refusal", async || {

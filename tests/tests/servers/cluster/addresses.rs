@@ -20,7 +20,7 @@ const PREFIX: &str = "{locks}:";
 /// An address of a seed's name that does not lead to a member.
 const STRANGER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 30);
 
-/// A client with a check of its own.
+/// A client with a custom check.
 fn process(url: &str) -> Redlock {
     Redlock::new(plain_config([url]).build().unwrap())
 }

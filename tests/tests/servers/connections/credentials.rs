@@ -37,7 +37,7 @@ async fn connected(servers: Vec<Server>) -> [Redlock; 2] {
     both
 }
 
-/// Tasks that lock and release without a pause, on keys of their own and on one that all want.
+/// Tasks that lock and release without a pause, on their own keys and on one that all want.
 struct Load {
     tasks: JoinSet<usize>,
     ends: Arc<AtomicBool>,
@@ -125,7 +125,7 @@ async fn no_lock_fails_while_the_password_is_rotated_three_times() {
     fleet.eventually_empty(HANG).await;
 }
 
-/// Tokens that are users of their own. When one ends, its user is deleted, and the server closes
+/// Tokens that are separate users. When one ends, its user is deleted, and the server closes
 /// all connections that still use it.
 #[derive(Clone, Default)]
 struct Tokens {

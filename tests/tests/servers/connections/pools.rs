@@ -98,7 +98,7 @@ async fn many_releases_use_only_the_rights_of_the_pools_user() {
     join_all(guards.into_iter().map(Guard::release)).await;
     let mut redis = server.connection().await;
     let mut refused: Vec<Value> = cmd("ACL").arg("LOG").query_async(&mut redis).await.unwrap();
-    // The crate `redis` sends this on each new connection.
+    // The `redis` crate sends this on each new connection.
     refused.retain(|entry| !format!("{entry:?}").contains("client|setinfo"));
 
     assert_eq!(refused, []);

@@ -37,7 +37,7 @@ async fn raise_epoch(cluster: &RedisCluster, owner: usize) {
 }
 
 /// Other slots move to the owner, one after the other. New locks wait for a quarantine, and renewed
-/// locks go on.
+/// locks keep working.
 #[tokio::test]
 async fn a_holder_renews_its_lock_although_each_renewal_follows_a_new_config_epoch() {
     needs(Optional::Redis7);

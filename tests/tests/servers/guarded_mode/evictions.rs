@@ -206,7 +206,7 @@ async fn a_process_with_the_default_check_does_not_stop_one_that_accepts_evictio
 }
 
 /// Keys without a TTL keep the server above its limit, so it grants no locks. With a single server,
-/// renewed locks go on.
+/// renewed locks keep working.
 #[tokio::test]
 async fn a_server_that_stays_over_its_limit_keeps_a_held_lock_and_names_eviction() {
     let server = evicting("volatile-lru").await;

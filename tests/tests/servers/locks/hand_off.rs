@@ -86,7 +86,7 @@ async fn commands_per_hand_off(count: usize, inside: Duration, safety: Safety) -
     assert_eq!(redlock.close(HANG).await.unreleased, 0);
     let commands = fleet.commands().await;
     let calls = |name: &str| commands.get(name).copied().unwrap_or_default();
-    // In the plain mode, a SET that is not part of a hand-off is a message of its own.
+    // In the plain mode, a SET that is not part of a hand-off is a separate message.
     let alone = if safety == Safety::Plain { calls("set") - calls("eval") } else { 0 };
     (calls("eval") + calls("evalsha") + alone) as f64 / count as f64
 }

@@ -51,7 +51,7 @@ where
         .route("/argument/{provider}", post(by_argument).layer(scopes))
 }
 
-/// Sends a request on a connection of its own.
+/// Sends a request on its own connection.
 fn request(address: SocketAddr, path: &'static str) -> JoinHandle<Response<bytes::Bytes>> {
     tokio::spawn(async move { Client::connect(address).await.send(Request::post(path), "").await })
 }

@@ -31,7 +31,7 @@ impl LockResource for CatalogId {
     }
 }
 
-/// Sends a request on a connection of its own.
+/// Sends a request on its own connection.
 fn request(
     address: SocketAddr,
     method: Method,

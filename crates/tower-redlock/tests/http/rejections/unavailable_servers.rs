@@ -49,7 +49,7 @@ fn fallback(response: &Response<bytes::Bytes>) -> Option<&str> {
     Some(response.headers().get(OnUnavailable::HEADER)?.to_str().unwrap())
 }
 
-/// Sends a request on a connection of its own.
+/// Sends a request on its own connection.
 fn request(address: std::net::SocketAddr, path: &str) -> JoinHandle<Response<bytes::Bytes>> {
     let request = Request::post(path);
     tokio::spawn(async move { Client::connect(address).await.send(request, "").await })

@@ -154,7 +154,7 @@ impl<T: Records> Service<T> {
 
 const CHARGE: &str = "INSERT INTO charges (id) VALUES ($1)";
 
-/// Charges with a statement of its own, like a payment provider.
+/// Charges with a separate statement, like a payment provider.
 async fn charge<T: Records>(
     State(service): State<Service<T>>,
     record: PendingRecord,

@@ -39,7 +39,7 @@ async fn the_recovery_does_not_lock_a_request_that_is_being_handled() {
     assert!(is_replayed(&send(&app, keyed("k"), "").await));
 }
 
-/// Otherwise the recovery would lock another key than the request, and both would charge.
+/// Otherwise the recovery would lock a different key from the request, and both would charge.
 #[tokio::test]
 async fn a_tenant_of_an_outer_layer_does_not_change_the_key_of_the_recovery() {
     let work = Work::default();

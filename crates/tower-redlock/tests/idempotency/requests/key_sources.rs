@@ -1,4 +1,4 @@
-//! Keys that are in another place than the header `Idempotency-Key`, such as those of webhooks.
+//! Keys that are not in the `Idempotency-Key` header, such as those of webhooks.
 
 use axum::body::{Body, Bytes};
 use futures_util::stream;

@@ -1,4 +1,4 @@
-//! Handlers that turn the rejection of a lock into an error of their own, or go on without the
+//! Handlers that turn the rejection of a lock into their own error, or continue without the
 //! lock.
 
 use std::future::pending;

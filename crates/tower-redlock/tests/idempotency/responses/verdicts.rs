@@ -58,7 +58,7 @@ fn header<'h>(headers: &'h HeaderMap, name: &str) -> &'h str {
     headers[name].to_str().unwrap()
 }
 
-/// Takes the steps in the header `steps`, and gives the answer in the header `answer`.
+/// Takes the steps in the `steps` header, and gives the answer in the `answer` header.
 async fn handler(record: PendingRecord, scope: LockScope, headers: HeaderMap) -> Response {
     let mut response = response(header(&headers, "answer"));
     let mut work = None;
@@ -289,7 +289,7 @@ async fn a_layer_that_reruns_requests_stores_each_finished_response() {
     first(Rerun).excluding().check(&["begin finish"], &["201", "402", "500"], Removed).await;
 }
 
-/// Two layers with ids of their own.
+/// Two layers with separate ids.
 fn nested(outer: Layer) -> (Router, Layer, Layer) {
     let outer = outer.service("outer");
     let inner = layer(PassToHandler);

@@ -37,7 +37,7 @@ pub struct Fence<const N: usize> {
     pub numbers: u8,
     /// How often servers lose their data.
     pub losses: u8,
-    /// Whether a loss may replace the data by a stale copy.
+    /// Whether a loss may replace the data with a stale copy.
     pub failbacks: bool,
     /// How often a server is put into quarantine without losing its counters.
     pub epochs: u8,

@@ -43,7 +43,7 @@ pub(super) struct Server {
 pub(super) enum Data {
     /// The counters are complete, and the id and the replication id match.
     Open,
-    /// The server is in quarantine for another reason than a loss. The highest counter was kept.
+    /// The server is in quarantine for a reason other than a loss. The highest counter was kept.
     Kept,
     /// The counters are lost.
     Lost,

@@ -1,5 +1,5 @@
 //! The README's first section and the guide to an existing application, as they are printed. The
-//! service runs in processes of its own, on real Redis and PostgreSQL.
+//! service runs in separate processes, on real Redis and PostgreSQL.
 
 mod application;
 
@@ -143,8 +143,8 @@ impl Bank {
         balances.fetch_all(&self.pool).await.unwrap()
     }
 
-    /// Sends the order, and returns when its handler is in the commit. The commit goes on when the
-    /// returned transaction ends.
+    /// Sends the order, and returns when its handler is in the commit. The commit continues when
+    /// the returned transaction ends.
     async fn stall(&self, instance: &Instance, order: Order) -> (TcpStream, PgTransaction<'_>) {
         let mut stall = self.pool.begin().await.unwrap();
         raw_sql("SELECT pg_advisory_xact_lock(1)").execute(&mut *stall).await.unwrap();
