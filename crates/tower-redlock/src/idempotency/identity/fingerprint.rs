@@ -13,7 +13,8 @@ use crate::key::normalized_path;
 /// is reused for a different request.
 ///
 /// If a response may be replayed only to requests with the [same cookies or other
-/// credentials](crate::guide::without_caller), the hash also includes those credentials.
+/// credentials](crate::guide::without_caller#a-layer-without-a-caller), the hash also includes
+/// those credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Fingerprint([u8; 32]);
 
