@@ -169,10 +169,8 @@ fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
         "CHANGELOG.md",
         "ARCHITECTURE.md",
         "CONTRIBUTING.md",
-        "docs/capacity.md",
         "docs/cases.md",
         "docs/model.md",
-        "docs/performance.md",
         "docs/upgrading-older.md",
     ];
     let mut faults = Vec::new();
