@@ -31,7 +31,8 @@ async fn withdraw(
 }
 
 fn unavailable(error: impl std::fmt::Display) -> StatusCode {
-    tracing::error!(%error, "the balance can't be read or written");
+    // The error may quote the request. The log escapes a string, but not a field with `%`.
+    tracing::error!(error = error.to_string(), "the balance can't be read or written");
     StatusCode::SERVICE_UNAVAILABLE
 }
 

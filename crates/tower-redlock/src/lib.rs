@@ -197,6 +197,7 @@ mod grpc;
 pub mod guide;
 pub mod idempotency;
 pub mod key;
+mod last_warning;
 mod lock;
 mod metric;
 mod path;

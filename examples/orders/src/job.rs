@@ -48,7 +48,7 @@ impl<O: OpenOrders, P: Provider> Job<O, P> {
             if let Some(result) = self.take_turn().await {
                 if let Err(error) = result {
                     tracing::error!(
-                        %error,
+                        error = error.to_string(),
                         "the job for open payments has failed, and will run again"
                     );
                 }
@@ -109,7 +109,7 @@ impl<O: OpenOrders, P: Provider> Job<O, P> {
                 tracing::warn!(
                     order = id,
                     reference,
-                    %error,
+                    error = error.to_string(),
                     "a payment is not finished, and will be tried again"
                 );
             }

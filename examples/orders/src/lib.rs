@@ -239,7 +239,8 @@ impl From<BoxError> for UnknownOutcome {
 
 impl IntoResponse for UnknownOutcome {
     fn into_response(self) -> Response {
-        tracing::error!(error = %self.0, "a payment was interrupted");
+        // The error may quote the request. The log escapes a string, but not a field with `%`.
+        tracing::error!(error = self.0.to_string(), "a payment was interrupted");
         (StatusCode::BAD_GATEWAY, "the outcome is unknown, please retry").into_response()
     }
 }

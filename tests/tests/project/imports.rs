@@ -46,7 +46,7 @@ const LOCK: &[Module<'_>] = &[
     ("scope", ALL_BELOW),
     ("held", ALL_BELOW),
     ("acquire", ALL_BELOW),
-    ("slow_holder", "settings, last_warning"),
+    ("slow_holder", "settings"),
     ("settings", "state, retry_after, unavailable, access"),
     ("state", ALL_BELOW),
     ("shutdown", ""),
@@ -56,7 +56,6 @@ const LOCK: &[Module<'_>] = &[
     ("detached", ""),
     ("into_redlock", ""),
     ("access", ""),
-    ("last_warning", ""),
     ("timer", ""),
     ("unread", ""),
 ];

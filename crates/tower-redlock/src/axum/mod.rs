@@ -6,6 +6,7 @@ mod resource;
 mod stale;
 
 use std::convert::Infallible;
+use std::sync::LazyLock;
 
 use axum::extract::{FromRequestParts, OptionalFromRequestParts};
 use axum::response::{IntoResponse, Response};
@@ -21,8 +22,10 @@ impl<S: Sync> FromRequestParts<S> for LockScope {
     type Rejection = Rejection;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Rejection> {
+        // The state is static, because there is no layer to remember that the error was logged.
+        static OUTAGE: LazyLock<Outage> = LazyLock::new(Outage::default);
         let scope = parts.extensions.get().cloned();
-        scope.ok_or_else(|| Rejection::missing_layer().logged(&Outage::default()))
+        scope.ok_or_else(|| Rejection::missing_layer().logged(&OUTAGE))
     }
 }
 

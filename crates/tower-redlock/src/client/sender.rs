@@ -20,7 +20,7 @@ use super::error::{RetryError, TimedOut};
 use super::layer::Settings;
 use super::{IdempotencyKey, Tries};
 use crate::BoxError;
-use crate::cause::root_cause;
+use crate::cause::{Escaped, root_cause};
 use crate::{fencing, idempotency};
 
 pub(super) struct Sender<S> {
@@ -220,7 +220,7 @@ fn log_retry<B>(
     pause: Duration,
 ) {
     let status = last.as_ref().ok().map(|response| response.status().as_u16());
-    let error = last.as_ref().err().map(|error| tracing::field::display(root_cause(error)));
+    let error = last.as_ref().err().map(root_cause).map(Escaped).map(tracing::field::display);
     tracing::debug!(
         %method,
         tries,

@@ -20,7 +20,7 @@ use super::store::record::unix_seconds;
 use super::store::{Attempt, Entry, Existing, KEEP_UNFINISHED, RecordStore, WriteResult};
 use super::warnings::NEEDS_TOKEN;
 use crate::BoxError;
-use crate::cause::root_cause;
+use crate::cause::{Escaped, root_cause};
 use crate::lock::{self, Access};
 use crate::store_call::{in_time, within};
 
@@ -220,7 +220,7 @@ impl<T: RecordStore> Recovery<T> {
         loop {
             let listed = self.all_unfinished().await.inspect_err(|error| {
                 tracing::warn!(
-                    error = %root_cause(error),
+                    error = %Escaped(root_cause(error)),
                     "the recovery could not list the unfinished requests, and tries again in a \
                      minute"
                 );
@@ -246,7 +246,7 @@ impl<T: RecordStore> Recovery<T> {
                 tracing::warn!(
                     failures,
                     %id,
-                    error = %root_cause(&error),
+                    error = %Escaped(root_cause(&error)),
                     "the recovery of interrupted requests has failed, and is tried again in a \
                      minute"
                 );
@@ -275,7 +275,7 @@ impl<T: RecordStore> Recovery<T> {
                 Err(error) => {
                     tracing::warn!(
                         requests = listed.attempts.len(),
-                        error = %root_cause(&error),
+                        error = %Escaped(root_cause(&error)),
                         "the recovery could list only the oldest unfinished requests, and tries \
                          again in a minute"
                     );

@@ -7,7 +7,6 @@ mod detached;
 mod handle;
 mod held;
 mod into_redlock;
-mod last_warning;
 mod layer;
 mod process_locks;
 mod retry_after;

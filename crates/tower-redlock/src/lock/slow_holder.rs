@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use redlock_core::Key;
 
-use super::last_warning::warn_if_due;
 use super::settings::Settings;
+use crate::last_warning::warn_if_due;
 
 /// A holder is reported as slow once its lock is at least this old. The lock's age must also be at
 /// least `TIMES_THE_ESTIMATE` times the layer's usual hold time.

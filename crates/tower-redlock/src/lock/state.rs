@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 use redlock_core::Redlock;
 
 use super::detached::Detached;
-use super::last_warning::LastWarning;
 use super::process_locks::ProcessLocks;
 use super::retry_after::{HoldTimes, LockedKeys};
 use super::shutdown::Shutdown;
+use crate::last_warning::LastWarning;
 use crate::rejection::Outage;
 
 /// The state of a layer. Its clones share it, even if their settings differ.

@@ -6,11 +6,11 @@ use std::thread;
 use http::Method;
 use redlock_core::Key;
 
-use super::last_warning::warn_if_due;
 use super::scope::{LockScope, ScopeOwner};
 use super::settings::Disconnect;
 use super::slow_holder::MIN_SLOW_HOLDER_AGE;
 use super::timer::sleep;
+use crate::last_warning::warn_if_due;
 
 /// A handler that has begun. Dropping this value before its [end](Self::end) logs that the handler
 /// was stopped.

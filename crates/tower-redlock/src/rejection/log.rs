@@ -8,6 +8,7 @@ use http::StatusCode;
 use redlock_core::Key;
 
 use super::{Outage, Overloaded, Rejection, RejectionKind};
+use crate::cause::{Escaped, shortened};
 
 /// The fields that identify a lock in a log event.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,7 +25,7 @@ macro_rules! log {
             name = $about.name(),
             key = $about.keys(),
             kind = ?$rejection.kind(),
-            error = $rejection.source().map(tracing::field::display),
+            error = $rejection.source().map(Escaped).map(tracing::field::display),
             $($text)+
         )
     };
@@ -43,6 +44,7 @@ impl Rejection {
     /// | a 500 for a mistake in the service | ERROR |
     /// | the first rejection of an outage or overload, a lost lock, a stopped handler, any other 5xx | WARN |
     /// | further rejections of an outage or overload, a shutdown, a 4xx, a 503 that replaces a 4xx | DEBUG |
+    /// | a 500 for a mistake or a 5xx of a key function, if its kind and status were logged in the last minute | DEBUG |
     pub(crate) fn logged_about(self, about: About<'_>, outage: &Outage) -> Self {
         let is_outage = self.kind().is_outage();
         let is_overload = self.source().is_some_and(|source| source.is::<Overloaded>());
@@ -52,10 +54,16 @@ impl Rejection {
             is_outage && outage.affects(self.kind(), about.name)
         };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
+        let detail = Escaped(shortened(self.detail()));
         // Match on the `status` field and not on the `status()` method. The method also returns 500
         // for a lost lock, and a lost lock is logged only as a warning.
         match self.status {
-            StatusCode::INTERNAL_SERVER_ERROR => log!(error, self, about, "{self}"),
+            _ if self.is_repeatable_failure()
+                && !outage.is_failure_due(self.kind(), self.status) =>
+            {
+                log!(debug, self, about, "{detail}");
+            }
+            StatusCode::INTERNAL_SERVER_ERROR => log!(error, self, about, "{detail}"),
             _ if begins && is_overload => {
                 log!(
                     warn,
@@ -74,11 +82,22 @@ impl Rejection {
                     && !is_closing
                     && !self.is_temporary_4xx() =>
             {
-                log!(warn, self, about, "{self}");
+                log!(warn, self, about, "{detail}");
             }
-            _ => log!(debug, self, about, "{self}"),
+            _ => log!(debug, self, about, "{detail}"),
         }
         self
+    }
+
+    /// Whether this is a 5xx that a client may be able to cause at will, such as by leaving out the
+    /// credentials that a key function expects.
+    fn is_repeatable_failure(&self) -> bool {
+        match self.kind() {
+            RejectionKind::BadKey | RejectionKind::BadIdempotencyKey => {
+                self.status.is_server_error()
+            }
+            _ => self.status == StatusCode::INTERNAL_SERVER_ERROR,
+        }
     }
 
     /// Logs a request that runs although it has no lock. `effect` says what the outage means for

@@ -1,16 +1,19 @@
 //! Tracks outages of the lock service and of stores, and the overload of stores, as seen by the
-//! requests of one layer.
+//! requests of one layer. Also remembers when the layer has logged its other failures.
 
+use std::collections::HashMap;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::kind::RejectionKind;
+use crate::last_warning::LastWarning;
 
 /// A successful request ends an outage only if no request has been refused for this long. A shorter
 /// gap does not end the outage, because a server may flap, or only one of several groups may be
@@ -41,6 +44,9 @@ pub(crate) struct Outage(Arc<Periods>);
 struct Periods {
     outage: Period,
     overload: Period,
+    /// When each other failure was last logged. The key has no text, so that clients can't make the
+    /// map grow without bounds.
+    failures: Mutex<HashMap<(RejectionKind, StatusCode), LastWarning>>,
 }
 
 #[derive(Default)]
@@ -75,6 +81,12 @@ impl Outage {
     /// with it.
     pub(crate) fn overload_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         self.0.overload.affects(kind, name)
+    }
+
+    /// Returns whether to log a failure that is no outage above the level DEBUG.
+    pub(super) fn is_failure_due(&self, kind: RejectionKind, status: StatusCode) -> bool {
+        let mut failures = self.0.failures.lock();
+        failures.entry((kind, status)).or_default().is_due()
     }
 
     /// Reports a success, which may end an outage or overload. The end is one event in the log,

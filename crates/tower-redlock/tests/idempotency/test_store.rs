@@ -35,6 +35,8 @@ pub(crate) struct TestStore {
     /// Attempts are removed after this time.
     pub(crate) abort_delay: Duration,
     pub(crate) save_fails: AtomicBool,
+    /// Each save fails with this message.
+    pub(crate) save_refusal: Option<&'static str>,
     /// The number of saves and removals that work, but whose answer is lost.
     pub(crate) lost_answers: AtomicUsize,
     pub(crate) begin_is_superseded: AtomicBool,
@@ -106,6 +108,9 @@ impl RecordStore for TestStore {
             gate.pass().await;
         }
         fail_if(&self.save_fails)?;
+        if let Some(refusal) = self.save_refusal {
+            return Err(refusal.into());
+        }
         if self.save_is_superseded.load(Ordering::SeqCst) {
             return Ok(WriteResult::Superseded);
         }

@@ -14,7 +14,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use redlock_core::Redlock;
-use redlock_tests::{Fleet, HANG, plain_config};
+use redlock_tests::{Fleet, HANG, Log, plain_config};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -152,4 +152,16 @@ impl Client {
         };
         timeout(HANG, exchange).await.expect("a response in time")
     }
+}
+
+/// A client's text that tries to begin a line of the log, and to control the reader's terminal.
+pub const FORGED: &str = "1\r\nERROR forged\u{1b}[2J\u{9b}\u{2028}\u{202e}";
+
+/// Checks that this event quotes [`FORGED`] in one line, and that no event has it unescaped.
+#[track_caller]
+pub fn assert_escaped(log: &Log, event: &str) {
+    let text = log.text();
+    assert!(!text.contains("\nERROR forged"), "{text:?}");
+    assert!(!text.contains(['\r', '\u{1b}', '\u{9b}', '\u{2028}', '\u{202e}']), "{text:?}");
+    assert!(log.lines(event).iter().any(|line| line.contains(r"1\r\nERROR forged")), "{text:?}");
 }

@@ -86,6 +86,7 @@ impl Provider for Shop {
     async fn charge(&self, payment: &Payment, _: i64) -> Result<Decision, BoxError> {
         match payment.card.as_str() {
             "fails" => Err("timeout".into()),
+            card if card.starts_with("quoted") => Err(card.into()),
             "hangs" => std::future::pending().await,
             "panics" => panic!("an unexpected answer"),
             _ => Ok(Decision::Paid),
@@ -274,4 +275,15 @@ async fn the_job_warns_of_a_payment_that_is_open_for_an_hour() {
     let warnings = log.lines("stays open");
     assert!(matches!(warnings.len(), 1 | 2), "one for each pass: {warnings:?}");
     assert!(warnings.iter().all(|warning| warning.contains("order=1")), "{warnings:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_that_quotes_a_payment_is_escaped() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let shop = Shop::with(&["quoted\nforged\u{1b}[2J"]);
+
+    shop.job(Redlock::in_memory()).run_once().await.unwrap();
+
+    assert_eq!(log.lines(r"quoted\nforged\u{1b}[2J").len(), 1, "{:?}", log.text());
 }

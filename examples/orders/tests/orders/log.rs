@@ -1,4 +1,4 @@
-//! The log of the example while nothing goes wrong.
+//! The log of the example.
 
 use axum::body::Body;
 use axum::http::Request;
@@ -10,7 +10,7 @@ use tower::ServiceExt;
 use tower_redlock::idempotency::MemoryRecords;
 use tracing::Level;
 
-/// A shop in which each payment succeeds.
+/// A shop in which each payment with the token `card` succeeds.
 #[derive(Clone)]
 struct Shop;
 
@@ -36,7 +36,10 @@ impl OpenOrders for Shop {
 }
 
 impl Provider for Shop {
-    async fn charge(&self, _: &Payment, _: i64) -> Result<Decision, BoxError> {
+    async fn charge(&self, payment: &Payment, _: i64) -> Result<Decision, BoxError> {
+        if payment.card != "card" {
+            return Err(format!("no answer for {}", payment.card).into());
+        }
         Ok(Decision::Paid)
     }
 
@@ -62,4 +65,17 @@ async fn a_successful_payment_logs_no_warning_with_or_without_the_job() {
     }
 
     assert_eq!(log.text(), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_that_quotes_the_request_is_escaped() {
+    own_process!();
+    let log = Log::listen(Level::ERROR);
+    let app = orders::app(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
+    let app = app.layer(Extension(User("alice".into())));
+    let request = Request::post("/orders/1/pay").header("idempotency-key", "1");
+
+    app.oneshot(request.body(Body::from("ü\nforged\u{1b}[2J")).unwrap()).await.unwrap();
+
+    assert_eq!(log.lines(r"ü\nforged\u{1b}[2J").len(), 1, "{:?}", log.text());
 }

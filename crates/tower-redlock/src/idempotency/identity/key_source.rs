@@ -2,17 +2,20 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
-use http::HeaderName;
 use http::header::CONTENT_ENCODING;
 use http::request::Parts;
+use http::{HeaderName, HeaderValue};
 use serde_json::Value;
 
 use super::json::Json;
 use crate::key::KeyRejection;
 use crate::key::idempotency_key::{HEADER, MAX_LEN, Named, in_header};
+
+/// The number of bytes of a `Content-Encoding` that a warning quotes.
+const MAX_QUOTE: usize = 32;
 
 type Find = Arc<dyn Fn(&Parts, &Bytes) -> Result<Option<String>, KeyRejection> + Send + Sync>;
 
@@ -36,7 +39,9 @@ impl KeySource {
         };
         let name: Arc<str> = format!("the field `{field}` of the JSON body").into();
         let location = Arc::clone(&name);
-        let find = move |parts: &Parts, body: &Bytes| in_json(parts, body, &pointer, &location);
+        let warned = Once::new();
+        let find =
+            move |parts: &Parts, body: &Bytes| in_json(parts, body, &pointer, &location, &warned);
         Self::Request(name, Arc::new(find))
     }
 
@@ -73,6 +78,7 @@ impl KeySource {
 }
 
 /// Returns the idempotency key at this JSON pointer. `location` describes the field in errors.
+/// `warned` limits the warning about a compressed body, which any client can cause.
 ///
 /// Invalid JSON is an error and not a missing key. Such a body may still contain a key. If that key
 /// counted as missing, a layer with `optional` would run the handler again for each retry.
@@ -81,6 +87,7 @@ fn in_json(
     body: &[u8],
     pointer: &str,
     location: &str,
+    warned: &Once,
 ) -> Result<Option<String>, KeyRejection> {
     if body.is_empty() {
         return Ok(None);
@@ -99,10 +106,7 @@ fn in_json(
                 "{location} can't be read, because the body is compressed ({encoding:?}); send it \
                  uncompressed"
             );
-            tracing::warn!(
-                "{location} can't be read, because the body is compressed ({encoding:?}): add a \
-                 `RequestDecompressionLayer` before the `IdempotencyLayer`"
-            );
+            warned.call_once(|| warn_of_compression(location, encoding));
             return Err(error.into());
         }
     };
@@ -121,6 +125,15 @@ fn in_json(
         Value::Number(number) if !number.is_f64() => Ok(Some(number.to_string())),
         _ => Err(wrong_type()),
     }
+}
+
+fn warn_of_compression(location: &str, encoding: &HeaderValue) {
+    let encoding = encoding.as_bytes();
+    let quote = encoding.get(..MAX_QUOTE).unwrap_or(encoding).escape_ascii();
+    tracing::warn!(
+        "{location} can't be read, because the body is compressed (\"{quote}\"): add a \
+         `RequestDecompressionLayer` before the `IdempotencyLayer`"
+    );
 }
 
 impl Default for KeySource {

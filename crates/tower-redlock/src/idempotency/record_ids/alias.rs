@@ -15,6 +15,7 @@ use http::{HeaderMap, StatusCode};
 use redlock_core::{Key, LostReason};
 
 use crate::BoxError;
+use crate::cause::Escaped;
 use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::pending::PendingRecord;
@@ -138,7 +139,7 @@ impl Alias {
             tracing::debug!(
                 target: "tower_redlock::idempotency::entries::alias",
                 id = %self.0,
-                %error,
+                error = %Escaped(error),
                 "the store could not update the second record by which a retry with a new token \
                  finds this request, so it stays longer than the first"
             );

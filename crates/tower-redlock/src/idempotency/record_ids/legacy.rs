@@ -39,6 +39,7 @@ use http::HeaderValue;
 use super::Identities;
 use super::alias::{Alias, FirstRequest, may_have_worked, target};
 use crate::BoxError;
+use crate::cause::Escaped;
 use crate::idempotency::identity::credentials::{COPY, NOTE, has_note, is_unauthenticated};
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::pending::PendingRecord;
@@ -159,7 +160,7 @@ impl LegacyIds {
             tracing::debug!(
                 target: "tower_redlock::idempotency::entries::earlier",
                 id = %named,
-                %error,
+                error = %Escaped(error),
                 "the store could not copy the response for instances without `caller`, so they \
                  can't replay it"
             );

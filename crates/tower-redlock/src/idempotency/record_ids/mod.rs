@@ -21,6 +21,7 @@ use super::settings::{Settings, Unfinished};
 use super::store::record::Record;
 use super::store::{Entry, RecordStore};
 use crate::BoxError;
+use crate::cause::Escaped;
 use crate::key::KeyRejection;
 use crate::lock::LockScope;
 use crate::spelling;
@@ -215,7 +216,7 @@ impl Identities {
             tracing::warn!(
                 target: "tower_redlock::idempotency::entries",
                 %id,
-                %error,
+                error = %Escaped(error),
                 "the store could not save a second copy of the response, so a retry that spells \
                  its headers differently (`bearer` for `Bearer`) may be handled again: check the \
                  store"

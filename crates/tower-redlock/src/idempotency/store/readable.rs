@@ -3,6 +3,7 @@
 
 use super::Attempt;
 use crate::BoxError;
+use crate::cause::Escaped;
 use crate::idempotency::identity::record_id::RecordId;
 
 /// The unfinished requests whose records can be read.
@@ -46,7 +47,7 @@ impl Damage {
     pub(crate) fn warn(&self) {
         tracing::warn!(
             damaged = self.records,
-            error = %self.first,
+            error = %Escaped(&self.first),
             "damaged records are neither recovered nor counted as overdue: list them with \
              `redlock records list`"
         );

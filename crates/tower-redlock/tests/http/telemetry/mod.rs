@@ -1,6 +1,8 @@
 //! The log and the metrics of locks.
 
+mod forged_lines;
 mod lock_log;
+mod log_floods;
 mod metrics;
 mod metrics_at_zero;
 mod named_locks;

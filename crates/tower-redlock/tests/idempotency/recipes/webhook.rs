@@ -11,7 +11,7 @@ use futures_util::{future::join_all, stream};
 use http::request::Builder;
 use http::{HeaderMap, StatusCode};
 use redlock_core::{Key, LockError, Redlock};
-use redlock_tests::{Fleet, HANG, assert_printed, eventually};
+use redlock_tests::{Fleet, HANG, Log, assert_printed, eventually, own_process};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use tower_redlock::idempotency::{EventId, IdempotencyLayer, MemoryRecords, RecordStore};
@@ -51,11 +51,11 @@ async fn check_signature(request: Request, next: Next) -> Result<Response, Statu
     let body = match timeout(Duration::from_secs(30), to_bytes(body, 2 * 1024 * 1024)).await {
         Ok(Ok(body)) => body,
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the body of a webhook is too large or incomplete");
+            tracing::debug!(%error, "the body of a webhook is too large or incomplete");
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
         Err(_) => {
-            tracing::warn!("the body of a webhook did not arrive in time");
+            tracing::debug!("the body of a webhook did not arrive in time");
             return Err(StatusCode::SERVICE_UNAVAILABLE); // so that the sender tries again
         }
     };
@@ -217,4 +217,20 @@ async fn an_event_is_refused_while_redis_is_down_whatever_on_unavailable_says() 
     fleet.restart(0).await;
     eventually(HANG, "a redelivery succeeds", async || deliver().await == 201).await;
     assert_eq!(work.times(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_broken_or_endless_body_without_a_signature_logs_no_warning() {
+    own_process!();
+    let log = Log::listen(tracing::Level::DEBUG);
+    let app = stripe(Redlock::in_memory(), MemoryRecords::new()).unwrap();
+    let broken = Body::from_stream(stream::iter([Ok("1"), Err(io::Error::other("cut"))]));
+    let endless = Body::from_stream(stream::pending::<io::Result<&str>>());
+
+    for body in [broken, endless] {
+        send(&app, http::Request::post("/stripe"), body).await;
+    }
+
+    assert_eq!(log.lines("the body of a webhook").len(), 2);
+    assert_eq!(log.lines(" WARN ").len(), 0);
 }

@@ -1,6 +1,8 @@
 //! The log and the metrics of idempotency.
 
+mod forged_lines;
 mod ignored_records;
+mod log_floods;
 #[cfg(feature = "metrics")]
 mod metrics;
 #[cfg(all(feature = "bb8-redis", feature = "metrics", feature = "sqlite"))]

@@ -11,12 +11,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The time of a layer's last warning of one kind.
 #[derive(Debug, Default)]
-pub(super) struct LastWarning(Mutex<Option<Instant>>);
+pub(crate) struct LastWarning(Mutex<Option<Instant>>);
 
 impl LastWarning {
     /// Returns whether to log a warning, and if so, stores the current time as that of the last
     /// warning.
-    pub(super) fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         let mut last = self.0.lock();
         let is_due = last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL);
         if is_due {
@@ -37,4 +37,4 @@ macro_rules! warn_if_due {
     };
 }
 
-pub(super) use warn_if_due;
+pub(crate) use warn_if_due;
