@@ -43,11 +43,16 @@ impl Requests {
         &self.bytes[self.sent..]
     }
 
-    /// Marks this number of bytes as sent, and empties the buffer once all bytes are sent.
+    /// Marks this number of bytes as sent, and drops the sent bytes once they are half of the
+    /// buffer. A busy connection may never send everything, so waiting for that would let the buffer
+    /// grow forever. Waiting for half means that no more bytes are moved than were sent.
     pub(crate) fn advance(&mut self, sent: usize) {
         self.sent += sent;
         if self.sent >= self.bytes.len() {
             self.bytes.clear();
+            self.sent = 0;
+        } else if self.sent >= self.unsent().len() {
+            self.bytes.drain(..self.sent);
             self.sent = 0;
         }
     }
@@ -404,6 +409,29 @@ mod tests {
 
     fn refusal(resp: &[u8]) -> Option<Malformed> {
         Scan::default().end(resp).err()
+    }
+
+    #[test]
+    fn a_buffer_that_never_catches_up_drops_the_bytes_that_it_has_sent() {
+        for backlog in [1, 100, 5_000] {
+            let mut requests = Requests::default();
+            let mut expected = Vec::new();
+            let mut received = Vec::new();
+
+            for number in 0..10_000 {
+                let argument = format!("{number:08}");
+                requests.command(1).arg(&argument);
+                expected.extend(format!("*1\r\n$8\r\n{argument}\r\n").bytes());
+                let part = requests.unsent().len().saturating_sub(backlog);
+                received.extend_from_slice(&requests.unsent()[..part]);
+                requests.advance(part);
+            }
+
+            let kept = requests.bytes.len();
+            assert!(kept <= 2 * backlog, "{kept} bytes are kept for a backlog of {backlog}");
+            received.extend_from_slice(requests.unsent());
+            assert_eq!(received, expected);
+        }
     }
 
     #[test]
