@@ -9,6 +9,10 @@
 //! A connection is *silent* if it owes a reply and its server has sent none for `MAX_SILENCE`. A
 //! silent connection gets no further call, even if no new connection works. So long a stall may
 //! have caused a failover, and a record on the old primary would be lost.
+//!
+//! For the same reason, the first new connection after a silence is discarded. Its handshake may
+//! have waited for the stalled server while the address moved to the new primary. Sentinels and a
+//! cluster reveal that themselves, so under them the connection is kept.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -94,6 +98,18 @@ pub(super) struct Driver {
     attempt: Option<BoxFuture<'static, (ServerPicker, Result<PrimaryConnection, Cause>)>>,
     /// When the latest attempt to connect began.
     attempted_at: Option<Instant>,
+    stall: Stall,
+}
+
+/// What has happened since the driver last kept a new connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stall {
+    None,
+    /// The server was silent, so the next connection is discarded.
+    Noticed,
+    /// A connection was discarded. The next one is kept even after another timeout, because a server
+    /// with slow handshakes would otherwise never be used.
+    Handled,
 }
 
 /// A connection, and the callers that wait for its replies.
@@ -122,6 +138,7 @@ impl Driver {
             retired: Vec::new(),
             attempt: None,
             attempted_at: None,
+            stall: Stall::None,
         }
     }
 
@@ -165,6 +182,9 @@ impl Driver {
         // Look for silence before reading, because the reply that ends a stall would hide it.
         if let Some(silent) = self.current.take_if(|line| line.is_silent()) {
             self.hint = Hint::Elsewhere;
+            // Each silent connection counts, also one whose replacement was discarded before.
+            self.stall = Stall::None;
+            self.note_silence();
             self.retired.push(silent);
             has_news = true;
         }
@@ -200,6 +220,12 @@ impl Driver {
             has_news = true;
         }
         if has_news { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn note_silence(&mut self) {
+        if self.stall == Stall::None && self.picker.max_age().is_some() {
+            self.stall = Stall::Noticed;
+        }
     }
 
     /// Puts `line` back as the current connection, unless its server has redirected us. If the
@@ -248,8 +274,14 @@ impl Driver {
     fn finish_attempt(&mut self, opened: Result<PrimaryConnection, Cause>) {
         let now = Instant::now();
         let begun_at = self.attempted_at.unwrap_or(now);
+        // A server that leaves a handshake unanswered is silent too.
+        if opened.as_ref().is_err_and(|error| error.kind == CauseKind::TimedOut) {
+            self.note_silence();
+        }
         match (opened, &mut self.current) {
+            (Ok(_discarded), _) if self.stall == Stall::Noticed => self.stall = Stall::Handled,
             (Ok(mut connection), current) => {
+                self.stall = Stall::None;
                 connection.allow_long_replies();
                 // The age of the connection counts from the start of the attempt, because the host
                 // name was looked up at that time.

@@ -7,6 +7,7 @@ mod prefixes;
 mod reads;
 mod released;
 mod replacement;
+mod stalled_handshakes;
 mod urls;
 mod vendors;
 

@@ -1,0 +1,128 @@
+//! The store connects again during a stall, and the stalled server finishes that handshake when it
+//! wakes. A proxy stands for an address that may lead to another server by then.
+
+use std::time::Duration;
+
+use redlock_tests::{HANG, Proxy, RedisServer, eventually};
+use tower_redlock::idempotency::{RecordStore, RedisRecords};
+
+use super::{attempt, begin, id, pool, skip};
+
+/// Stores a record on `server`, and stalls that server until the store has begun a new handshake
+/// with it. The address then leads to `primary`. Returns whether the store still finds the record.
+async fn finds_record_after_stall(
+    records: &RedisRecords,
+    address: &Proxy,
+    server: &RedisServer,
+    primary: &RedisServer,
+) -> bool {
+    begin(records, 1, attempt(1, u64::MAX)).await;
+    let id = id(1);
+
+    address.hold_open_connections();
+    let during_stall = async {
+        eventually(HANG, "a call to hang", async || address.held_requests() > 0).await;
+        server.pause();
+        skip(Duration::from_secs(5)).await;
+        finds_record_after_handshake(records, address, server, primary).await
+    };
+    let (_late, found) = tokio::join!(records.find(&id), Box::pin(during_stall));
+    found
+}
+
+/// Ends the stall of `server` during the store's next handshake.
+async fn finds_record_after_handshake(
+    records: &RedisRecords,
+    address: &Proxy,
+    server: &RedisServer,
+    primary: &RedisServer,
+) -> bool {
+    let accepted = address.accepted();
+    let end_of_stall = async {
+        eventually(HANG, "a handshake", async || address.accepted() > accepted).await;
+        address.lead_new_connections_to(&[primary]);
+        address.release();
+        server.resume();
+    };
+    let answer = eventually(HANG, "an answer", async || records.find(&id(1)).await);
+    let (found, ()) = tokio::join!(answer, end_of_stall);
+    found.is_some()
+}
+
+#[tokio::test]
+async fn a_store_on_an_address_leaves_a_primary_that_was_replaced_during_the_handshake() {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let address = Proxy::in_front_of(&old).await;
+    let records = RedisRecords::connect(&address.url()).await.unwrap();
+
+    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
+}
+
+#[tokio::test]
+async fn a_store_on_a_host_name_leaves_a_primary_that_was_replaced_during_the_handshake() {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let address = Proxy::in_front_of(&old).await;
+    let url = format!("redis://localhost:{}", address.port());
+    let records = RedisRecords::connect(&url).await.unwrap();
+
+    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
+}
+
+#[tokio::test]
+async fn a_store_on_a_pool_leaves_a_primary_that_was_replaced_during_the_handshake() {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let address = Proxy::in_front_of(&old).await;
+    let records = RedisRecords::new(pool(&address.url()));
+
+    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
+}
+
+#[tokio::test]
+async fn a_store_with_tls_leaves_a_primary_that_was_replaced_during_the_handshake() {
+    let old = RedisServer::options().tls_only().start().await;
+    let new = RedisServer::options().tls_only().start().await;
+    let authorities = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&authorities, [old.ca_pem(), new.ca_pem()].concat()).unwrap();
+    let address = Proxy::in_front_of(&old).await;
+    let url = format!("{}?ca={}", address.url(), authorities.path().display());
+    let records = RedisRecords::connect(&url).await.unwrap();
+
+    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
+}
+
+#[tokio::test]
+async fn a_store_without_a_connection_takes_a_handshake_that_times_out_for_a_stall() {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    begin(&super::records(&old), 1, attempt(1, u64::MAX)).await;
+    let address = Proxy::in_front_of(&old).await;
+    // A store with another prefix has its own connection, which its first call opens.
+    let records = RedisRecords::connect(&address.url()).await.unwrap().key_prefix("");
+
+    old.pause();
+    records.find(&id(1)).await.unwrap_err();
+
+    assert!(!finds_record_after_handshake(&records, &address, &old, &new).await);
+}
+
+#[tokio::test]
+async fn a_store_returns_to_its_server_after_a_stall_without_a_failover() {
+    let server = RedisServer::start().await;
+    let address = Proxy::in_front_of(&server).await;
+    let records = RedisRecords::connect(&address.url()).await.unwrap();
+
+    assert!(finds_record_after_stall(&records, &address, &server, &server).await);
+    eventually(HANG, "the other connections to close", async || address.connections() == 1).await;
+}
+
+/// The time limit grows after a timeout and shrinks after a success, so the two alternate.
+#[tokio::test]
+async fn a_store_uses_a_server_whose_handshakes_all_exceed_the_first_time_limit() {
+    let server = RedisServer::start().await;
+    let address = Proxy::in_front_of(&server).await;
+    let records = RedisRecords::connect(&address.url()).await.unwrap().key_prefix("");
+
+    address.delay_handshakes(Duration::from_millis(4_200));
+    let found = eventually(HANG, "an answer", async || records.find(&id(1)).await).await;
+
+    assert!(found.is_none());
+}
