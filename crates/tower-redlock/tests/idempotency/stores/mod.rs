@@ -6,6 +6,8 @@ mod connecting;
 mod network;
 #[cfg(feature = "postgres")]
 mod postgresql;
+#[cfg(feature = "postgres")]
+mod query_plans;
 #[cfg(feature = "sqlite")]
 mod released_records;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]

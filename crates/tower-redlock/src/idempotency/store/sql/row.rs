@@ -15,10 +15,12 @@ use crate::idempotency::store::listing::DamagedRecord;
 use crate::idempotency::store::record::{Record, unix_seconds};
 use crate::idempotency::store::{Attempt, Entry, Existing};
 
-/// Selects the columns of an entry, and whether the server is read-only.
+/// Selects the columns of an entry, and whether the server is read-only. The SQL comment makes
+/// Pgpool-II send the query to the primary, and has to be at the very start for that.
 macro_rules! select {
     ($is_read_only:literal, $from:literal) => {
         concat!(
+            "/*NO LOAD BALANCE*/ ",
             "SELECT id, fingerprint, status, headers, body, trailers, kept, unfinished_since, \
              expires_at, ",
             $is_read_only,
@@ -47,8 +49,10 @@ const UNFINISHED: &str = select!(
      ORDER BY unfinished_since, id LIMIT $2"
 );
 
+/// Deletes an attempt. The `+ 0` makes PostgreSQL find the row by its id. It would otherwise read the
+/// whole index of unfinished requests if that index was empty when the table was analyzed.
 const ABORT: &str = "DELETE FROM idempotency_records \
-    WHERE id = $1 AND token = $2 AND unfinished_since IS NOT NULL";
+    WHERE id = $1 AND token = $2 AND unfinished_since + 0 IS NOT NULL";
 
 /// Deletes up to `$2` expired rows. The batch is limited because SQLite has a single writer.
 ///
@@ -56,18 +60,35 @@ const ABORT: &str = "DELETE FROM idempotency_records \
 /// while the statement runs, and PostgreSQL then rechecks only the outer conditions. Without them,
 /// it would delete the new row. A row must also have expired by the database's clock, so that an
 /// instance whose clock is far ahead deletes no live records.
+///
+/// The subquery has to run once, and the rows have to be found by their ids, even if PostgreSQL
+/// expects that no row has expired. So it gets the ids as an array, because with `IN` it may repeat
+/// the subquery for each expired row. The `+ 0` keeps the outer conditions off the index of
+/// `expires_at`, through which each batch would read all expired rows.
 macro_rules! delete_expired {
-    ($database_time:literal) => {
+    (now: $database_time:literal, id: $before_ids:literal .. $after_ids:literal) => {
         concat!(
-            "DELETE FROM idempotency_records WHERE expires_at <= $1 AND expires_at <= ",
+            "DELETE FROM idempotency_records WHERE expires_at + 0 <= $1 AND expires_at + 0 <= ",
             $database_time,
-            " AND id IN (SELECT id FROM idempotency_records WHERE expires_at <= $1 AND expires_at \
-             <= ",
+            " AND id ",
+            $before_ids,
+            "SELECT id FROM idempotency_records WHERE expires_at <= $1 AND expires_at <= ",
             $database_time,
-            " ORDER BY expires_at LIMIT $2)"
+            " ORDER BY expires_at LIMIT $2",
+            $after_ids
         )
     };
 }
+
+const DELETE_EXPIRED: &str = delete_expired!(
+    now: "CAST(floor(extract(epoch FROM now())) AS BIGINT)",
+    id: "= ANY(ARRAY(" .. "))"
+);
+
+const DELETE_EXPIRED_ON_SQLITE: &str = delete_expired!(
+    now: "CAST(strftime('%s', 'now') AS INTEGER)",
+    id: "IN (" .. ")"
+);
 
 /// Inserts a row. It replaces an existing row that has expired (`$11` is the current time), or that
 /// is an attempt with a token of at most `$12`. If the statement is repeated after a lost reply
@@ -111,9 +132,7 @@ pub(super) fn abort(id: &RecordId, token: Option<FencingToken>) -> Result<Statem
 }
 
 pub(super) fn delete_expired(now: i64, limit: i64) -> Statement {
-    let delete =
-        Statement::write(delete_expired!("CAST(floor(extract(epoch FROM now())) AS BIGINT)"));
-    let delete = delete.on_sqlite(delete_expired!("CAST(strftime('%s', 'now') AS INTEGER)"));
+    let delete = Statement::write(DELETE_EXPIRED).on_sqlite(DELETE_EXPIRED_ON_SQLITE);
     delete.number(now).number(limit)
 }
 
