@@ -4,7 +4,7 @@ use axum::BoxError;
 use sqlx::SqlitePool;
 
 use crate::statements::{
-    CREATE_TABLE, IS_PAID_BY, MARK_AS_PAID, OPEN_ORDERS, OPEN_PAYMENT, REMOVE_PAYMENT,
+    CREATE_INDEX, CREATE_TABLE, IS_PAID_BY, MARK_AS_PAID, OPEN_ORDERS, OPEN_PAYMENT, REMOVE_PAYMENT,
 };
 use crate::{Decision, OpenOrders, Order, Orders, Payment, User};
 
@@ -12,9 +12,10 @@ use crate::{Decision, OpenOrders, Order, Orders, Payment, User};
 pub struct SqliteOrders(SqlitePool);
 
 impl SqliteOrders {
-    /// Creates the table if it is missing.
+    /// Creates the table and its index if they are missing.
     pub async fn new(pool: SqlitePool) -> Result<Self, sqlx::Error> {
         sqlx::query(CREATE_TABLE).execute(&pool).await?;
+        sqlx::query(CREATE_INDEX).execute(&pool).await?;
         Ok(Self(pool))
     }
 

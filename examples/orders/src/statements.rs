@@ -13,6 +13,12 @@ pub const CREATE_TABLE: &str = "
         CHECK (NOT is_paid OR (reference IS NOT NULL AND card IS NOT NULL))
     )";
 
+// Without this index, `OPEN_ORDERS` reads every order that was ever placed. In PostgreSQL, create it
+// once with `CREATE INDEX CONCURRENTLY`, because this statement would block writers at each start.
+pub const CREATE_INDEX: &str = "
+    CREATE INDEX IF NOT EXISTS orders_open ON orders (id)
+    WHERE reference IS NOT NULL AND NOT is_paid";
+
 pub const OPEN_PAYMENT: &str = "
     UPDATE orders SET reference = coalesce(reference, $3), card = coalesce(card, $4)
     WHERE id = $1 AND buyer = $2

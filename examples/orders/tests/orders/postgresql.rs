@@ -30,6 +30,7 @@ async fn the_statements_pay_an_order_on_postgresql() {
     assert_eq!(open("a").await, (500, "a".into(), "card".into(), false));
     assert_eq!(open("b").await.1, "a");
     assert_eq!(list().await, [(7, 500, "a".into(), "card".into())]);
+    query(CREATE_INDEX).execute(pool).await.unwrap();
     assert_eq!(change(REMOVE_PAYMENT, "a").await, 1);
     assert_eq!(open("b").await.1, "b");
     let (webhook, click) = tokio::join!(change(MARK_AS_PAID, "b"), change(MARK_AS_PAID, "b"));

@@ -9,13 +9,15 @@ use orders::{
 };
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, assert_printed, eventually, own_process};
-use sqlx::SqlitePool;
+use sqlx::{AssertSqlSafe, Row, SqlitePool};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{RecordStore, SqlRecords};
 use tracing::Level;
+
+use crate::statements::{CREATE_TABLE, OPEN_ORDERS};
 
 /// Remembers each key, and its search shows nothing. A card `…bad` is declined, the first answer
 /// for `slow…` is lost, and `pending` is never decided.
@@ -285,4 +287,18 @@ async fn the_service_of_the_readme_finishes_an_open_payment_at_its_start() {
     }
 
     assert_eq!(service.charges(), ["slow 500"]);
+}
+
+#[tokio::test]
+async fn an_existing_table_gets_an_index_from_which_the_job_reads_the_open_orders() {
+    let pool = SqlitePool::connect("sqlite::memory:").await.unwrap();
+    sqlx::query(CREATE_TABLE).execute(&pool).await.unwrap();
+
+    for _start in 0..2 {
+        SqliteOrders::new(pool.clone()).await.unwrap();
+    }
+
+    let explain = AssertSqlSafe(format!("EXPLAIN QUERY PLAN {OPEN_ORDERS}"));
+    let plan: String = sqlx::query(explain).fetch_one(&pool).await.unwrap().get("detail");
+    assert!(plan.contains("USING INDEX orders_open"), "{plan}");
 }
