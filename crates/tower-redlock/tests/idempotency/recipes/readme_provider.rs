@@ -51,7 +51,7 @@ mod provider {
     }
 
     fn bad_gateway(error: impl std::fmt::Display) -> StatusCode {
-        tracing::error!(%error, "the provider has given no decision");
+        tracing::error!(error = error.to_string(), "the provider has given no decision");
         StatusCode::BAD_GATEWAY
     }
 }

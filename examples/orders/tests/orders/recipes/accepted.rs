@@ -48,7 +48,7 @@ async fn book(reference: &str, decision: Option<Decision>) -> Result<(), StatusC
 }
 
 fn database_failed(error: impl std::fmt::Display) -> StatusCode {
-    tracing::error!(%error, "the table of payments can't be read or written");
+    tracing::error!(error = error.to_string(), "the table of payments can't be read or written");
     StatusCode::SERVICE_UNAVAILABLE
 }
 // The recipe ends.

@@ -39,7 +39,7 @@ impl FromRequestParts<SqlitePool> for Account {
             Ok(Some((spent, version))) => Ok(Self { id, spent, version }),
             Ok(None) => Err(StatusCode::NOT_FOUND.into_response()),
             Err(error) => {
-                tracing::error!(%error, "the account could not be loaded");
+                tracing::error!(error = error.to_string(), "the account could not be loaded");
                 let record = parts.extract::<Option<PendingRecord>>().await.ok().flatten();
                 Err(nothing_done(record, StatusCode::SERVICE_UNAVAILABLE))
             }
@@ -66,7 +66,7 @@ async fn spend(
             nothing_done(record, StatusCode::CONFLICT)
         }
         Err(error) => {
-            tracing::error!(%error, id, "the write has failed, but may have been committed");
+            tracing::error!(error = error.to_string(), id, "the write has failed, but may have been committed");
             maybe_done(record, StatusCode::INTERNAL_SERVER_ERROR)
         }
     }
