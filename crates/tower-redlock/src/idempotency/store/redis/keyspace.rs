@@ -1,6 +1,7 @@
 //! The records under one key prefix, and the calls of `records.lua` on their server.
 
 use std::collections::BTreeSet;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Once};
 use std::time::Duration;
@@ -38,6 +39,9 @@ const LONG_SEARCH: Duration = Duration::from_secs(2);
 const SHORT_SEARCH: Duration = Duration::from_millis(200);
 
 type ScriptResult = Result<Option<(LineId, Reply)>, CallError>;
+
+/// A boxed future that is also `Sync`, as the public futures that contain it have to be.
+pub(super) type SyncFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
 
 /// One operation of `records.lua`.
 pub(super) struct Call {
@@ -108,9 +112,10 @@ impl Keyspace {
 
     /// Runs an operation of the script, and does not repeat it after a failure. The first success
     /// also logs any warnings about the server and the key prefix.
-    pub(super) async fn run(&self, call: &Call) -> Result<Reply, Failure> {
-        // The future is boxed because it is large, and the future of each request would otherwise
-        // contain it.
+    ///
+    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    pub(super) fn run<'a>(&'a self, call: &'a Call) -> SyncFuture<'a, Result<Reply, Failure>> {
+        // The box also keeps this large future out of the future of each request.
         Box::pin(async {
             let reply = self.check_and_evaluate(call).await.inspect_err(|_| self.distrust())?;
             if !self.is_inspected.swap(true, Ordering::Relaxed) && self.inspect().await.is_err() {
@@ -118,7 +123,6 @@ impl Keyspace {
             }
             Ok(reply)
         })
-        .await
     }
 
     /// Runs a call that changes no entry. Repeats it once if the connection was closed or has

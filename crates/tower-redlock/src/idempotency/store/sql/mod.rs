@@ -12,6 +12,7 @@ mod url;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use redlock_core::FencingToken;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};
 use sqlx::{AnyConnection, AnyPool, Executor};
@@ -218,6 +219,15 @@ impl SqlRecords {
     ///
     /// The future may be dropped at any time.
     pub async fn connect(url: &str) -> Result<Self, sqlx::Error> {
+        Self::open_boxed(url).await
+    }
+
+    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    fn open_boxed(url: &str) -> BoxFuture<'_, Result<Self, sqlx::Error>> {
+        Box::pin(Self::open(url))
+    }
+
+    async fn open(url: &str) -> Result<Self, sqlx::Error> {
         connecting::install_drivers();
         let options = AnyPoolOptions::new();
         let pool = if is_sqlite_in_memory(url) {

@@ -1,5 +1,6 @@
 //! The pools that the store accepts.
 
+use futures_util::future::BoxFuture;
 use sqlx::AnyPool;
 #[cfg(feature = "postgres")]
 use sqlx::PgPool;
@@ -84,19 +85,19 @@ impl Pool {
         }
     }
 
-    pub(super) async fn run(
-        &self,
-        state: &State,
+    /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+    pub(super) fn run<'a>(
+        &'a self,
+        state: &'a State,
         statement: Statement,
-    ) -> Result<StatementResult, sqlx::Error> {
-        // The futures are boxed because they are large, and the future of each request would
-        // otherwise contain them.
+    ) -> BoxFuture<'a, Result<StatementResult, sqlx::Error>> {
+        // The box also keeps these large futures out of the future of each request.
         match self {
-            Self::Any(pool) => Box::pin(run(pool, state, statement)).await,
+            Self::Any(pool) => Box::pin(run(pool, state, statement)),
             #[cfg(feature = "postgres")]
-            Self::Postgres(pool) => Box::pin(run(pool, state, statement)).await,
+            Self::Postgres(pool) => Box::pin(run(pool, state, statement)),
             #[cfg(feature = "sqlite")]
-            Self::Sqlite(pool) => Box::pin(run(pool, state, statement)).await,
+            Self::Sqlite(pool) => Box::pin(run(pool, state, statement)),
         }
     }
 }
