@@ -461,7 +461,8 @@ impl fmt::Debug for Config {
             .field("previous", &self.previous)
             .field("ttl", &self.ttl)
             .field("max_ttl", &self.max_ttl)
-            .field("server_deadline", &self.server_deadline())
+            .field("server_deadline", &self.timing.shortest_answer_deadline())
+            .field("ttl_reserve", &self.timing.ttl_reserve())
             .field("key_prefix", &String::from_utf8_lossy(&self.key_prefix))
             .field("label", &self.label)
             .field("clock", &self.clock)
@@ -483,6 +484,17 @@ mod tests {
 
     fn secs(secs: u64) -> Duration {
         Duration::from_secs(secs)
+    }
+
+    #[test]
+    fn debug_shows_the_time_that_a_server_has_to_answer() {
+        let builder = || Config::servers(["redis://localhost"]);
+
+        let default = format!("{:?}", builder().build().unwrap());
+        let chosen = format!("{:?}", builder().server_deadline(secs(2)).build().unwrap());
+
+        assert!(default.contains("server_deadline: 500ms, ttl_reserve: 50ms"), "{default}");
+        assert!(chosen.contains("server_deadline: 2s, ttl_reserve: 2s"), "{chosen}");
     }
 
     #[test]
