@@ -46,6 +46,8 @@ use redlock_core::Key;
     note = "for your own wrapper, such as `AppJson<T>`, write \
             `tower_redlock::delegate_lock_resource!(AppJson<T>);`, which forwards all keys of the \
             wrapped value",
+    note = "for an extractor from another crate, such as the `Form` of axum-extra, take a \
+            `LockScope` argument instead, and lock the key in the handler",
     note = "for a type from another crate, such as `Uuid` or `u64`, wrap it in your own type: \
             `#[derive(Deserialize)] struct AccountId(Uuid);`",
     note = "for your own id or body type `T`, implement `LockResource`; `Path<T>`, `Json<T>` and \

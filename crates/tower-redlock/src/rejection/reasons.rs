@@ -215,9 +215,7 @@ impl Rejection {
         // The message advises against a new key, because a retry with a new key repeats the work.
         let detail = "this idempotency key was used with other credentials, such as other cookies \
                       or an earlier token, so this request was not handled. A retry needs the \
-                      original credentials, because the service did not know the user (it can add \
-                      `IdempotencyLayer::caller` with `previously_without_caller`). Use a new \
-                      random key only for a new operation";
+                      original credentials. Use a new random key only for a new operation";
         Self::new(RejectionKind::OtherCredentials, StatusCode::UNPROCESSABLE_ENTITY, detail)
     }
 

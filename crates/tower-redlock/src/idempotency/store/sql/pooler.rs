@@ -83,10 +83,9 @@ pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
 
 pub(super) fn log_found() {
     tracing::warn!(
-        "a pooler between this service and PostgreSQL loses prepared statements, like PgBouncer \
-         before 1.21 with `pool_mode = transaction`. The store still works, but each of its \
-         statements needs four round trips instead of one. Statements of the application may \
-         fail. Use PgBouncer 1.21 or later with `max_prepared_statements`"
+        "a pooler between this service and PostgreSQL loses prepared statements, so the store is \
+         slower, and statements of the application may fail: use PgBouncer 1.21 or later with \
+         `max_prepared_statements`"
     );
 }
 
