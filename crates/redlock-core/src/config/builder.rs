@@ -8,7 +8,7 @@ use crate::clock::{Clock, SystemClock, TokioClock};
 use crate::config::check::groups::check_pools;
 use crate::config::check::groups::{Source, check_fingerprints, check_groups, check_previous};
 use crate::config::check::whole_millis;
-use crate::config::defaults::Settings;
+use crate::config::defaults::{DEFAULT_MAX_TTL, Settings};
 use crate::config::drift::Drift;
 use crate::config::label::default_label;
 use crate::config::settings::Setting;
@@ -19,7 +19,6 @@ use crate::config::{
 use crate::protocol::ring::RingScheme;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-pub(super) const DEFAULT_MAX_TTL: Duration = Duration::from_secs(30);
 
 /// Builds a [`Config`]. Get a builder from [`Config::servers`], [`Config::cluster`] or
 /// [`Config::from_env`].

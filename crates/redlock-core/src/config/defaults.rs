@@ -7,6 +7,7 @@ use crate::config::{Backoff, Checks, Safety, WakeUp};
 use crate::protocol::ring::RingScheme;
 
 pub(crate) const DEFAULT_MAX_READERS: u32 = 32;
+pub(super) const DEFAULT_MAX_TTL: Duration = Duration::from_secs(30);
 
 /// Each setting is documented at its method of [`ConfigBuilder`](crate::ConfigBuilder).
 #[derive(Clone, Debug)]

@@ -7,18 +7,10 @@ use std::ffi::OsString;
 use crate::config::check::groups::Source;
 use crate::config::group_list::groups_in;
 use crate::config::settings::{SETTINGS, shown, unknown};
+use crate::config::variables::{PREVIOUS_VARIABLE, SERVERS_VARIABLE};
 use crate::config::{Config, ConfigBuilder, ConfigError, text};
 
 const PREFIX: &str = "REDLOCK_";
-
-/// The environment variable of the servers.
-pub(super) const SERVERS_VARIABLE: &str = "REDLOCK_SERVERS";
-
-/// The environment variable of the groups before a resharding.
-pub(super) const PREVIOUS_VARIABLE: &str = "REDLOCK_PREVIOUS";
-
-/// The environment variable of the epoch.
-pub(super) const EPOCH_VARIABLE: &str = "REDLOCK_EPOCH";
 
 const SERVERS_FIX: &str = "set it to the URL of a server, such as redis://localhost, or to three URLs separated by \
     commas";

@@ -25,9 +25,9 @@ fn group(list: &str) -> Group {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::environment::SERVERS_VARIABLE;
     use crate::config::environment::tests::build;
     use crate::config::tests::addresses;
+    use crate::config::variables::SERVERS_VARIABLE;
 
     #[test]
     fn commas_separate_servers_and_semicolons_separate_groups() {

@@ -23,6 +23,7 @@ mod server;
 mod settings;
 pub(crate) mod text;
 mod timing;
+mod variables;
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -1,6 +1,5 @@
 //! The layer with its settings, and its service.
 
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use tower_service::Service;
 
 use super::body::ResponseBody;
 use super::error::RetryError;
-use super::sender::Sender;
+use super::sender::{Sender, Settings};
 use crate::{BoxError, BoxFuture};
 
 /// Retries a request if its response was lost or truncated, or has a temporary status such as 423
@@ -65,29 +64,6 @@ use crate::{BoxError, BoxFuture};
 #[must_use = "a layer does nothing until it is added to a service"]
 pub struct RetryLayer {
     settings: Settings,
-}
-
-#[derive(Clone, Debug)]
-pub(super) struct Settings {
-    pub(super) methods: Arc<[Method]>,
-    pub(super) timeout: Duration,
-    pub(super) try_timeout: Duration,
-    pub(super) max_retry: u32,
-    pub(super) retry_interval: (Duration, Duration),
-    pub(super) max_body: usize,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            methods: [Method::POST, Method::PATCH].into(),
-            timeout: Duration::from_secs(60),
-            try_timeout: Duration::MAX,
-            max_retry: 15,
-            retry_interval: (Duration::from_millis(100), Duration::from_secs(5)),
-            max_body: 2 * 1024 * 1024,
-        }
-    }
 }
 
 impl RetryLayer {

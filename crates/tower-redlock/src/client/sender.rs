@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,11 +18,33 @@ use tower_service::Service;
 use super::answer::{RetryDecision, classify};
 use super::body::{ResponseBody, read_if_small};
 use super::error::{RetryError, TimedOut};
-use super::layer::Settings;
 use super::{IdempotencyKey, Tries};
 use crate::BoxError;
 use crate::cause::{Escaped, root_cause};
 use crate::{fencing, idempotency};
+
+#[derive(Clone, Debug)]
+pub(super) struct Settings {
+    pub(super) methods: Arc<[Method]>,
+    pub(super) timeout: Duration,
+    pub(super) try_timeout: Duration,
+    pub(super) max_retry: u32,
+    pub(super) retry_interval: (Duration, Duration),
+    pub(super) max_body: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            methods: [Method::POST, Method::PATCH].into(),
+            timeout: Duration::from_secs(60),
+            try_timeout: Duration::MAX,
+            max_retry: 15,
+            retry_interval: (Duration::from_millis(100), Duration::from_secs(5)),
+            max_body: 2 * 1024 * 1024,
+        }
+    }
+}
 
 pub(super) struct Sender<S> {
     service: S,

@@ -81,9 +81,9 @@ pub(super) fn check_cluster_group(
 #[cfg(test)]
 mod tests {
     use crate::config::check::tests::assert_refused;
-    use crate::config::environment::SERVERS_VARIABLE;
     use crate::config::environment::tests::build;
     use crate::config::tests::addresses;
+    use crate::config::variables::SERVERS_VARIABLE;
     use crate::config::{Config, ConfigBuilder, Group};
 
     const CLUSTER: &str = "redis+cluster://a,b";

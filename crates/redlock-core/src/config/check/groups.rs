@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use crate::config::check::clusters::check_cluster_group;
-use crate::config::environment::{EPOCH_VARIABLE, PREVIOUS_VARIABLE, SERVERS_VARIABLE};
+use crate::config::variables::{EPOCH_VARIABLE, PREVIOUS_VARIABLE, SERVERS_VARIABLE};
 use crate::config::{CheckedGroup, Config, ConfigError, Group, Safety, Server};
 
 const MAX_SERVERS: usize = 63;

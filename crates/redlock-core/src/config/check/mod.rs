@@ -6,8 +6,8 @@ pub(super) mod groups;
 use std::time::Duration;
 
 use crate::clock::millis;
-use crate::config::builder::DEFAULT_MAX_TTL;
 use crate::config::check::groups::Source;
+use crate::config::defaults::DEFAULT_MAX_TTL;
 use crate::config::drift::Drift;
 use crate::config::label::check_label;
 use crate::config::{Backoff, ConfigBuilder, ConfigError, Group, Safety, Server, text};

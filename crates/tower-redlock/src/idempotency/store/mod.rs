@@ -5,8 +5,6 @@ pub(super) mod admission;
 mod cleanup;
 #[cfg(any(feature = "bb8-redis", feature = "sql"))]
 mod header_lines;
-#[cfg(any(feature = "bb8-redis", feature = "sql"))]
-pub(super) mod listing;
 pub(super) mod memory;
 #[cfg(any(feature = "bb8-redis", feature = "sql"))]
 mod overdue;

@@ -1,9 +1,17 @@
-//! The list of unfinished requests for background tasks, which have to continue even if a record is
-//! damaged.
+//! Lists of unfinished requests for background tasks and the CLI, which have to continue even if a
+//! record is damaged.
+
+#![cfg_attr(
+    not(any(feature = "bb8-redis", feature = "sql")),
+    allow(dead_code, unreachable_pub, reason = "only these stores can have damaged records")
+)]
+
+use std::error::Error;
+use std::fmt;
 
 use super::Attempt;
 use crate::BoxError;
-use crate::cause::Escaped;
+use crate::cause::{Escaped, root_cause};
 use crate::idempotency::identity::record_id::RecordId;
 
 /// The unfinished requests whose records can be read.
@@ -17,9 +25,9 @@ pub(crate) struct Readable {
 /// The damaged records that were left out of a list of unfinished requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
-    pub(super) records: usize,
+    records: usize,
     /// The error message for the first damaged record.
-    pub(super) first: String,
+    first: String,
 }
 
 impl Readable {
@@ -27,9 +35,9 @@ impl Readable {
     /// error, which carries the list of the readable requests. This function takes the list from
     /// the error, so it also works if the application has wrapped the store in a custom type.
     pub(crate) fn of(listed: Result<Vec<(RecordId, Attempt)>, BoxError>) -> Result<Self, BoxError> {
-        #[cfg(any(feature = "bb8-redis", feature = "sql"))]
         if let Err(error) = &listed
-            && let Some(rest) = super::listing::rest_of_list(error)
+            && let Some(damaged) = root_cause(error).downcast_ref::<DamagedRecord>()
+            && let Some(rest) = damaged.rest.as_deref()
         {
             return Ok(rest.clone());
         }
@@ -53,3 +61,62 @@ impl Damage {
         );
     }
 }
+
+/// The unfinished requests and the damaged records of a store. The `redlock` CLI uses this type
+/// to show an operator everything that can be read.
+#[doc(hidden)]
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Listing {
+    /// The unfinished requests, the oldest first.
+    pub attempts: Vec<(RecordId, Attempt)>,
+    pub damaged: Vec<DamagedRecord>,
+}
+
+impl Listing {
+    /// Returns the attempts, or an error if any record is damaged, because that record may be an
+    /// unfinished request too.
+    pub(super) fn complete(self) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
+        let Self { attempts, damaged } = self;
+        let records = damaged.len();
+        let Some(first) = damaged.into_iter().next() else { return Ok(attempts) };
+        let damage = Some(Damage { records, first: first.message.clone() });
+        Err(DamagedRecord { rest: Some(Box::new(Readable { attempts, damage })), ..first }.into())
+    }
+}
+
+/// The error for a record that a store has but can't read. The type is public for the `redlock`
+/// CLI.
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct DamagedRecord {
+    /// The id exactly as it is stored. It is a string, because the id itself may be invalid.
+    pub id: String,
+    /// The error message, with the record's id, what is wrong, and how to repair it.
+    message: String,
+    /// The requests that could be read, if this error comes from listing the unfinished requests.
+    rest: Option<Box<Readable>>,
+}
+
+impl DamagedRecord {
+    pub(super) fn new(id: impl fmt::Display, message: String) -> Self {
+        Self { id: id.to_string(), message, rest: None }
+    }
+}
+
+impl fmt::Display for DamagedRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl fmt::Debug for DamagedRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DamagedRecord")
+            .field("id", &self.id)
+            .field("message", &self.message)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Error for DamagedRecord {}

@@ -26,7 +26,7 @@ pub(crate) use self::run::is_refused;
 use self::statement::{Statement, StatementResult};
 use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory, without_password};
 use super::admission::Admission;
-use super::listing::Listing;
+use super::readable::Listing;
 use super::record::Record;
 use super::{Attempt, Begun, Entry, Existing, RecordStore, WriteResult};
 use crate::BoxError;

@@ -11,7 +11,7 @@ use crate::BoxError;
 use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::store::header_lines;
-use crate::idempotency::store::listing::DamagedRecord;
+use crate::idempotency::store::readable::DamagedRecord;
 use crate::idempotency::store::record::{Record, unix_seconds};
 use crate::idempotency::store::{Attempt, Entry, Existing};
 
