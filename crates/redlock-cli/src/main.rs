@@ -375,7 +375,7 @@ impl Cli {
         &self,
         command: impl AsyncFnOnce(&Redlock) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        with_redlock(self.config()?.only_looks(), command).await
+        with_redlock(self.config()?.read_only(), command).await
     }
 }
 

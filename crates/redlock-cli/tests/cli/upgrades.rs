@@ -63,7 +63,7 @@ async fn doctor_fails_before_a_move_until_the_new_servers_refuse_a_process_witho
     let new = Fleet::start(3).await;
     used_with(settings(&old)).await;
     // The new servers are old enough to vote for the first process that connects.
-    let looking = settings(&new).previous([old.urls()]).epoch(1).build().unwrap().only_looks();
+    let looking = settings(&new).previous([old.urls()]).epoch(1).build().unwrap().read_only();
     all_vote(&Redlock::new(looking)).await;
 
     let previous = old[0].url();

@@ -186,7 +186,7 @@ impl Config {
     /// on the servers, so they still accept processes with other settings later.
     #[doc(hidden)]
     #[must_use]
-    pub fn only_looks(mut self) -> Self {
+    pub fn read_only(mut self) -> Self {
         self.read_only = true;
         self.identity = Arc::default();
         self

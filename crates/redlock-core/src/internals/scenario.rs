@@ -42,7 +42,7 @@ pub struct Caller {
     pub resharding: Option<(String, String)>,
     pub is_in_previous: bool,
     pub durable: bool,
-    pub only_looks: bool,
+    pub read_only: bool,
     pub accepts_evictions: bool,
     pub failover: Option<u64>,
     pub is_handshake: bool,
@@ -61,7 +61,7 @@ impl Caller {
         ours.epoch = self.epoch;
         ours.config = self.config.as_str().into();
         ours.durable = self.durable;
-        ours.read_only = self.only_looks;
+        ours.read_only = self.read_only;
         ours.watches_evictions = !self.accepts_evictions;
         ours.resharding = self.resharding.as_ref().map(|(previous, next)| Resharding {
             previous: previous.as_str().into(),

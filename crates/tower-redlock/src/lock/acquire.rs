@@ -27,9 +27,9 @@ pub(super) enum Coverage {
     /// Use only the servers, and fail if no majority of them is available.
     Servers,
     /// Try the servers, and use the layer's fallback if no majority of them is available.
-    Replaceable,
+    ServersOrFallback,
     /// The request already runs under the fallback, so the servers are not asked.
-    Replaced,
+    Fallback,
 }
 
 /// Locks that were acquired together.
@@ -71,19 +71,19 @@ impl Settings {
         }
         let began = Instant::now();
         let (guards, fallback) = match coverage {
-            Coverage::Replaced => (Vec::new(), Some(self.on_unavailable)),
+            Coverage::Fallback => (Vec::new(), Some(self.on_unavailable)),
             _ => match self.acquire_on_servers(&keys, access, ttl, wait).await {
                 Ok(guards) => {
                     self.state.outage.succeeded();
                     (guards.into_iter().collect(), None)
                 }
                 Err(error)
-                    if coverage == Coverage::Replaceable
+                    if coverage == Coverage::ServersOrFallback
                         && self.falls_back(keys.len(), access, &error) =>
                 {
                     let about = self.about(&keys);
                     self.on_unavailable.count(about.name, 1);
-                    Rejection::from(error).replaced(
+                    Rejection::from(error).log_fallback(
                         self.on_unavailable.effect(),
                         about,
                         &self.state.outage,

@@ -59,9 +59,8 @@ where
     parts.extensions.insert(scope.clone());
     let method = parts.method.clone();
     // If an `IdempotencyLayer` records the request, the handler is run through `Work::watch` below.
-    // `Requester::Internal` means that the `IdempotencyLayer` itself has called this function. That
-    // layer makes its own call of `Work::watch`, so the call below is skipped.
-    let work = if by == Requester::Internal { None } else { scope.work().cloned() };
+    // That layer makes this call itself, so its own lock skips it.
+    let work = if by == Requester::IdempotencyLayer { None } else { scope.work().cloned() };
     let is_watched = work.is_some();
     let handler = match call(service, Request::from_parts(parts, body), &owner).await {
         Ok(handler) => {
@@ -211,7 +210,7 @@ async fn max_hold_without_lease(owner: &ScopeOwner) {
     loop {
         // The time counts from the start of the fallback. A `Locked` argument may start the
         // fallback after this function was called, so read the time again after each sleep.
-        let passed = owner.scope().held().replaced_for().unwrap_or_default();
+        let passed = owner.scope().held().time_in_fallback().unwrap_or_default();
         if passed >= max_hold {
             return;
         }

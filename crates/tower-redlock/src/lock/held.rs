@@ -46,7 +46,7 @@ pub(super) struct Held {
     /// When the request got its first lock on the servers.
     since: Option<Instant>,
     /// When the request began to run under the `on_unavailable` fallback.
-    replaced_at: Option<Instant>,
+    fallback_since: Option<Instant>,
     /// The stop signal of the HTTP server, if the request came through [`serve`](crate::serve()).
     pub(super) server: Option<ServerStops>,
     /// A graceful shutdown waits for this request until the token is dropped.
@@ -61,7 +61,7 @@ pub(crate) enum Requester {
     Layer,
     /// The `IdempotencyLayer`, which locks record ids. These locks are always exclusive and never
     /// use the `on_unavailable` fallback. They have no tenant, and do not count for `max_keys`.
-    Internal,
+    IdempotencyLayer,
     /// A `Locked` argument, which is extracted before the handler begins.
     #[cfg(feature = "axum")]
     Argument(Access),
@@ -69,12 +69,17 @@ pub(crate) enum Requester {
 }
 
 impl Requester {
+    /// Returns whether the lock is one that a layer takes before it calls its inner service.
+    pub(super) fn is_layer(self) -> bool {
+        matches!(self, Self::Layer | Self::IdempotencyLayer)
+    }
+
     fn access(self, settings: &Settings) -> Access {
         match self {
             Self::Layer => settings.access,
             #[cfg(feature = "axum")]
             Self::Argument(access) => access,
-            Self::Internal | Self::Handler => Access::Exclusive,
+            Self::IdempotencyLayer | Self::Handler => Access::Exclusive,
         }
     }
 }
@@ -157,8 +162,8 @@ impl Held {
     }
 
     /// Returns for how long the request has run without locks on the servers.
-    pub(super) fn replaced_for(&self) -> Option<Duration> {
-        self.replaced_at.map(|since| since.elapsed())
+    pub(super) fn time_in_fallback(&self) -> Option<Duration> {
+        self.fallback_since.map(|since| since.elapsed())
     }
 
     /// Returns the leases of the layer's own keys, in the order of its key function, or `None` if
@@ -196,7 +201,9 @@ impl Held {
                 if seen.insert(key) {
                     missing.push(key.clone());
                 }
-                if by != Requester::Internal && self.key_count + missing.len() > settings.max_keys {
+                if by != Requester::IdempotencyLayer
+                    && self.key_count + missing.len() > settings.max_keys
+                {
                     return Err(Rejection::too_many_keys(settings.max_keys));
                 }
                 continue;
@@ -216,9 +223,11 @@ impl Held {
         let is_in_order = missing.iter().all(|key| self.last.as_ref() < Some(key));
         let wait = if is_in_order { settings.wait } else { Duration::ZERO };
         let coverage = match self.fallback() {
-            Some(_) => Coverage::Replaced,
-            None if !matches!(by, Requester::Handler | Requester::Internal) && self.is_empty() => {
-                Coverage::Replaceable
+            Some(_) => Coverage::Fallback,
+            None if !matches!(by, Requester::Handler | Requester::IdempotencyLayer)
+                && self.is_empty() =>
+            {
+                Coverage::ServersOrFallback
             }
             None => Coverage::Servers,
         };
@@ -241,13 +250,13 @@ impl Held {
             self.since.get_or_insert_with(Instant::now);
         }
         if locks.fallback.is_some() {
-            self.replaced_at.get_or_insert_with(Instant::now);
+            self.fallback_since.get_or_insert_with(Instant::now);
         }
         self.fallback = self.fallback.or(locks.fallback);
-        if by != Requester::Internal {
+        if by != Requester::IdempotencyLayer {
             self.key_count += locks.keys.len();
         }
-        let is_of_layer = matches!(by, Requester::Layer | Requester::Internal);
+        let is_of_layer = by.is_layer();
         let index = (!is_of_layer).then_some(self.handler.len());
         self.indexes.extend(locks.keys.iter().map(|key| (key.clone(), index)));
         if is_of_layer {

@@ -77,7 +77,7 @@ pub(super) async fn watch_hold(scope: LockScope) -> Infallible {
         sleep(pause).await;
         let (held_for, keys) = {
             let held = scope.held();
-            let held_for = held.held_for().or_else(|| held.replaced_for());
+            let held_for = held.held_for().or_else(|| held.time_in_fallback());
             let keys: Vec<Key> = held.keys().cloned().collect();
             (held_for.unwrap_or_default(), keys)
         };

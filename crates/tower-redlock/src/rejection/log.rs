@@ -102,7 +102,7 @@ impl Rejection {
 
     /// Logs a request that runs although it has no lock. `effect` says what the outage means for
     /// requests.
-    pub(crate) fn replaced(self, effect: &str, about: About<'_>, outage: &Outage) {
+    pub(crate) fn log_fallback(self, effect: &str, about: About<'_>, outage: &Outage) {
         if outage.affects(self.kind(), about.name) {
             log!(warn, self, about, "an outage begins; {effect} until it ends");
         } else {

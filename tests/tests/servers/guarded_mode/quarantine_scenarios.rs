@@ -385,7 +385,7 @@ fn caller(settings: &mut Words<'_>) -> Caller {
         resharding: resharding.map(|(previous, next)| (previous.to_owned(), next.to_owned())),
         is_in_previous: !settings.has("added"),
         durable: settings.has("durable"),
-        only_looks: settings.has("only-looks"),
+        read_only: settings.has("only-looks"),
         accepts_evictions: settings.has("accepts-evictions"),
         failover: has_sentinels.then(|| settings.number("behind")),
         is_handshake: !settings.has("connected"),

@@ -414,7 +414,7 @@ async fn one_server_has_any_name_and_commands_that_look_change_nothing() {
     needs(Optional::Redis7); // Redis 6.2 quarantines unused servers too
     let fleet = servers_in_use(1).await;
     let tunnel = Proxy::in_front_of(&fleet[0]).await;
-    let looks = settings(&[tunnel.url()]).epoch(7).build().unwrap().only_looks();
+    let looks = settings(&[tunnel.url()]).epoch(7).build().unwrap().read_only();
     let looks = Redlock::new(looks);
 
     let health = looks.health().await.unwrap();
@@ -437,7 +437,7 @@ async fn one_server_has_any_name_and_commands_that_look_change_nothing() {
 
     // Until the server has forgotten for how long locks were asked for.
     set_ahead(&fleet[0], 4);
-    let looks = Redlock::new(settings(&fleet.urls()).build().unwrap().only_looks());
+    let looks = Redlock::new(settings(&fleet.urls()).build().unwrap().read_only());
     eventually(HANG, "the server to vote", async || {
         looks.health().await.unwrap()[0].has_majority()
     })

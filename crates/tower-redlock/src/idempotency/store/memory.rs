@@ -88,7 +88,7 @@ impl MemoryRecords {
     /// Warns once if `T` is `MemoryRecords`. Call this function if the locks are on real servers.
     /// The service then probably runs in production with several instances, which can't share
     /// records in memory.
-    pub(crate) fn warn_if_they_are<T: 'static>() {
+    pub(crate) fn warn_if_used_as<T: 'static>() {
         static WARNED: Once = Once::new();
         if [TypeId::of::<Self>(), TypeId::of::<Arc<Self>>()].contains(&TypeId::of::<T>()) {
             WARNED.call_once(|| {

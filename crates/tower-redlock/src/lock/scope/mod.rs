@@ -278,19 +278,15 @@ impl LockScope {
         let Shared { settings, outer, locks_outside, held, acquiring, added, .. } = &*self.shared;
         if let Some(outer) = outer
             && *locks_outside
-            && !matches!(by, Requester::Layer | Requester::Internal)
+            && !by.is_layer()
         {
             self.warn_if_tenant_is_ignored(&keys);
             return Box::pin(outer.lock_keys(keys, ttl, by)).await;
         }
-        let keys = if by == Requester::Internal { keys } else { self.of_tenant(keys)? };
+        let keys = if by == Requester::IdempotencyLayer { keys } else { self.of_tenant(keys)? };
         // The layer skips the mutex `acquiring` for its own keys. It locks them before any handler
         // can use this scope, so no other call can run at the same time.
-        let _acquiring = if matches!(by, Requester::Layer | Requester::Internal) {
-            None
-        } else {
-            Some(acquiring.lock().await)
-        };
+        let _acquiring = if by.is_layer() { None } else { Some(acquiring.lock().await) };
         let missing = held.lock().missing(&keys, by, settings);
         let missing = missing.map_err(|rejection| self.reject(rejection, &keys))?;
         let access = missing.access;
@@ -309,7 +305,7 @@ impl LockScope {
             return Err(self.with_responder(Rejection::request_ended()));
         }
         held.add(locks, by);
-        if matches!(by, Requester::Layer | Requester::Internal) {
+        if by.is_layer() {
             // The layer does not use the leases that this method returns. `added` wakes
             // `ScopeOwner::lost`, so that it also watches the new keys. The layer calls `lost` only
             // after it has locked its keys, so there is nothing to wake yet.
@@ -449,7 +445,7 @@ impl ScopeOwner {
                 responder: settings.responder.to(parts),
                 tenant,
                 settings,
-                locks_outside: by == Requester::Internal && outer.is_some(),
+                locks_outside: by == Requester::IdempotencyLayer && outer.is_some(),
                 outer,
                 owners: AtomicUsize::new(1),
                 held: Mutex::default(),

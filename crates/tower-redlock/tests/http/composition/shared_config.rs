@@ -43,7 +43,7 @@ async fn layers_from_clones_of_a_configuration_exclude_each_other() {
     let running = tokio::spawn(send(first, Request::post("/")));
     gate.entered().await;
     assert_eq!(status(&app(config.clone())).await, StatusCode::LOCKED);
-    for other in [app(Redlock::new(config.clone())), app(memory()), app(config.only_looks())] {
+    for other in [app(Redlock::new(config.clone())), app(memory()), app(config.read_only())] {
         assert_eq!(status(&other).await, StatusCode::OK);
     }
 
