@@ -16,7 +16,7 @@ use super::pending::PendingRecord;
 use super::record_ids::Alias;
 use super::settings::{Settings, Unfinished};
 use super::store::readable::{Damage, Readable};
-use super::store::record::unix_seconds;
+use super::store::record::unix_now;
 use super::store::{Attempt, Entry, Existing, KEEP_UNFINISHED, RecordStore, WriteResult};
 use super::warnings::NEEDS_TOKEN;
 use crate::BoxError;
@@ -168,7 +168,7 @@ impl<T> Recovery<T> {
     }
 
     fn is_old_enough(&self, time: u64) -> bool {
-        let now = self.called_at.unwrap_or_else(|| unix_seconds(Duration::ZERO));
+        let now = self.called_at.unwrap_or_else(|| unix_now());
         Duration::from_secs(now.saturating_sub(time)) >= self.min_age
     }
 
@@ -231,8 +231,7 @@ impl<T: RecordStore> Recovery<T> {
                 if !self.is_old_enough(attempt.started_at) {
                     continue;
                 }
-                let recovery =
-                    Self { called_at: Some(unix_seconds(Duration::ZERO)), ..self.clone() };
+                let recovery = Self { called_at: Some(unix_now()), ..self.clone() };
                 // The payload of a panic is dropped, because the panic hook has already printed it.
                 let call = AssertUnwindSafe(async { recover(recovery, id).await }).catch_unwind();
                 let call = call

@@ -21,6 +21,7 @@ impl Settings {
         let about = self.about(keys);
         warn_if_due!(
             self.state.last_slow_holder,
+            // Log filters rely on this released target, although no module has its name.
             target: "tower_redlock::lock::long_hold",
             name = about.name(),
             key = about.keys(),

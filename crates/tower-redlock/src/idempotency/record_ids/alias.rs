@@ -16,6 +16,7 @@ use redlock_core::{Key, LostReason};
 
 use crate::BoxError;
 use crate::cause::Escaped;
+use crate::grpc;
 use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::pending::PendingRecord;
@@ -137,6 +138,7 @@ impl Alias {
         };
         if let Err(error) = in_time(ended).await {
             tracing::debug!(
+                // Log filters rely on this released target, although no module has its name.
                 target: "tower_redlock::idempotency::entries::alias",
                 id = %self.0,
                 error = %Escaped(error),
@@ -156,7 +158,7 @@ pub(super) fn target(alias: Fingerprint) -> RecordId {
 /// refreshed token may run.
 pub(super) fn may_have_worked(record: &Record) -> bool {
     // The gRPC codes 7 (`PERMISSION_DENIED`) and 16 (`UNAUTHENTICATED`) correspond to 403 and 401.
-    let grpc = record.headers.get("grpc-status");
+    let grpc = record.headers.get(grpc::STATUS);
     !matches!(record.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
         && !grpc.is_some_and(|status| status == "7" || status == "16")
 }

@@ -158,6 +158,7 @@ impl LegacyIds {
         };
         if let Err(error) = in_time(ended).await {
             tracing::debug!(
+                // Log filters rely on this released target, although no module has its name.
                 target: "tower_redlock::idempotency::entries::earlier",
                 id = %named,
                 error = %Escaped(error),

@@ -214,6 +214,7 @@ impl Identities {
         if let Err(error) = in_time(copied).await {
             let id = as_sent.id;
             tracing::warn!(
+                // Log filters rely on this released target, although no module has its name.
                 target: "tower_redlock::idempotency::entries",
                 %id,
                 error = %Escaped(error),

@@ -369,7 +369,7 @@ mod tests {
     use super::*;
     use crate::idempotency::identity::caller::Caller;
     use crate::idempotency::identity::fingerprint::Fingerprint;
-    use crate::idempotency::store::record::unix_seconds;
+    use crate::idempotency::store::record::{unix_now, unix_seconds};
 
     fn id(caller: &str, key: &str) -> RecordId {
         let request = Request::post("/").header(http::header::AUTHORIZATION, caller);
@@ -444,7 +444,7 @@ mod tests {
         let records = MemoryRecords::new().max_records(3);
 
         save(&records, "a", 0, record("", later())).await;
-        save(&records, "a", 1, record("", unix_seconds(std::time::Duration::ZERO))).await;
+        save(&records, "a", 1, record("", unix_now())).await;
         save(&records, "b", 2, record("", later())).await;
         assert!(!has(&records, "a", 1).await);
         assert_eq!(records.records.lock().by_id.len(), 2);

@@ -23,7 +23,7 @@ use std::time::Duration;
 use redlock_core::FencingToken;
 
 use self::admission::Admission;
-use self::record::{Record, unix_seconds};
+use self::record::{Record, unix_now};
 use super::identity::fingerprint::Fingerprint;
 use super::identity::record_id::RecordId;
 use crate::BoxError;
@@ -254,7 +254,7 @@ impl Entry {
     /// Returns whether the `Entry` has expired.
     #[must_use]
     pub fn has_expired(&self) -> bool {
-        self.expires_at() <= unix_seconds(Duration::ZERO)
+        self.expires_at() <= unix_now()
     }
 
     pub(super) fn expires_at(&self) -> u64 {
@@ -313,7 +313,7 @@ impl Attempt {
     /// ```
     #[must_use]
     pub fn idle_for(&self) -> Duration {
-        Duration::from_secs(unix_seconds(Duration::ZERO).saturating_sub(self.idle_since()))
+        Duration::from_secs(unix_now().saturating_sub(self.idle_since()))
     }
 
     /// Returns the Unix time at which the latest attempt began, or an upper bound for it if
@@ -322,7 +322,7 @@ impl Attempt {
         // All versions set the expiry at least `KEEP_UNFINISHED` after the start of an attempt, so
         // no attempt began later than `by_expiry`.
         let by_expiry = self.expires_at.saturating_sub(KEEP_UNFINISHED.as_secs());
-        let bound = by_expiry.min(unix_seconds(Duration::ZERO));
+        let bound = by_expiry.min(unix_now());
         self.latest_at.unwrap_or(bound).max(self.started_at)
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::RecordStore;
 use super::cleanup::Cleanup;
 use super::readable::{Damage, Readable};
-use super::record::unix_seconds;
+use super::record::unix_now;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::metric::emit;
 use crate::store_call::in_time;
@@ -87,7 +87,7 @@ impl Overdue {
                         if mem::replace(&mut *known_damage.lock(), damage.clone()) != damage {
                             damage.iter().for_each(Damage::warn);
                         }
-                        let before = unix_seconds(Duration::ZERO).saturating_sub(MIN_AGE.as_secs());
+                        let before = unix_now().saturating_sub(MIN_AGE.as_secs());
                         let old =
                             attempts.iter().filter(|(_, attempt)| attempt.started_at < before);
                         store_key.publish(old.map(|(id, _)| *id).collect());

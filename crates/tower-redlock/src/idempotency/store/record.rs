@@ -8,6 +8,7 @@ use http::header::{CONNECTION, CONTENT_LENGTH, DATE, PROXY_AUTHENTICATE};
 use http::header::{TE, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
+use crate::grpc;
 use crate::idempotency::identity::fingerprint::Fingerprint;
 
 /// Headers that describe one message or connection (RFC 9110, section 7.6.1), and would be wrong in
@@ -59,13 +60,13 @@ impl Record {
     /// Returns whether the record has expired.
     #[must_use]
     pub fn has_expired(&self) -> bool {
-        self.expires_at <= unix_seconds(Duration::ZERO)
+        self.expires_at <= unix_now()
     }
 
     /// Returns whether the response is a 5xx, or has a gRPC status other than OK in its headers or
     /// trailers.
     pub(crate) fn is_error(&self) -> bool {
-        let grpc = [&self.headers, &self.trailers].map(|fields| fields.get("grpc-status"));
+        let grpc = [&self.headers, &self.trailers].map(|fields| fields.get(grpc::STATUS));
         self.status.is_server_error() || grpc.into_iter().flatten().any(|status| status != "0")
     }
 
@@ -109,7 +110,7 @@ impl fmt::Debug for Record {
 /// reports a century.
 pub(crate) fn publish_expiry(expires_at: u64, headers: &mut HeaderMap) {
     const CENTURY: u64 = 100 * 365 * 24 * 3_600;
-    let left = expires_at.saturating_sub(unix_seconds(Duration::ZERO));
+    let left = expires_at.saturating_sub(unix_now());
     headers.insert(crate::idempotency::EXPIRES_IN, left.min(CENTURY).into());
 }
 
@@ -118,6 +119,11 @@ fn replayable(mut headers: HeaderMap) -> HeaderMap {
         headers.remove(name);
     }
     headers
+}
+
+/// Returns the current Unix time in seconds.
+pub(crate) fn unix_now() -> u64 {
+    unix_seconds(Duration::ZERO)
 }
 
 /// Returns the Unix time in seconds at which the duration `from_now` will have passed.

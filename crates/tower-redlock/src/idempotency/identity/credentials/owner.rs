@@ -17,6 +17,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::CALLER_HEADERS;
 use super::random_key::is_random;
+use crate::grpc;
 use crate::idempotency::identity::fingerprint::{Fingerprint, hash};
 use crate::idempotency::identity::key_source::KeySource;
 
@@ -166,5 +167,5 @@ impl Owner {
 
 pub(crate) fn is_unauthenticated(status: StatusCode, headers: &HeaderMap) -> bool {
     status == StatusCode::UNAUTHORIZED
-        || headers.get("grpc-status").is_some_and(|status| status == "16")
+        || headers.get(grpc::STATUS).is_some_and(|status| status == "16")
 }

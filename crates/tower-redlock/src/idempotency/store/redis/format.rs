@@ -5,7 +5,6 @@ use std::fmt::Write;
 use std::mem::take;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -15,7 +14,7 @@ use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::store::header_lines;
 use crate::idempotency::store::readable::DamagedRecord;
-use crate::idempotency::store::record::{Record, unix_seconds};
+use crate::idempotency::store::record::{Record, unix_now};
 use crate::idempotency::store::{Attempt, Entry};
 
 const VERSION: &str = "1";
@@ -43,7 +42,7 @@ impl Fields {
     pub(super) fn if_live(self) -> Self {
         let exists = ["version", "state", "expires_at"].iter().any(|name| self.get(name).is_some());
         let expires_at = self.get("expires_at").and_then(parse::<u64>);
-        let has_expired = expires_at.is_some_and(|at| at <= unix_seconds(Duration::ZERO));
+        let has_expired = expires_at.is_some_and(|at| at <= unix_now());
         if exists && !has_expired { self } else { Self(Vec::new()) }
     }
 }

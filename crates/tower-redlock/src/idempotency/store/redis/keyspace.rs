@@ -17,12 +17,12 @@ use super::format::Keys;
 use super::info::Info;
 use super::reply;
 use crate::idempotency::identity::record_id::RecordId;
-use crate::idempotency::store::record::unix_seconds;
+use crate::idempotency::store::record::unix_now;
 
 const SCRIPT: &str = include_str!("records.lua");
 
 static SCRIPT_SHA: LazyLock<String> =
-    LazyLock::new(|| Sha1::digest(SCRIPT).iter().map(|byte| format!("{byte:02x}")).collect());
+    LazyLock::new(|| base16ct::lower::encode_string(&Sha1::digest(SCRIPT)));
 
 /// For how long a successful check of the server's role and eviction policy is cached. The check
 /// runs `INFO`, which costs more than the rest of a call.
@@ -166,7 +166,7 @@ impl Keyspace {
             return Ok(());
         };
         match String::from_utf8_lossy(&expires_at).parse::<u64>() {
-            Ok(at) if at <= unix_seconds(Duration::ZERO) => Ok(()),
+            Ok(at) if at <= unix_now() => Ok(()),
             _ => Err(Failure::left_behind()),
         }
     }
@@ -225,7 +225,7 @@ impl Keyspace {
 
     async fn evaluate(&self, call: &Call, settings: &[u8], only: Option<LineId>) -> ScriptResult {
         let count = call.keys.len().to_string();
-        let now = unix_seconds(Duration::ZERO).to_string();
+        let now = unix_now().to_string();
         let command = |name: &str, script: &str| {
             let words =
                 [name, script, &count].into_iter().chain(call.keys.iter().map(String::as_str));
@@ -276,6 +276,7 @@ impl Keyspace {
         match (self.origin, self.previous_prefix()) {
             (Origin::Missing, _) => {
                 tracing::warn!(
+                    // Log filters rely on this released target, although no module has its name.
                     target: "tower_redlock::idempotency::store::redis::place",
                     "`RedisRecords` has no key prefix, so it shares its records with other \
                      services on this Redis: call `key_prefix`, with \"\" to keep the records so \
@@ -286,13 +287,14 @@ impl Keyspace {
             // this node may not own.
             (Origin::Locks, Some(previous)) if !info.is_cluster() => {
                 let index = Keys::new(&previous).expiry();
-                let after_now = format!("({}", unix_seconds(Duration::ZERO));
+                let after_now = format!("({}", unix_now());
                 let live = ["ZRANGEBYSCORE", &index, &after_now, "+inf", "LIMIT", "0", "1"];
                 // Errors are ignored, because the Redis user may lack the permission for keys with
                 // that prefix.
                 let live = self.connection.call(live.map(Vec::from).into()).await;
                 if matches!(live, Ok(Reply::List(ids)) if !ids.is_empty()) {
                     tracing::warn!(
+                        // Log filters rely on this released target, although no module has its name.
                         target: "tower_redlock::idempotency::store::redis::place",
                         "Redis has idempotency records under the key prefix {previous:?}, and \
                          `RedisRecords` uses that of the locks, {:?}: if these records are this \

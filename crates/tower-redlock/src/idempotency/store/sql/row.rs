@@ -1,7 +1,5 @@
 //! The rows of the `idempotency_records` table.
 
-use std::time::Duration;
-
 use http::StatusCode;
 use redlock_core::FencingToken;
 use sqlx::{ColumnIndex, Decode, Row, Type};
@@ -12,7 +10,7 @@ use crate::idempotency::identity::fingerprint::Fingerprint;
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::store::header_lines;
 use crate::idempotency::store::readable::DamagedRecord;
-use crate::idempotency::store::record::{Record, unix_seconds};
+use crate::idempotency::store::record::{Record, unix_now};
 use crate::idempotency::store::{Attempt, Entry, Existing};
 
 /// Selects the columns of an entry, and whether the server is read-only. The SQL comment makes
@@ -183,7 +181,7 @@ pub(crate) fn write(
 }
 
 pub(super) fn now() -> Result<i64, BoxError> {
-    Ok(i64::try_from(unix_seconds(Duration::ZERO))?)
+    Ok(i64::try_from(unix_now())?)
 }
 
 /// Returns the number of a token in the type of its column.
