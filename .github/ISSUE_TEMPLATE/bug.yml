@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Crate and version
-      placeholder: tower-redlock 0.2.11
+      placeholder: tower-redlock 0.2.12
     validations:
       required: true
 

@@ -173,13 +173,19 @@ fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
         "docs/model.md",
         "docs/upgrading-older.md",
     ];
+    // A figure keeps the name of the version that was measured.
+    let measurements = ["docs/capacity.md", "docs/performance.md"];
+    let measured_version = "0.2.11";
     let mut faults = Vec::new();
     for (file, text) in files("md") {
         if exceptions.iter().any(|page| file.ends_with(page)) {
             continue;
         }
         // The comparison names this version of another library.
-        let text = text.replace("distributed-lock-redis 0.2.0", "");
+        let mut text = text.replace("distributed-lock-redis 0.2.0", "");
+        if measurements.iter().any(|page| file.ends_with(page)) {
+            text = text.replace(measured_version, "");
+        }
         // Whole numbers, so that the address 192.0.2.1 is no version.
         for number in text.split(|char: char| !char.is_ascii_digit() && char != '.') {
             if old.contains(&number.trim_matches('.')) {

@@ -52,6 +52,7 @@ releases! {
     version_0_2_8: "3d288785" + exclude_each_other_through_evictions,
     version_0_2_9: "0acdd6f2" + exclude_each_other_through_evictions,
     version_0_2_10: "272f8fa6" + exclude_each_other_through_evictions,
+    version_0_2_11: "e8a78245" + exclude_each_other_through_evictions,
 }
 
 /// The holds of a process that show that it is at work.
