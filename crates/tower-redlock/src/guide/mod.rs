@@ -75,6 +75,7 @@
 //! [webhooks]: crate::guide::webhooks
 //! [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
 //! [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
+//! [form]: crate::guide::existing_application#a-form-with-a-session
 // `lib.rs` tests the examples of the README, with the features that they need.
 #![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
 
@@ -97,6 +98,8 @@ pub mod client {}
 /// [logs]: crate::guide::monitoring#logs
 /// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
+/// [orders]: crate::guide#in-the-repository
+/// [sessions]: crate::guide::recipes#one-request-per-session
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
 
