@@ -74,7 +74,7 @@ async fn under_both_keys(redlock: &Redlock, day: &str) -> Result<bool, BoxError>
 }
 // The recipe ends.
 
-/// The report with the day in its key, which `UPGRADING.md` replaces.
+/// The report with the day in its key, which `docs/upgrading-older.md` replaces.
 async fn old_nightly_report(redlock: &Redlock, day: &str) -> Result<bool, BoxError> {
     let job = redlock.lock(format!("nightly-report:{day}")).min_hold(30 * SECOND);
     match job.server_wait(60 * SECOND).run(|_lease| work()).await {
@@ -213,6 +213,6 @@ async fn the_hourly_job_runs_again_after_a_run_that_hangs() {
 #[test]
 fn the_guide_prints_the_tested_recipe() {
     let guide = include_str!("../../../../crates/redlock-core/src/guide/scheduled_jobs.md");
-    let upgrading = include_str!("../../../../UPGRADING.md");
+    let upgrading = include_str!("../../../../docs/upgrading-older.md");
     assert_printed(&[guide, upgrading].concat(), include_str!("jobs.rs"));
 }

@@ -10,7 +10,7 @@ use crate::{Work, keyed, send};
 
 /// The printed statements that move the records of the schema `acme` to `public`.
 fn printed_merge() -> &'static str {
-    let page = include_str!("../../../../../UPGRADING.md");
+    let page = include_str!("../../../../../docs/upgrading-older.md");
     let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("sql"));
     blocks.find(|block| block.contains("acme.idempotency_records")).unwrap()
 }
