@@ -20,10 +20,12 @@ pub struct HaProxy {
 }
 
 impl HaProxy {
-    /// Starts HAProxy with the checks of the guide to failovers. `server_options` apply to each server.
+    /// Starts HAProxy with a check of each server's role. `server_options` apply to each server.
     ///
     /// The primary is marked as down after at least two seconds of silence, and stays down. The
     /// replica is marked as up at least a second after its promotion.
+    ///
+    /// These settings are unfit for production, because a primary that only restarts stays down too.
     pub async fn start(primary: &RedisServer, replica: &RedisServer, server_options: &str) -> Self {
         let program = find("haproxy").expect("HAProxy is installed: apt-get install -y haproxy");
         let directory = tempfile::Builder::new().prefix("redlock-haproxy-").tempdir().unwrap();
