@@ -127,6 +127,8 @@ pub mod migration {}
 /// [tls]: crate::guide::servers#tls
 /// [ttl]: crate::guide::timing#how-to-choose-a-ttl
 /// [cheaper]: crate::guide::default_mode#making-the-quarantine-cheaper
+/// [cluster]: crate::guide::failovers#redis-cluster-and-valkey-cluster
+/// [sentinel]: crate::guide::failovers#sentinel
 #[doc = include_str!("one_server.md")]
 ///
 /// ## In the API

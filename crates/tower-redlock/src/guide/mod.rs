@@ -12,8 +12,8 @@
 //!
 //! - [Choosing a key](crate::guide::keys): which requests exclude each other, and what the lock
 //!   does not cover; several keys, permits and tenants.
-//! - [Where to place the layer](crate::guide::placement): the order of authentication, timeouts,
-//!   transactions and the lock.
+//! - [Where to place the layer](crate::guide::placement): common settings, and the order of
+//!   authentication, timeouts, transactions and the lock.
 //! - [Callers](crate::guide::without_caller): whose request an `IdempotencyLayer` handles; how to
 //!   choose, change or add a caller, and what the layer guesses without one.
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending
@@ -76,6 +76,7 @@
 //! [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
 //! [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
 //! [form]: crate::guide::existing_application#a-form-with-a-session
+//! [cargo-update]: crate::guide::existing_application#cargo-fails-to-select-a-version
 // `lib.rs` tests the examples of the README, with the features that they need.
 #![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
 
@@ -133,6 +134,7 @@ pub mod monitoring {}
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [kinds]: redlock_core::guide::sharing
+/// [routes]: crate::guide::placement#one-route-or-all
 #[doc = include_str!("keys.md")]
 ///
 /// ## In the API
@@ -197,6 +199,7 @@ pub mod payment_apis {}
 /// [recipe]: crate::guide::keys#lock-then-load
 /// [sharing]: crate::guide::keys#sharing-a-key
 /// [logs]: crate::guide::monitoring#logs
+/// [user]: crate::guide::keys#lock-the-signed-in-user
 #[doc = include_str!("placement.md")]
 ///
 /// ## In the API

@@ -24,8 +24,11 @@ const REQUESTS: usize = 200;
 // The recipe begins.
 fn app(config: Config) -> Result<Router, LockError> {
     let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-    let lock = RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?;
-    Ok(Router::new().route("/accounts/{account}/redeem", post(redeem).route_layer(lock)))
+    let app = Router::new()
+        .route("/accounts/{account}/redeem", post(redeem))
+        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
+        .route("/health", get("ok")); // after the layer, so it is not locked
+    Ok(app)
 }
 // The recipe ends.
 

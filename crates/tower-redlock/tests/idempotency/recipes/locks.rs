@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::{Router, response::Response, routing::post};
+use axum::routing::{get, post};
+use axum::{Router, response::Response};
 use futures_util::future::join_all;
 use http::{HeaderMap, Method, StatusCode, header::COOKIE, request::Parts};
 use redlock_core::{Config, Key, LockError, Redlock, testing::Cluster};
@@ -16,13 +17,14 @@ use tower_http::{catch_panic::CatchPanicLayer, timeout::TimeoutLayer, trace::Tra
 use tower_redlock::read_body::ReadBodyLayer;
 use tower_redlock::{LockScope, RedlockLayer, Rejection, key};
 
-use super::{MINUTE, faulty, status_of};
+use super::{MINUTE, faulty, faulty as redeem, status_of};
 use crate::{Store, keyed, once};
 
 #[test]
 fn the_guides_have_the_locks_that_are_tested() {
     let guides = [
         include_str!("../../../../../README.md"),
+        include_str!("../../../../redlock-core/src/guide/servers.md"),
         include_str!("../../../src/guide/keys.md"),
         include_str!("../../../src/guide/placement.md"),
         include_str!("../../../src/guide/recipes.md"),
@@ -70,18 +72,19 @@ async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> R
     Ok(())
 }
 
+// The recipe begins.
+fn app(config: Config) -> Result<Router, LockError> {
+    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
+    let app = Router::new()
+        .route("/accounts/{account}/redeem", post(redeem))
+        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
+        .route("/health", get("ok")); // after the layer, so it is not locked
+    Ok(app)
+}
+// The recipe ends.
+
 #[tokio::test(start_paused = true)]
 async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
-    use super::faulty as redeem;
-
-    // The recipe begins.
-    fn app(config: Config) -> Result<Router, LockError> {
-        let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-        let lock = RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?;
-        Ok(Router::new().route("/accounts/{account}/redeem", post(redeem).route_layer(lock)))
-    }
-    // The recipe ends.
-
     #[cfg(feature = "serve")]
     #[allow(dead_code, reason = "only compiled, because its port is fixed")]
     // The recipe begins.
@@ -102,7 +105,7 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
 }
 
 #[tokio::test]
-async fn the_whole_router_of_the_main_readme_locks_only_the_routes_before_its_layer()
+async fn the_router_of_the_main_readme_locks_only_the_routes_before_its_layer_on_two_groups()
 -> Result<(), Box<dyn std::error::Error>> {
     let fleets = [Fleet::start(3).await, Fleet::start(3).await];
     let groups = fleets.each_ref().map(Fleet::urls);
@@ -110,15 +113,10 @@ async fn the_whole_router_of_the_main_readme_locks_only_the_routes_before_its_la
     let other = Redlock::new(patient.server_deadline(HANG).build()?);
     provision(&other).await;
     let [first, second] = groups;
-    let redeem = faulty;
-    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
     // The recipe begins.
     let config = Config::cluster([first, second]).build()?;
-    let app = Router::new()
-        .route("/accounts/{account}/redeem", post(redeem))
-        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
-        .route("/health", axum::routing::get("ok"));
     // The recipe ends.
+    let app = app(config)?;
     let get = async |path| status_of(&app, Request::get(path), "").await;
     // A busy machine can miss the default deadline of the servers.
     let gets = async |path, status| {

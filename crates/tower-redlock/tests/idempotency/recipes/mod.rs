@@ -6,6 +6,7 @@ mod account;
 #[cfg(feature = "postgres")]
 mod checked_writes;
 mod client;
+mod common_changes;
 #[cfg(all(feature = "postgres", feature = "serve"))]
 mod existing_application;
 mod fingerprint;
@@ -17,7 +18,6 @@ mod readme_lookup;
 mod readme_provider;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod readme_service;
-mod readme_table;
 mod recovery;
 mod rendered_errors;
 #[cfg(feature = "postgres")]

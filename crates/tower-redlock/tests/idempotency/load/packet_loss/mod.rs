@@ -5,7 +5,8 @@ mod firewall;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use axum::{Router, extract::Query, routing::post};
+use axum::routing::{get, post};
+use axum::{Router, extract::Query};
 use futures_util::future::join_all;
 use http::Request;
 use http::request::{Builder, Parts};
@@ -31,8 +32,11 @@ const SECOND: Duration = Duration::from_secs(1);
 // The recipe begins.
 fn app(config: Config) -> Result<Router, LockError> {
     let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-    let lock = RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?;
-    Ok(Router::new().route("/accounts/{account}/redeem", post(redeem).route_layer(lock)))
+    let app = Router::new()
+        .route("/accounts/{account}/redeem", post(redeem))
+        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
+        .route("/health", get("ok")); // after the layer, so it is not locked
+    Ok(app)
 }
 // The recipe ends.
 

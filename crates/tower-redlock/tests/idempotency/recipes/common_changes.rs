@@ -1,4 +1,4 @@
-//! The table "Common changes" of the main README. Each test runs the code of one row.
+//! The table "Common changes" of the `placement` guide. Each test runs the code of one row.
 
 use std::error::Error;
 use std::time::Duration;
@@ -15,7 +15,9 @@ use super::{faulty, status_of};
 use crate::support::{send, text};
 
 const README: &str = include_str!("../../../../../README.md");
-const SOURCE: &str = include_str!("readme_table.rs");
+const KEYS: &str = include_str!("../../../src/guide/keys.md");
+const PLACEMENT: &str = include_str!("../../../src/guide/placement.md");
+const SOURCE: &str = include_str!("common_changes.rs");
 
 // The recipe begins.
 use axum::http::{StatusCode, request::Parts};
@@ -58,7 +60,7 @@ fn app(layer: RedlockLayer) -> Router {
 #[test]
 fn each_row_of_the_table_has_the_code_that_is_tested() {
     let without_spaces = |code: &str| code.split_whitespace().collect::<String>();
-    let (_, table) = README.split_once("| to | write |\n|---|---|\n").unwrap();
+    let (_, table) = PLACEMENT.split_once("| to | write |\n|---|---|\n").unwrap();
 
     let rows: Vec<_> = table.lines().take_while(|line| line.starts_with('|')).collect();
     assert_eq!(rows.len(), 6);
@@ -69,7 +71,15 @@ fn each_row_of_the_table_has_the_code_that_is_tested() {
         assert!(without_spaces(SOURCE).contains(&without_spaces(&code)), "no test runs {code}");
     }
 
-    assert_printed(README, SOURCE);
+    assert_printed(KEYS, SOURCE);
+}
+
+#[test]
+fn the_readme_has_the_calls_of_the_table_for_waiting_and_for_writes() {
+    for method in [".wait(", ".methods("] {
+        let call = README.split('`').find(|code| code.starts_with(method)).unwrap();
+        assert!(PLACEMENT.contains(&format!("| `{call}` |")), "the table lacks {call}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +176,7 @@ async fn the_signed_in_user_is_locked_and_a_stranger_is_refused() {
     }
     assert_eq!(status_of(&routes, Request::post("/"), "").await, Some(401));
 
-    // The README recommends `route_layer` for such a key function because of this difference.
+    // The guide recommends `route_layer` for such a key function because of this difference.
     let whole = Router::new().route("/", any(faulty)).layer(lock);
     assert_eq!(status_of(&whole, Request::post("/unknown"), "").await, Some(401));
     assert_eq!(status_of(&routes, Request::post("/unknown"), "").await, Some(404));
