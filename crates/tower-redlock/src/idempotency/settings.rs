@@ -62,7 +62,7 @@ static CREDENTIALS: [HeaderName; 16] = [
 /// it, when it fails after [`begin_work`](super::PendingRecord::begin_work), or when its client
 /// disconnects with [`Disconnect::Cancel`](crate::Disconnect::Cancel). Part of its work may be
 /// done. A request that is still running does not count as interrupted, and its duplicates get
-/// a 423.
+/// a 423, unless the layer has a [`wait`](super::IdempotencyLayer::wait).
 ///
 /// An attempt without a response is stored for 30 days, or for
 /// [`keep_for`](super::IdempotencyLayer::keep_for) if that is longer. After that, a retry is
