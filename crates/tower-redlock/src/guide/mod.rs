@@ -66,7 +66,6 @@
 //! [pending-charges]: crate::guide::interrupted_requests#pending-charges
 //! [placement]: crate::guide::placement
 //! [redis-records]: crate::guide::redis_records
-//! [refused-locks]: crate::guide::interrupted_requests#refused-locks
 //! [safety]: crate::guide#in-the-repository
 //! [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 //! [tenants]: crate::guide::without_caller#tenants-and-stored-responses
