@@ -7,13 +7,53 @@
 //! which still grants locks, while the address may lead to no server at all. So the connection is
 //! used again only if one of two things speaks for it:
 //!
-//! - Its server has been silent for no longer than [`SHORT_STALL`].
+//! - Its server has been silent for no longer than [`SHORT_STALL`]. Failovers rarely follow so short
+//!   a silence.
 //! - Redis has just refused a new connection because of `maxclients`. So the address leads to a
-//!   running server. No other failure to connect shows that.
+//!   running server. A refused, closed or unanswered connection proves nothing, because a proxy in
+//!   the middle of a failover behaves in the same way.
 //!
 //! The late connection *catches up* when its last overdue reply has been read. These replies do not
 //! count as votes, because their callers were already answered at the deadline. The replies are
 //! still checked: some errors end a connection, and they end it even if they arrive late.
+//!
+//! # A timeline
+//!
+//! This is a stall of 1.2 s on a single server, with the default settings:
+//!
+//! - **0 s:** The server stalls. The lane has sent a batch, and further commands wait in its queue.
+//! - **0.5 s:** The batch misses its deadline. Its callers get "unavailable", and enqueue releases,
+//!   because the server may still run their acquisitions. The lane keeps the connection, and begins
+//!   a new one.
+//! - **1 s:** Neither connection works, so the breaker opens: waiting and further commands are
+//!   refused at once, and the log says `server is unavailable`. In a group of several servers this
+//!   happens at 0.55 s, so that the others can decide.
+//! - **1.2 s:** The server answers the batch. The lane checks the late replies, but counts no vote.
+//!   It abandons the new connection, sends the pending releases on the old one, and then takes
+//!   locks again.
+//! - **11.2 s:** The lane's deadline is 0.5 s again. Until now it was 1.25 s, because a server that
+//!   has stalled once often does so again.
+//!
+//! After a stall of 2 s, the late replies show only that some server is awake. A handshake that has
+//! waited for that server proves no more, so the lane abandons it, and connects again at once. It
+//! uses that connection, or goes back to the late one if the answer is `maxclients`.
+//!
+//! # The end of a late connection
+//!
+//! The late connection is closed if one of these happens first:
+//!
+//! - **A new connection works.** It kills the late one before it sends anything else.
+//! - **A late reply fails a check,** for example because the server has lost its data.
+//! - **Any connection finds another server at the address,** or a server that fails a check
+//!   (`node/redis/doubts.rs`).
+//! - **Two seconds pass.** The longer the wait, the more likely it is that a server at `maxclients`
+//!   is a new primary.
+//!
+//! The lane then connects without a pause, before something else takes the free descriptor.
+//!
+//! If the lane misses another deadline before any batch was answered in time, the late connection
+//! is used only after an attempt to replace it has failed. So a server that is always too late gets
+//! no handshake that the lane then abandons.
 
 use std::future::{pending, poll_fn};
 use std::task::{Context, Poll, ready};

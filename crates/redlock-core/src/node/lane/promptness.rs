@@ -2,6 +2,10 @@
 //!
 //! Callers wait for a slow server whenever the other votes are split. That is worth a longer
 //! deadline only if the group can't decide without that server.
+//!
+//! So this module counts the other servers that are up, vote, and have not been late for ten
+//! seconds. If they are a majority, the deadline stays short. It never grows beyond 1.5 s, because a
+//! longer stall has to be noticed.
 
 use std::sync::Arc;
 use std::time::Duration;
