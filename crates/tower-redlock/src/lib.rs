@@ -87,7 +87,7 @@
 //!   path in nested routers.
 //! - `bb8-redis` adds [`idempotency::RedisRecords`], which stores responses in Redis, and
 //!   `RedlockLayer::new(pool, …)`, which locks through the application's pool of `bb8-redis` 0.26.
-//!   Below Rust 1.95, it also needs `cargo add tokio@~1.54`.
+//!   Below Rust 1.95, it also needs `cargo add tokio@~1.53`.
 //! - `metrics` publishes [metrics](guide::monitoring#metrics), and enables the `metrics` feature of
 //!   `redlock-core`.
 //! - `postgres` adds [`idempotency::SqlRecords`] in PostgreSQL, with TLS by rustls and ring and the
