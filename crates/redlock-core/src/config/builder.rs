@@ -79,8 +79,8 @@ impl ConfigBuilder {
     /// Stop all old processes before you change the prefix. Otherwise an old and a new process can
     /// hold the same lock, and the servers can't detect that.
     ///
-    /// Each prefix takes 130 kB on every server. If you have many tenants, put the tenant into the
-    /// keys instead of the prefix.
+    /// Each prefix takes memory on every server, and `docs/capacity.md` in the repository says how
+    /// much. If you have many tenants, put the tenant into the keys instead of the prefix.
     ///
     /// A [Redis Cluster](crate::Server#redis-cluster) needs a prefix with a hash tag, such as
     /// `{app}:`, which puts all keys into one slot.
