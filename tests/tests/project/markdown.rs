@@ -174,7 +174,7 @@ fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
         "docs/upgrading-older.md",
     ];
     // A figure keeps the name of the version that was measured.
-    let measurements = ["docs/capacity.md", "docs/performance.md"];
+    let measurements = ["docs/capacity.md", "docs/performance.md", "guide/redis_records.md"];
     let measured_version = "0.2.11";
     let mut faults = Vec::new();
     for (file, text) in files("md") {
