@@ -61,6 +61,10 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// without closing it, or may have been replaced.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 
+/// An attempt to connect that takes this long to fail counts as a silence too. The time decides,
+/// because a pool has its own short time limit, and its error does not tell a timeout from a refusal.
+const MAX_REFUSAL_TIME: Duration = Duration::from_millis(500);
+
 /// The interval at which the driver checks its deadlines while a call waits in `Driver::held`.
 const SHORT_TICK: Duration = Duration::from_millis(25);
 
@@ -182,8 +186,6 @@ impl Driver {
         // Look for silence before reading, because the reply that ends a stall would hide it.
         if let Some(silent) = self.current.take_if(|line| line.is_silent()) {
             self.hint = Hint::Elsewhere;
-            // Each silent connection counts, also one whose replacement was discarded before.
-            self.stall = Stall::None;
             self.note_silence();
             self.retired.push(silent);
             has_news = true;
@@ -223,7 +225,7 @@ impl Driver {
     }
 
     fn note_silence(&mut self) {
-        if self.stall == Stall::None && self.picker.max_age().is_some() {
+        if self.picker.max_age().is_some() {
             self.stall = Stall::Noticed;
         }
     }
@@ -274,8 +276,8 @@ impl Driver {
     fn finish_attempt(&mut self, opened: Result<PrimaryConnection, Cause>) {
         let now = Instant::now();
         let begun_at = self.attempted_at.unwrap_or(now);
-        // A server that leaves a handshake unanswered is silent too.
-        if opened.as_ref().is_err_and(|error| error.kind == CauseKind::TimedOut) {
+        let was_unanswered = opened.is_err() && now - begun_at >= MAX_REFUSAL_TIME;
+        if was_unanswered && self.stall == Stall::None {
             self.note_silence();
         }
         match (opened, &mut self.current) {

@@ -4,9 +4,57 @@
 use std::time::Duration;
 
 use redlock_tests::{HANG, Proxy, RedisServer, eventually};
+use tempfile::NamedTempFile;
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, pool, skip};
+
+/// How the store reaches the proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Route {
+    Address,
+    HostName,
+    Pool,
+    Tls,
+}
+
+const ROUTES: [Route; 4] = [Route::Address, Route::HostName, Route::Pool, Route::Tls];
+
+/// A store whose address still leads to the old primary.
+struct Failover {
+    old: RedisServer,
+    new: RedisServer,
+    address: Proxy,
+    records: RedisRecords,
+    _authorities: NamedTempFile,
+}
+
+impl Failover {
+    async fn prepare(route: Route) -> Self {
+        let start = async || match route {
+            Route::Tls => RedisServer::options().tls_only().start().await,
+            _ => RedisServer::start().await,
+        };
+        let old = start().await;
+        let new = start().await;
+        let address = Proxy::in_front_of(&old).await;
+        let authorities = NamedTempFile::new().unwrap();
+        let url = match route {
+            Route::Address | Route::Pool => address.url(),
+            Route::HostName => format!("redis://localhost:{}", address.port()),
+            Route::Tls => {
+                std::fs::write(&authorities, [old.ca_pem(), new.ca_pem()].concat()).unwrap();
+                format!("{}?ca={}", address.url(), authorities.path().display())
+            }
+        };
+        let records = if route == Route::Pool {
+            RedisRecords::new(pool(&url))
+        } else {
+            RedisRecords::connect(&url).await.unwrap()
+        };
+        Self { old, new, address, records, _authorities: authorities }
+    }
+}
 
 /// Stores a record on `server`, and stalls that server until the store has begun a new handshake
 /// with it. The address then leads to `primary`. Returns whether the store still finds the record.
@@ -19,11 +67,14 @@ async fn finds_record_after_stall(
     begin(records, 1, attempt(1, u64::MAX)).await;
     let id = id(1);
 
+    // On a slow machine, the connection could otherwise be replaced because of its age.
+    address.refuse().await;
     address.hold_open_connections();
     let during_stall = async {
         eventually(HANG, "a call to hang", async || address.held_requests() > 0).await;
         server.pause();
         skip(Duration::from_secs(5)).await;
+        address.accept().await;
         finds_record_after_handshake(records, address, server, primary).await
     };
     let (_late, found) = tokio::join!(records.find(&id), Box::pin(during_stall));
@@ -50,58 +101,27 @@ async fn finds_record_after_handshake(
 }
 
 #[tokio::test]
-async fn a_store_on_an_address_leaves_a_primary_that_was_replaced_during_the_handshake() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let address = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap();
+async fn a_store_leaves_a_primary_that_was_replaced_during_the_handshake() {
+    for route in ROUTES {
+        let Failover { old, new, address, records, _authorities } = Failover::prepare(route).await;
 
-    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
-}
-
-#[tokio::test]
-async fn a_store_on_a_host_name_leaves_a_primary_that_was_replaced_during_the_handshake() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let address = Proxy::in_front_of(&old).await;
-    let url = format!("redis://localhost:{}", address.port());
-    let records = RedisRecords::connect(&url).await.unwrap();
-
-    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
-}
-
-#[tokio::test]
-async fn a_store_on_a_pool_leaves_a_primary_that_was_replaced_during_the_handshake() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let address = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::new(pool(&address.url()));
-
-    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
-}
-
-#[tokio::test]
-async fn a_store_with_tls_leaves_a_primary_that_was_replaced_during_the_handshake() {
-    let old = RedisServer::options().tls_only().start().await;
-    let new = RedisServer::options().tls_only().start().await;
-    let authorities = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&authorities, [old.ca_pem(), new.ca_pem()].concat()).unwrap();
-    let address = Proxy::in_front_of(&old).await;
-    let url = format!("{}?ca={}", address.url(), authorities.path().display());
-    let records = RedisRecords::connect(&url).await.unwrap();
-
-    assert!(!finds_record_after_stall(&records, &address, &old, &new).await);
+        assert!(!finds_record_after_stall(&records, &address, &old, &new).await, "{route:?}");
+    }
 }
 
 #[tokio::test]
 async fn a_store_without_a_connection_takes_a_handshake_that_times_out_for_a_stall() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    begin(&super::records(&old), 1, attempt(1, u64::MAX)).await;
-    let address = Proxy::in_front_of(&old).await;
-    // A store with another prefix has its own connection, which its first call opens.
-    let records = RedisRecords::connect(&address.url()).await.unwrap().key_prefix("");
+    for route in ROUTES {
+        let Failover { old, new, address, records, _authorities } = Failover::prepare(route).await;
+        begin(&records, 1, attempt(1, u64::MAX)).await;
+        // With a prefix, the store gets its own connection, which its first call opens.
+        let records = records.key_prefix("");
 
-    old.pause();
-    records.find(&id(1)).await.unwrap_err();
+        old.pause();
+        records.find(&id(1)).await.unwrap_err();
 
-    assert!(!finds_record_after_handshake(&records, &address, &old, &new).await);
+        assert!(!finds_record_after_handshake(&records, &address, &old, &new).await, "{route:?}");
+    }
 }
 
 #[tokio::test]
