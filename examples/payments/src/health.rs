@@ -20,11 +20,11 @@ pub(crate) async fn alive() -> Json<Value> {
 pub(crate) async fn ready(State(app): State<App>) -> (StatusCode, Json<Value>) {
     let database = in_time(app.store.ready()).await;
     if let Err(error) = &database {
-        tracing::warn!(%error, "the database is not ready");
+        tracing::warn!(error = error.to_string(), "the database is not ready");
     }
     let database = database.is_ok();
     let groups = app.redlock.health().await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "can't read the state of the lock servers");
+        tracing::warn!(error = error.to_string(), "can't read the state of the lock servers");
         Vec::new()
     });
     let ready = database && has_majority(&groups);

@@ -30,7 +30,7 @@ impl Problem {
     /// response.
     pub(crate) fn internal(detail: impl Into<String>) -> Self {
         let detail = detail.into();
-        tracing::error!(error = %detail, "a request failed");
+        tracing::error!(error = detail.to_string(), "a request failed");
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
 
@@ -46,7 +46,7 @@ impl Problem {
 
 impl From<sqlx::Error> for Problem {
     fn from(error: sqlx::Error) -> Self {
-        tracing::error!(%error, "the database failed");
+        tracing::error!(error = error.to_string(), "the database failed");
         let detail = "the payment database failed; send the same request again";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
     }

@@ -112,7 +112,7 @@ impl Provider {
             Ok(Some(charge)) if charge["status"] == "declined" => Ok(false),
             Ok(Some(charge)) if charge["status"] == "charged" => Ok(true),
             answer => {
-                let error = answer.err().map(tracing::field::display);
+                let error = answer.err().map(|error| error.to_string());
                 tracing::warn!(
                     error,
                     payment.payment_id,

@@ -29,7 +29,7 @@ pub(crate) async fn recover(app: &App, interval: Duration) {
         // table of records.
         let payments = app.store.payments_in_progress().await.unwrap_or_else(|error| {
             tracing::warn!(
-                %error,
+                error = error.to_string(),
                 "can't read the interrupted payments; the recovery will try again"
             );
             Vec::new()
@@ -37,7 +37,7 @@ pub(crate) async fn recover(app: &App, interval: Duration) {
         let finish = async |id| {
             if let Err(error) = recover_payment(app, &recovery, id).await {
                 tracing::warn!(
-                    %error,
+                    error = error.to_string(),
                     %id,
                     "can't finish an interrupted payment; the recovery will try again"
                 );
