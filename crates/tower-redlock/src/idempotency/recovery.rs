@@ -168,7 +168,7 @@ impl<T> Recovery<T> {
     }
 
     fn is_old_enough(&self, time: u64) -> bool {
-        let now = self.called_at.unwrap_or_else(|| unix_now());
+        let now = self.called_at.unwrap_or_else(unix_now);
         Duration::from_secs(now.saturating_sub(time)) >= self.min_age
     }
 

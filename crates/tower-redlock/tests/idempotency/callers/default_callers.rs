@@ -42,12 +42,7 @@ async fn assert_refused(response: Response, case: &str) {
     assert_eq!(response.status(), StatusCode::UNPROCESSABLE_ENTITY, "{case}");
     let problem = problem(response).await;
     assert!(problem["type"].as_str().unwrap().ends_with("#other-credentials"), "{case}: {problem}");
-    assert!(
-        problem["detail"]
-            .as_str()
-            .unwrap()
-            .contains("`IdempotencyLayer::caller` with `previously_without_caller`")
-    );
+    assert!(problem["detail"].as_str().unwrap().contains("A retry needs the original credentials"));
 }
 
 /// Sends a request whose handler panics.
