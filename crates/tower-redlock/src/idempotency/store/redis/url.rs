@@ -14,11 +14,17 @@ use redlock_core::client_for_records::SharedConnection;
 use tokio::time::timeout;
 
 use super::error::{Failure, Kind};
-use super::keyspace::{Keyspace, Origin};
+use super::keyspace::{Keyspace, Origin, SyncFuture};
 use crate::store_call::{STORE_WAIT, no_answer};
 
 /// Connects to the server, and checks its settings.
-pub(super) async fn connect(url: &str) -> io::Result<Keyspace> {
+///
+/// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
+pub(super) fn connect(url: &str) -> SyncFuture<'_, io::Result<Keyspace>> {
+    Box::pin(open(url))
+}
+
+async fn open(url: &str) -> io::Result<Keyspace> {
     let url = url.trim().trim_matches(['"', '\'']);
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // An `@` after the `?` suggests a password with an unescaped `?`. The parsed address may then

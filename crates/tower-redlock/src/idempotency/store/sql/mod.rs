@@ -12,7 +12,6 @@ mod url;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use redlock_core::FencingToken;
 use sqlx::any::{AnyConnectOptions, AnyPoolOptions};
 use sqlx::{AnyConnection, AnyPool, Executor};
@@ -23,7 +22,7 @@ pub use self::pool::RecordPool;
 use self::row::now;
 use self::run::State;
 pub(crate) use self::run::is_refused;
-use self::statement::{Statement, StatementResult};
+use self::statement::{SqlFuture, Statement, StatementResult};
 use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory, without_password};
 use super::admission::Admission;
 use super::readable::Listing;
@@ -223,7 +222,7 @@ impl SqlRecords {
     }
 
     /// This is a build boundary, so it must not become an `async fn`: see ARCHITECTURE.md.
-    fn open_boxed(url: &str) -> BoxFuture<'_, Result<Self, sqlx::Error>> {
+    fn open_boxed(url: &str) -> SqlFuture<'_, Self> {
         Box::pin(Self::open(url))
     }
 

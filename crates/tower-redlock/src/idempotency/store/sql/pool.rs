@@ -1,6 +1,5 @@
 //! The pools that the store accepts.
 
-use futures_util::future::BoxFuture;
 use sqlx::AnyPool;
 #[cfg(feature = "postgres")]
 use sqlx::PgPool;
@@ -8,7 +7,7 @@ use sqlx::PgPool;
 use sqlx::SqlitePool;
 
 use super::run::{State, run};
-use super::statement::{Statement, StatementResult};
+use super::statement::{SqlFuture, Statement, StatementResult};
 use super::url::{is_postgres, is_sqlite_in_memory};
 
 /// The pools that [`SqlRecords::from_pool`](super::SqlRecords::from_pool) accepts: an `AnyPool`, a
@@ -90,7 +89,7 @@ impl Pool {
         &'a self,
         state: &'a State,
         statement: Statement,
-    ) -> BoxFuture<'a, Result<StatementResult, sqlx::Error>> {
+    ) -> SqlFuture<'a, StatementResult> {
         // The box also keeps these large futures out of the future of each request.
         match self {
             Self::Any(pool) => Box::pin(run(pool, state, statement)),

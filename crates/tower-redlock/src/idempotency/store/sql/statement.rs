@@ -3,11 +3,14 @@
 use std::fmt;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use sqlx::database::HasStatementCache;
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Database, Encode, Executor, Row, SqlSafeStr, SqlStr, Transaction, Type};
 
 use super::row::{Stored, stored};
+
+pub(super) type SqlFuture<'a, T> = BoxFuture<'a, Result<T, sqlx::Error>>;
 
 /// A statement with its arguments. It can be run again after the database has refused it.
 #[derive(Clone)]
@@ -202,6 +205,23 @@ macro_rules! run {
             statement: &Statement,
             preparation: Preparation,
         ) -> Result<StatementResult, sqlx::Error> {
+            type Connection = <$database as Database>::Connection;
+            type Bound = Query<'static, $database, <$database as Database>::Arguments>;
+            type Done = <$database as Database>::QueryResult;
+            type Rows = Vec<<$database as Database>::Row>;
+
+            // `save_in` polls `run` in the application's crate. These three functions are build
+            // boundaries, so they must not become `async fn`s: see ARCHITECTURE.md.
+            fn fetch_all(connection: &mut Connection, query: Bound) -> SqlFuture<'_, Rows> {
+                connection.fetch_all(query)
+            }
+            fn execute(connection: &mut Connection, query: Bound) -> SqlFuture<'_, Done> {
+                connection.execute(query)
+            }
+            fn execute_script(connection: &mut Connection, script: SqlStr) -> SqlFuture<'_, Done> {
+                connection.execute(sqlx::raw_sql(script))
+            }
+
             let is_postgres = self.is_postgres();
             let query = || statement.query::<$database>(is_postgres, preparation);
             let mut changed = 0;
@@ -209,13 +229,13 @@ macro_rules! run {
             let mut texts = Vec::new();
             match statement.kind {
                 Kind::Read => {
-                    for row in self.fetch_all(query()).await? {
+                    for row in fetch_all(self, query()).await? {
                         rows.push(stored(&row).map_err(sqlx::Error::Decode)?);
                     }
                 }
-                Kind::Write => changed = self.execute(query()).await?.rows_affected(),
+                Kind::Write => changed = execute(self, query()).await?.rows_affected(),
                 Kind::Texts => {
-                    for row in self.fetch_all(query()).await? {
+                    for row in fetch_all(self, query()).await? {
                         for column in 0..row.len() {
                             texts.push(row.try_get(column)?);
                         }
@@ -223,7 +243,7 @@ macro_rules! run {
                 }
                 Kind::Script => {
                     let script = statement.sql(is_postgres, Preparation::Kept);
-                    self.execute(sqlx::raw_sql(script)).await?;
+                    execute_script(self, script).await?;
                 }
             }
             Ok(StatementResult { changed, rows, texts })
