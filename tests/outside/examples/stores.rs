@@ -33,6 +33,11 @@ async fn save_in((record, mut connection): (PendingRecord, PgConnection)) -> Res
     Ok(())
 }
 
+/// Applications may rely on these traits, which a boxed future has only if its type names them.
+fn send_and_sync<F: Send + Sync>(future: F) -> F {
+    future
+}
+
 fn main() -> Result<(), BoxError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -43,7 +48,8 @@ fn main() -> Result<(), BoxError> {
         let sql = SqlRecords::connect(&std::env::var("DATABASE_URL")?).await?;
         sql.create_table().await?;
         call_all(sql).await?;
-        let redis = RedisRecords::connect(&std::env::var("REDIS_URL")?).await?;
+        let redis = send_and_sync(RedisRecords::connect(&std::env::var("REDIS_URL")?)).await?;
+        send_and_sync(redis.delete_expired()).await?;
         call_all(redis).await
     })
 }
