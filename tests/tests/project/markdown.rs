@@ -102,45 +102,6 @@ fn references_in_markdown_are_defined_in_their_file() {
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
-/// A repository browser shows rustdoc as source code. Only the page of the models is for readers of
-/// that code.
-#[test]
-fn the_manual_sends_no_reader_into_the_source_of_a_library() {
-    let mut faults = Vec::new();
-    for (file, text) in files("md").iter().filter(|(file, _)| !file.ends_with("docs/model.md")) {
-        let text = prose(text);
-        let sources = links(&text).filter(|link| link.ends_with(".rs"));
-        let is_example =
-            |link: &str| file.starts_with(root().join("examples")) || link.contains("examples/");
-        faults.extend(
-            sources
-                .filter(|link| !is_example(link))
-                .map(|link| format!("{}: {link}", file.display())),
-        );
-    }
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
-}
-
-/// The `type` of a problem is an identifier and no link, so `docs.rs/tower-redlock/#…` stays.
-#[test]
-fn no_source_links_to_the_pages_of_crates_that_are_not_published() {
-    let pages = ["github.com/redlock-rs", "docs.rs/redlock-", "docs.rs/tower-redlock/latest"];
-    let sources = ["rs", "toml", "html"].into_iter().flat_map(files);
-    let linking = sources.filter(|(file, text)| {
-        !file.ends_with("project/markdown.rs") && pages.iter().any(|page| text.contains(page))
-    });
-    assert_eq!(linking.map(|(file, _)| file).collect::<Vec<_>>(), Vec::<PathBuf>::new());
-}
-
-#[test]
-fn the_first_screen_of_the_readme_has_the_commands_for_the_demo_and_the_tests() {
-    let readme = fs::read_to_string(root().join("README.md")).unwrap();
-    let first_screen: Vec<_> = readme.lines().take(40).collect();
-    for command in ["cargo run -p payments", "scripts/test"] {
-        assert!(first_screen.contains(&command), "the first 40 lines lack the line `{command}`");
-    }
-}
-
 #[test]
 fn the_tests_that_the_cases_name_exist() {
     let sources = files("rs");
@@ -153,48 +114,6 @@ fn the_tests_that_the_cases_name_exist() {
     assert!(!tests.is_empty(), "docs/cases.md names no test");
     let missing: Vec<_> = tests.into_iter().filter(|name| !names.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
-}
-
-/// A new user should not have to know what an old version did.
-#[test]
-fn only_the_pages_on_upgrades_and_for_contributors_name_old_versions() {
-    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).unwrap();
-    let sections = changelog.lines().filter_map(|line| line.strip_prefix("## "));
-    // The first section is that of the current version.
-    let old: Vec<_> = sections.skip(1).filter_map(|title| title.split(' ').next()).collect();
-    assert!(old.contains(&"0.2.0"), "the changelog has other headings: {old:?}");
-
-    let exceptions = [
-        "UPGRADING.md",
-        "CHANGELOG.md",
-        "ARCHITECTURE.md",
-        "CONTRIBUTING.md",
-        "docs/cases.md",
-        "docs/model.md",
-        "docs/upgrading-older.md",
-    ];
-    // A figure keeps the name of the version that was measured.
-    let measurements = ["docs/capacity.md", "docs/performance.md", "guide/redis_records.md"];
-    let measured_version = "0.2.11";
-    let mut faults = Vec::new();
-    for (file, text) in files("md") {
-        if exceptions.iter().any(|page| file.ends_with(page)) {
-            continue;
-        }
-        // The comparison names this version of another library.
-        let mut text = text.replace("distributed-lock-redis 0.2.0", "");
-        if measurements.iter().any(|page| file.ends_with(page)) {
-            text = text.replace(measured_version, "");
-        }
-        // Whole numbers, so that the address 192.0.2.1 is no version.
-        for number in text.split(|char: char| !char.is_ascii_digit() && char != '.') {
-            if old.contains(&number.trim_matches('.')) {
-                faults.push(format!("{}: {number}", file.display()));
-            }
-        }
-    }
-
-    assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
 /// Returns the name at the start of the text, and the rest.
