@@ -137,6 +137,7 @@ pub mod migration {}
 /// [`ConfigBuilder::durable`](crate::ConfigBuilder::durable), [`Safety`](crate::Safety).
 pub mod one_server {}
 
+/// [changes]: crate::guide::servers#changing-the-servers
 /// [downtime]: crate::guide::servers#downtime
 /// [growing]: crate::guide::resharding#from-one-server-to-three
 /// [permissions]: crate::guide::servers#permissions
