@@ -105,8 +105,9 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///   second, the store opens one extra connection to learn the reason.
 /// - The store repeats statements that PostgreSQL refuses because of a deadlock or of the isolation
 ///   level `serializable`.
-/// - The store tells Pgpool-II to send its reads to the primary, and you have to configure any other
-///   pooler to do so, because a lookup that reaches a standby gives a new request a 503.
+/// - A pooler has to send the store's reads to the primary, because a lookup that reaches a standby
+///   gives a new request a 503. Pgpool-II does so while its `allow_sql_comments` is off, which is
+///   the default. You have to configure any other pooler to do so.
 /// - Some poolers lose prepared statements, such as PgBouncer before 1.21 with
 ///   `pool_mode = transaction`. The store detects this, logs a warning, and works without them. It
 ///   then needs four round trips for each statement. To avoid that, update PgBouncer and set

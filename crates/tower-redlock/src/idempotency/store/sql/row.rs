@@ -14,7 +14,9 @@ use crate::idempotency::store::record::{Record, unix_now};
 use crate::idempotency::store::{Attempt, Entry, Existing};
 
 /// Selects the columns of an entry, and whether the server is read-only. The SQL comment makes
-/// Pgpool-II send the query to the primary, and has to be at the very start for that.
+/// Pgpool-II send the query to the primary, and has to be at the very start for that. Pgpool-II 4.3
+/// and later ignores its words: any leading comment has this effect, but only while
+/// `allow_sql_comments` is off.
 macro_rules! select {
     ($is_read_only:literal, $from:literal) => {
         concat!(
