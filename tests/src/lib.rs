@@ -1,7 +1,7 @@
 //! The tools that the tests of redlock share.
 //!
 //! - [`testkit`] starts real Redis servers and fake ones, and networks that fail on demand.
-//! - [`verify`] checks histories of locks, searches models and simulates runs.
+//! - [`verify`] checks histories of locks and simulates runs.
 //!
 //! `tests/README.md` has the map of the tests, and the rules for writing them.
 #![allow(
@@ -31,4 +31,4 @@ pub use verify::checker::{
     Acquisition, CounterResets, Event, Fence, History, Hold, Ledger, Overlap, Stamp, TokenConflict,
     TokenVerdict, Verdict, check, check_tokens,
 };
-pub use verify::{differential, model, progress, simulation};
+pub use verify::{differential, progress, simulation};

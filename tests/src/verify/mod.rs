@@ -6,6 +6,5 @@
 
 pub mod checker;
 pub mod differential;
-pub mod model;
 pub mod progress;
 pub mod simulation;

@@ -1,12 +1,10 @@
-//! The project as a whole: its docs, its public API, its released versions, its models and its
-//! simulation.
+//! The project as a whole: its docs, its imports, its released versions and its simulation.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod archives;
 mod imports;
 mod markdown;
-mod model;
 mod packages;
-mod public_api;
+mod public_types;
 mod released_versions;
 mod simulation;

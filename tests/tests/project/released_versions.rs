@@ -31,7 +31,7 @@ macro_rules! tests {
     ($($function:ident),*) => {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+            #[ignore = "needs the programs of scripts/build-released: run by .ci/full"]
             async fn $function() {
                 super::$function(&super::released(COMMIT)).await;
             }
@@ -39,7 +39,8 @@ macro_rules! tests {
     };
 }
 
-// `scripts/build-released` reads the commits from these lines.
+// `scripts/build-released` reads the commits from these lines. `.ci/run` takes 0.2.0, 0.2.7 and the
+// last line, so add a new release at the end.
 releases! {
     version_0_2_0: "d5efa79",
     version_0_2_1: "5f2d8eb",
@@ -53,6 +54,7 @@ releases! {
     version_0_2_9: "0acdd6f2" + exclude_each_other_through_evictions,
     version_0_2_10: "272f8fa6" + exclude_each_other_through_evictions,
     version_0_2_11: "e8a78245" + exclude_each_other_through_evictions,
+    version_0_2_12: "d45cfa77" + exclude_each_other_through_evictions,
 }
 
 /// The holds of a process that show that it is at work.

@@ -495,7 +495,7 @@ async fn a_command_that_reads_from_a_terminal_in_the_background_goes_on_after_fg
 }
 
 #[tokio::test]
-#[ignore = "only root may start programs of other users"]
+#[ignore = "only root may start programs of other users: run by .ci/full"]
 async fn a_command_of_another_user_is_reported_when_its_lock_is_lost() {
     let fleet = Fleet::start(3).await;
     // Root may send signals to all users only with this capability.

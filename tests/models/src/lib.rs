@@ -43,6 +43,13 @@
 //!   tokens, while processes with the old, the new and both configurations use it. [`stages`] adds
 //!   servers that lose their data during the move, and with it the record of the configurations
 //!   that they accept.
+#![allow(
+    clippy::expect_used,
+    clippy::missing_panics_doc,
+    clippy::unwrap_used,
+    clippy::exhaustive_enums,
+    clippy::exhaustive_structs
+)]
 
 pub mod cases;
 pub mod clients;

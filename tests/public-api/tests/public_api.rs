@@ -1,16 +1,15 @@
 //! The public API of the published crates, item by item.
 //!
 //! Every change needs a decision: check the difference, describe it in the CHANGELOG, and update
-//! the listing with `UPDATE_EXPECT=1 scripts/test --test project public_api -- --ignored`.
+//! the listing with `UPDATE_EXPECT=1 scripts/test --test public_api -- --ignored`.
+#![allow(clippy::unwrap_used)]
 
 use expect_test::{ExpectFile, expect_file};
-use redlock_core::{Config, FencingToken, Guard, Key, Lease, LockError, Redlock, Token};
-use tower_redlock::{LockScope, RedlockLayer};
 
 /// The public items of a crate, one per line. Automatic and derived trait implementations are left
 /// out.
 fn public_api(name: &str) -> String {
-    let workspace = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+    let workspace = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let json = rustdoc_json::Builder::default()
         .manifest_path(format!("{workspace}/crates/{name}/Cargo.toml"))
         .all_features(true)
@@ -53,20 +52,4 @@ fn the_public_api_of_tower_redlock_matches_its_listing() {
 fn the_public_api_of_tower_redlock_test_matches_its_listing() {
     let listing = expect_file!["../../../crates/tower-redlock-test/public-api.txt"];
     assert_matches("tower-redlock-test", &listing);
-}
-
-#[test]
-fn public_types_can_be_shared_between_threads() {
-    fn is_shared<T: Send + Sync>() {}
-
-    is_shared::<Redlock>();
-    is_shared::<Guard>();
-    is_shared::<Lease>();
-    is_shared::<Config>();
-    is_shared::<LockError>();
-    is_shared::<Key>();
-    is_shared::<Token>();
-    is_shared::<FencingToken>();
-    is_shared::<RedlockLayer>();
-    is_shared::<LockScope>();
 }

@@ -1,10 +1,11 @@
 //! The searches of the models report mistakes and limits. The `model` program runs them all.
+#![allow(clippy::unwrap_used)]
 
 use clap::ValueEnum;
-use redlock_tests::model::cases::{Effort, Verdict, all};
-use redlock_tests::model::mutant::Mutant;
-use redlock_tests::model::names::{Event, Names};
-use redlock_tests::model::search::refute;
+use redlock_models::cases::{Effort, Verdict, all};
+use redlock_models::mutant::Mutant;
+use redlock_models::names::{Event, Names};
+use redlock_models::search::refute;
 
 #[test]
 fn a_search_that_reaches_its_limit_reports_holds_so_far() {

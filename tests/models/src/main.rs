@@ -1,4 +1,4 @@
-//! `cargo run --release -p redlock-tests --bin model -- --quick`
+//! `cargo run --release -p redlock-models -- --quick`
 //!
 //! Searches small models of the algorithm for all reachable states. A correct model must have no
 //! bad state, and every deliberate mistake must lead to one. `--mutant M4` prints the steps to it.
@@ -10,8 +10,8 @@ use std::io::{Write, stdout};
 use std::process::ExitCode;
 
 use clap::Parser;
-use redlock_tests::model::cases::{Case, Effort, Outcome, Subject, all};
-use redlock_tests::model::mutant::Mutant;
+use redlock_models::cases::{Case, Effort, Outcome, Subject, all};
+use redlock_models::mutant::Mutant;
 
 /// The most transitions of one search.
 const CAP: usize = 800_000_000;
