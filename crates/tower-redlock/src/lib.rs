@@ -51,7 +51,7 @@
 //! - **To let several requests hold a key, as a semaphore or a readers-writer lock does,** use
 //!   `Permits`, `Read` and `Write` in [`extract`]; see [sharing a key](guide::keys#sharing-a-key).
 //! - **To handle a request with an `Idempotency-Key` once, and replay its response to retries,**
-//!   use [`IdempotencyLayer`]; see [`idempotency`].
+//!   use [`IdempotencyLayer`]; see [charging once](guide::charging_once) and [`idempotency`].
 //! - **To keep a slow upload from holding a lock,** use `ReadBodyLayer` in [`read_body`], which
 //!   reads the body before the lock is acquired.
 //! - **To reject a call from another service that arrives after the caller has lost its lock,** use
@@ -210,7 +210,7 @@ mod store_call;
 mod work;
 
 /// Compiles the examples of the README as tests.
-#[cfg(all(doctest, feature = "bb8-redis", feature = "serve", feature = "sql"))]
+#[cfg(all(doctest, feature = "serve"))]
 #[doc = include_str!("../README.md")]
 struct Readme;
 

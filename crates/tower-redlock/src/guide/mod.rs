@@ -2,8 +2,8 @@
 //!
 //! **Start**
 //!
-//! - [The README](#tower-redlock): idempotency keys for a handler that you have, and a payment
-//!   service that charges once.
+//! - [Charging once](crate::guide::charging_once): idempotency keys for a handler that you have,
+//!   and a complete payment service.
 //! - [An existing application](crate::guide::existing_application): authentication in an extractor,
 //!   your own errors and their middleware, ids in the body, uploads, forms, old clients, shutdown,
 //!   and SQLx 0.8 or SeaORM.
@@ -51,36 +51,39 @@
 //! | `docs/README.md`, `docs/capacity.md` | the index of the manual; the memory that records need |
 //!
 //! To read the docs of the crash test, run `cargo doc --open -p tower-redlock-test` in a clone.
-//!
-//! The rest of this page is the README of this crate.
-//!
-//! [changing-the-caller]: crate::guide::without_caller#changing-the-caller
-//! [crash-test]: crate::guide#in-the-repository
-//! [default-mode]: redlock_core::guide::default_mode
-//! [existing]: crate::guide::existing_application
-//! [interrupted-requests]: crate::guide::interrupted_requests
-//! [kept-forever]: crate::guide::redis_records#records-that-are-kept-forever
-//! [keys]: crate::guide::keys
-//! [manual]: crate::guide#in-the-repository
-//! [orders]: crate::guide#in-the-repository
-//! [pending-charges]: crate::guide::interrupted_requests#pending-charges
-//! [placement]: crate::guide::placement
-//! [redis-records]: crate::guide::redis_records
-//! [safety]: crate::guide#in-the-repository
-//! [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-//! [tenants]: crate::guide::without_caller#tenants-and-stored-responses
-//! [tonic]: crate::guide#in-the-repository
-//! [tutorial]: crate::guide#in-the-repository
-//! [webhooks]: crate::guide::webhooks
-//! [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
-//! [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
-//! [form]: crate::guide::existing_application#a-form-with-a-session
-//! [cargo-update]: crate::guide::existing_application#cargo-fails-to-select-a-version
-// `lib.rs` tests the examples of the README, with the features that they need.
-#![cfg_attr(not(doctest), doc = include_str!("../../README.md"))]
 
 // Links from one guide to another are defined here for rustdoc, and at the end of each file for a
 // repository browser. The first definition of a link applies.
+
+/// [cargo-update]: crate::guide::existing_application#cargo-fails-to-select-a-version
+/// [changing-the-caller]: crate::guide::without_caller#changing-the-caller
+/// [crash-test]: crate::guide#in-the-repository
+/// [default-mode]: redlock_core::guide::default_mode
+/// [existing]: crate::guide::existing_application
+/// [form]: crate::guide::existing_application#a-form-with-a-session
+/// [interrupted-requests]: crate::guide::interrupted_requests
+/// [kept-forever]: crate::guide::redis_records#records-that-are-kept-forever
+/// [logs]: crate::guide::monitoring#logs
+/// [orders]: crate::guide#in-the-repository
+/// [pending-charges]: crate::guide::interrupted_requests#pending-charges
+/// [redis-records]: crate::guide::redis_records
+/// [reference]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
+/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
+/// [shutdown]: crate::guide::existing_application#your-own-shutdown
+/// [tenants]: crate::guide::without_caller#tenants-and-stored-responses
+/// [tutorial]: crate::guide#in-the-repository
+/// [webhooks]: crate::guide::webhooks
+/// [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
+/// [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
+#[doc = include_str!("charging_once.md")]
+///
+/// ## In the API
+///
+/// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer),
+/// [`PendingRecord`](crate::idempotency::PendingRecord).
+// The doctest of the payment service needs these features.
+#[cfg(any(not(doctest), all(feature = "serve", feature = "sql")))]
+pub mod charging_once {}
 
 #[doc = include_str!("client.md")]
 ///
@@ -90,7 +93,7 @@
 /// [`RetryError`](crate::client::RetryError).
 pub mod client {}
 
-/// [add]: crate::guide#add-it-to-your-handler
+/// [add]: crate::guide::charging_once#add-it-to-your-handler
 /// [alerts]: crate::guide::monitoring#what-to-alert-on
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [interrupted-requests]: crate::guide::interrupted_requests
@@ -148,8 +151,9 @@ pub mod keys {}
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
-/// [readme]: crate::guide#a-complete-payment-service
-/// [stores]: crate::guide#choose-a-store
+/// [service]: crate::guide::charging_once#a-complete-payment-service
+/// [add]: crate::guide::charging_once#add-it-to-your-handler
+/// [stores]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("interrupted_requests.md")]
 ///
 /// ## In the API

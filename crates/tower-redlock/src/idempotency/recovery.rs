@@ -38,10 +38,10 @@ const FIRST_LIMIT: usize = 10_000;
 ///
 /// # A recovery task
 ///
-/// This task belongs to the payment service in the
-/// [README](crate::guide#a-complete-payment-service) of this crate, and uses its `provider` and its
-/// `Decision`. It needs a table of payments, which the README's handler does not have. So add two
-/// calls to that handler:
+/// This task belongs to the payment service in the guide
+/// [Charging once](crate::guide::charging_once#a-complete-payment-service), and uses its `provider`
+/// and its `Decision`. It needs a table of payments, which the guide's handler does not have. So
+/// add two calls to that handler:
 ///
 /// ```
 /// # use http::StatusCode;

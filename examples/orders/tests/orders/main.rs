@@ -1,13 +1,13 @@
 //! `real_sql` runs the crash test on the example's SQL, and `crashes` on a fake database, which is
 //! faster.
 
+mod charging_once;
 mod crashes;
 mod guide;
 mod job;
 mod log;
 #[cfg(feature = "test-postgres")]
 mod postgresql;
-mod readme;
 mod real_sql;
 mod recipes;
 mod sqlite;

@@ -12,8 +12,7 @@ use futures_util::{StreamExt, stream};
 use http::Request;
 use redlock_core::{Config, Key, LockError};
 use redlock_tests::testkit::Nginx;
-use redlock_tests::{Fleet, assert_printed, plain_config};
-use serde::Deserialize;
+use redlock_tests::{Fleet, plain_config};
 use tokio::net::TcpListener;
 use tower_redlock::{LockResource, Locked, RedlockLayer, key};
 
@@ -21,34 +20,9 @@ use crate::support::{Client, SERVER_DEADLINE, redlock_on, serve};
 
 const REQUESTS: usize = 200;
 
-// The recipe begins.
-fn app(config: Config) -> Result<Router, LockError> {
-    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-    let app = Router::new()
-        .route("/accounts/{account}/redeem", post(redeem))
-        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
-        .route("/health", get("ok")); // after the layer, so it is not locked
-    Ok(app)
-}
-// The recipe ends.
+include!("../../idempotency/recipes/locks/app.rs");
 
 async fn redeem(_: Locked<Query<VoucherId>>) {}
-
-#[derive(Deserialize)]
-struct AccountId {
-    account: u64,
-}
-
-#[derive(Deserialize)]
-struct VoucherId {
-    voucher: u64,
-}
-
-impl LockResource for VoucherId {
-    fn lock_key(&self) -> Key {
-        Key::hashed(format!("voucher:{}", self.voucher))
-    }
-}
 
 /// Starts one instance with the README's server, and one with axum's.
 async fn instances(fleet: &Fleet) -> [SocketAddr; 2] {
@@ -76,11 +50,6 @@ async fn statuses(proxy: SocketAddr, path: &str, body: &'static str) -> [BTreeMa
         }
     }
     counts
-}
-
-#[test]
-fn the_readme_has_the_service_that_runs_behind_nginx() {
-    assert_printed(include_str!("../../../../../README.md"), include_str!("nginx.rs"));
 }
 
 /// Each body has the one second for which an instance discards it, on loopback.

@@ -14,7 +14,6 @@ use tower_redlock::{LockScope, RedlockLayer};
 use super::{faulty, status_of};
 use crate::support::{send, text};
 
-const README: &str = include_str!("../../../../../README.md");
 const KEYS: &str = include_str!("../../../src/guide/keys.md");
 const PLACEMENT: &str = include_str!("../../../src/guide/placement.md");
 const SOURCE: &str = include_str!("common_changes.rs");
@@ -72,14 +71,6 @@ fn each_row_of_the_table_has_the_code_that_is_tested() {
     }
 
     assert_printed(KEYS, SOURCE);
-}
-
-#[test]
-fn the_readme_has_the_calls_of_the_table_for_waiting_and_for_writes() {
-    for method in [".wait(", ".methods("] {
-        let call = README.split('`').find(|code| code.starts_with(method)).unwrap();
-        assert!(PLACEMENT.contains(&format!("| `{call}` |")), "the table lacks {call}");
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,6 +3,7 @@
 mod accepted;
 #[cfg(feature = "sqlite")]
 mod account;
+mod charging_once;
 #[cfg(feature = "postgres")]
 mod checked_writes;
 mod client;
@@ -13,11 +14,6 @@ mod fingerprint;
 #[cfg(feature = "postgres")]
 mod interrupted_commits;
 mod locks;
-#[cfg(all(feature = "serve", feature = "sqlite"))]
-mod readme_lookup;
-mod readme_provider;
-#[cfg(all(feature = "serve", feature = "sqlite"))]
-mod readme_service;
 mod recovery;
 mod rendered_errors;
 #[cfg(feature = "postgres")]

@@ -14,14 +14,9 @@ use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
 
 #[test]
 fn the_manual_prints_these_recipes() {
-    let manual = concat!(
-        include_str!("../../../../../crates/tower-redlock-test/README.md"),
-        include_str!("../../../../../crates/tower-redlock/src/guide/interrupted_requests.md"),
-        include_str!("../../../../../crates/tower-redlock/src/idempotency/recovery.rs"),
-    );
+    let manual = include_str!("../../../../../crates/tower-redlock-test/README.md");
     assert_printed(manual, include_str!("other_statuses.rs"));
     assert_printed(manual, include_str!("recovery.rs"));
-    assert_printed(manual, include_str!("accepted.rs"));
 }
 
 fn layer(redlock: Redlock, records: MemoryRecords) -> IdempotencyLayer<MemoryRecords> {

@@ -12,8 +12,7 @@ use http::Request;
 use http::request::{Builder, Parts};
 use redlock_core::{Config, Key, LockError, Redlock};
 use redlock_tests::{
-    Fleet, HANG, Postgres, Proxy, RedisServer, all_vote, assert_printed, eventually,
-    guarded_config, provision,
+    Fleet, HANG, Postgres, Proxy, RedisServer, all_vote, eventually, guarded_config, provision,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -29,35 +28,10 @@ use crate::{Work, keyed};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-// The recipe begins.
-fn app(config: Config) -> Result<Router, LockError> {
-    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-    let app = Router::new()
-        .route("/accounts/{account}/redeem", post(redeem))
-        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
-        .route("/health", get("ok")); // after the layer, so it is not locked
-    Ok(app)
-}
-// The recipe ends.
+include!("../../recipes/locks/app.rs");
 
 async fn redeem(_: Locked<Query<VoucherId>>) {
     sleep(SECOND).await;
-}
-
-#[derive(serde::Deserialize)]
-struct AccountId {
-    account: u64,
-}
-
-#[derive(serde::Deserialize)]
-struct VoucherId {
-    voucher: u64,
-}
-
-impl LockResource for VoucherId {
-    fn lock_key(&self) -> Key {
-        Key::hashed(format!("voucher:{}", self.voucher))
-    }
 }
 
 fn redemption() -> Builder {
@@ -85,11 +59,6 @@ async fn refusals(service: SocketAddr, request: fn() -> Builder, count: u32, rat
     // A lock that is lost causes a 500.
     assert_eq!(statuses.iter().find(|status| ![200, 201, 500, 503].contains(status)), None);
     statuses.into_iter().filter(|status| *status >= 500).count()
-}
-
-#[test]
-fn the_readme_has_the_route_that_is_tested() {
-    assert_printed(include_str!("../../../../../../README.md"), include_str!("mod.rs"));
 }
 
 #[tokio::test]

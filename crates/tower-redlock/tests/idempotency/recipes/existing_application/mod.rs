@@ -1,4 +1,4 @@
-//! The README's first section and the guide to an existing application, as they are printed. The
+//! "Add it to your handler" and the guide to an existing application, as they are printed. The
 //! service runs in separate processes, on real Redis and PostgreSQL.
 
 mod application;
@@ -30,9 +30,9 @@ use crate::support::Client;
 /// The variables of a process of the service: its server, and the URL of its database.
 const VARIABLES: [&str; 2] = ["BANK_SERVER", "BANK_DATABASE"];
 
-/// The server of the README.
+/// The server of "Charging once".
 const SERVE: &str = "serve";
-/// The server of the guide.
+/// The server of "An existing application".
 const SERVE_WITH_OWN_SIGNAL: &str = "serve with own signal";
 /// The server that the bank had before.
 const AXUM_SERVE: &str = "axum::serve";
@@ -224,10 +224,12 @@ impl Instance {
 }
 
 #[test]
-fn the_readme_and_the_guide_have_the_code_that_is_tested() {
-    let readme = include_str!("../../../../README.md");
-    let guide = include_str!("../../../../src/guide/existing_application.md");
-    assert_printed(&[readme, guide].concat(), include_str!("printed.rs"));
+fn the_guides_have_the_code_that_is_tested() {
+    let guides = [
+        include_str!("../../../../src/guide/charging_once.md"),
+        include_str!("../../../../src/guide/existing_application.md"),
+    ];
+    assert_printed(&guides.concat(), include_str!("printed.rs"));
 }
 
 #[tokio::test]
@@ -262,7 +264,7 @@ async fn a_receipt_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
     let Some(bank) = Bank::start().await else { return };
     let service = bank.instance(SERVE).await;
     let records = SqlRecords::from_pool(bank.pool.clone());
-    // The README of that version named the caller `user.id.to_string()`, and Alice has the id 1.
+    // The manual of that version named the caller `user.id.to_string()`, and Alice has the id 1.
     let released = IdempotencyLayer::new(Redlock::in_memory(), records).caller(|_: &Parts| "1");
     let released = Router::new().fallback(post(async || r#"{"booking": 7}"#)).layer(released);
     let request = Request::post(WITHDRAWAL.path).header("idempotency-key", "first");

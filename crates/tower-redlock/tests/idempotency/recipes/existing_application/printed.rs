@@ -1,4 +1,4 @@
-// The code of the README's first section and of the guide to an existing application.
+// The code of "Add it to your handler" and of the guide to an existing application.
 
 // The recipe begins.
 use std::time::Duration;

@@ -22,49 +22,16 @@ struct Event {
     decision: Option<Decision>,
 }
 
+include!("handler.rs");
+
 // The recipe begins.
-/// POST /payments, under the layer of the README.
-async fn pay(record: PendingRecord, cents: String) -> Result<impl IntoResponse, StatusCode> {
-    let cents: u64 = cents.parse().map_err(|error| {
-        tracing::info!(%error, "the amount is not a number");
-        StatusCode::BAD_REQUEST
-    })?;
-    let reference = &record.id().to_string()[..32];
-
-    let work = record.begin_work();
-    // Before the charge, because its webhook may arrive at once.
-    let opened = match record.unfinished_since() {
-        Some(_) => payments::open_unless_declined(reference, cents).await,
-        None => payments::open(reference, cents).await,
-    };
-    opened.map_err(database_failed)?;
-    let earlier = match record.unfinished_since() {
-        Some(since) => provider::find_charge(reference, since).await?,
-        None => None,
-    };
-    let charge = match earlier {
-        Some(charge) => charge,
-        None => provider::start_charge(reference, cents).await?,
-    };
-    book(reference, charge.decision).await?;
-    Ok(work.finish((StatusCode::ACCEPTED, [(LOCATION, format!("/payments/{reference}"))])))
-}
-
 /// The provider's webhook. After an error, the provider delivers the event again.
 async fn charge_changed(Json(event): Json<Event>) -> Result<(), StatusCode> {
     book(&event.reference, event.decision).await
 }
+// The recipe ends.
 
-async fn book(reference: &str, decision: Option<Decision>) -> Result<(), StatusCode> {
-    let Some(decision) = decision else { return Ok(()) }; // still pending
-    payments::book(reference, &decision).await.map_err(database_failed)
-}
-
-fn database_failed(error: impl std::fmt::Display) -> StatusCode {
-    tracing::error!(error = error.to_string(), "the table of payments can't be read or written");
-    StatusCode::SERVICE_UNAVAILABLE
-}
-
+// The recipe begins.
 /// GET /payments/{reference}. Allow it only for the user who owns the payment.
 async fn status(Path(reference): Path<String>) -> Result<String, StatusCode> {
     let state = payments::state(&reference).await.map_err(database_failed)?;
@@ -74,8 +41,9 @@ async fn status(Path(reference): Path<String>) -> Result<String, StatusCode> {
 
 #[test]
 fn the_guide_has_the_202_that_is_tested() {
-    let guide = include_str!("../../../src/guide/interrupted_requests.md");
-    assert_printed(guide, include_str!("accepted.rs"));
+    let guide = include_str!("../../../../src/guide/interrupted_requests.md");
+    assert_printed(guide, include_str!("handler.rs"));
+    assert_printed(guide, include_str!("mod.rs"));
 }
 
 fn app(store: &Store) -> Router {

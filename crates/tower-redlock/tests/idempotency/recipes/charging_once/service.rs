@@ -1,4 +1,4 @@
-//! The payment service of the README, which is killed while it charges.
+//! The payment service of the guide, which is killed while it charges.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
@@ -15,14 +15,15 @@ use redlock_tests::{Fleet, HANG, assert_printed, clean_command, eventually, prov
 use tokio::net::TcpStream;
 use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
 
+use super::GUIDE;
 use crate::support::Client;
 
 const PAYMENTS: usize = 210;
 
 /// Set in the processes of the service.
-const ADDRESS: &str = "README_ADDRESS";
+const ADDRESS: &str = "SHOP_ADDRESS";
 
-/// The README's program, with a free port and with the provider of this test.
+/// The guide's program, with a free port and with the provider of this test.
 mod program {
     include!("program.rs");
 
@@ -114,9 +115,9 @@ async fn pay(address: SocketAddr, number: usize) -> u16 {
 }
 
 #[test]
-fn the_readme_has_the_program_that_is_tested() {
+fn the_guide_has_the_program_that_is_tested() {
     let program = include_str!("program.rs").replace("address()", "\"127.0.0.1:3000\"");
-    assert_printed(include_str!("../../../../README.md"), &program);
+    assert_printed(GUIDE, &program);
 }
 
 #[test]
@@ -134,7 +135,7 @@ fn a_payment_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
         let service = Service::start(&test, folder.path(), &fleet.urls()[0]).await;
         let url = format!("sqlite://{}/payments.db", folder.path().display());
         let records = SqlRecords::connect(&url).await.unwrap();
-        // The README of that version named the caller by the string in its `User`.
+        // The manual of that version named the caller by the string in its `User`.
         let layer =
             IdempotencyLayer::new(Redlock::in_memory(), records).caller(|_: &Parts| "alice");
         let released = Router::new().route("/payments", post(async || "paid")).layer(layer);

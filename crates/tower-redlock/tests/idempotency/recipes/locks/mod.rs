@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Query, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::{get, post};
 use axum::{Router, response::Response};
@@ -15,23 +15,23 @@ use tokio::time::sleep;
 use tower::{ServiceBuilder, limit::GlobalConcurrencyLimitLayer};
 use tower_http::{catch_panic::CatchPanicLayer, timeout::TimeoutLayer, trace::TraceLayer};
 use tower_redlock::read_body::ReadBodyLayer;
-use tower_redlock::{LockScope, RedlockLayer, Rejection, key};
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
-use super::{MINUTE, faulty, faulty as redeem, status_of};
+use super::{MINUTE, faulty, status_of};
 use crate::{Store, keyed, once};
 
 #[test]
 fn the_guides_have_the_locks_that_are_tested() {
     let guides = [
-        include_str!("../../../../../README.md"),
-        include_str!("../../../../redlock-core/src/guide/servers.md"),
-        include_str!("../../../src/guide/keys.md"),
-        include_str!("../../../src/guide/placement.md"),
-        include_str!("../../../src/guide/recipes.md"),
+        include_str!("../../../../../../README.md"),
+        include_str!("../../../../../redlock-core/src/guide/servers.md"),
+        include_str!("../../../../src/guide/keys.md"),
+        include_str!("../../../../src/guide/placement.md"),
+        include_str!("../../../../src/guide/recipes.md"),
     ];
     assert_printed(
         &guides.concat().replace("async || \"withdrawn\"", "faulty"),
-        include_str!("locks.rs"),
+        include_str!("mod.rs"),
     );
 }
 
@@ -72,16 +72,17 @@ async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> R
     Ok(())
 }
 
-// The recipe begins.
-fn app(config: Config) -> Result<Router, LockError> {
-    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-    let app = Router::new()
-        .route("/accounts/{account}/redeem", post(redeem))
-        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
-        .route("/health", get("ok")); // after the layer, so it is not locked
-    Ok(app)
+include!("app.rs");
+
+async fn redeem(_: Locked<Query<VoucherId>>, headers: HeaderMap) -> StatusCode {
+    faulty(headers).await
 }
-// The recipe ends.
+
+#[test]
+fn both_readmes_have_the_router_that_is_tested() {
+    assert_printed(include_str!("../../../../../../README.md"), include_str!("app.rs"));
+    assert_printed(include_str!("../../../../README.md"), include_str!("app.rs"));
+}
 
 #[tokio::test(start_paused = true)]
 async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
@@ -100,7 +101,7 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
     }
     // The recipe ends.
 
-    assert_survives(&app(Config::memory().build().unwrap())?, "/accounts/7/redeem").await;
+    assert_survives(&app(Config::memory().build().unwrap())?, "/accounts/7/redeem?voucher=1").await;
     Ok(())
 }
 
@@ -125,7 +126,7 @@ async fn the_router_of_the_main_readme_locks_only_the_routes_before_its_layer_on
     };
 
     let _held = other.lock("account:7").wait(HANG).await?;
-    gets("/accounts/7/redeem", 423).await;
+    gets("/accounts/7/redeem?voucher=1", 423).await;
     assert_eq!(get("/health").await, Some(200));
     assert_eq!(get("/unknown").await, Some(404));
 
@@ -133,17 +134,12 @@ async fn the_router_of_the_main_readme_locks_only_the_routes_before_its_layer_on
     assert_eq!(status_of(&merged, Request::post("/later/7"), "").await, Some(200));
 
     fleets.iter().for_each(|fleet| fleet.kill(0));
-    gets("/accounts/8/redeem", 200).await;
+    gets("/accounts/8/redeem?voucher=2", 200).await;
     fleets.iter().for_each(|fleet| fleet.kill(1));
-    gets("/accounts/9/redeem", 503).await;
+    gets("/accounts/9/redeem?voucher=3", 503).await;
     assert_eq!(get("/health").await, Some(200));
     Ok(())
 }
-
-#[rustfmt::skip]
-// The recipe begins.
-#[derive(serde::Deserialize)] struct AccountId { account: u64 }
-// The recipe ends.
 
 #[tokio::test(start_paused = true)]
 async fn the_layer_of_the_main_readme_locks_only_a_parameter_that_is_named_account() {

@@ -1,10 +1,10 @@
-//! The README's payment handler, with a provider whose search has a rate limit.
+//! The guide's payment handler, with a provider whose search has a rate limit.
 
-#![allow(dead_code, reason = "the README's `main` needs Redis, so it is not called")]
+#![allow(dead_code, reason = "the guide's `main` needs Redis, so it is not called")]
 
 use crate::{Store, is_replayed, keyed, once, send};
 
-include!("readme_service/program.rs");
+include!("program.rs");
 
 fn address() -> &'static str {
     "127.0.0.1:0"

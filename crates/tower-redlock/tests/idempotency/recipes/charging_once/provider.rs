@@ -1,4 +1,4 @@
-//! The README's stand-in for a provider, which its readers take as the model for their own search.
+//! The guide's stand-in for a provider, which its readers take as the model for their own search.
 
 use std::time::SystemTime;
 use std::{env, fs};
@@ -6,7 +6,8 @@ use std::{env, fs};
 use http::StatusCode;
 use redlock_tests::{assert_printed, own_process};
 
-use super::shop::Decision;
+use super::GUIDE;
+use crate::recipes::shop::Decision;
 
 #[rustfmt::skip]
 #[allow(unreachable_pub)]
@@ -58,12 +59,12 @@ mod provider {
 // The recipe ends.
 
 #[test]
-fn the_readme_has_the_provider_that_is_tested() {
-    assert_printed(include_str!("../../../README.md"), include_str!("readme_provider.rs"));
+fn the_guide_has_the_provider_that_is_tested() {
+    assert_printed(GUIDE, include_str!("provider.rs"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_search_of_the_readme_has_no_decision_for_a_charge_that_may_still_be_paid() {
+async fn the_search_of_the_guide_has_no_decision_for_a_charge_that_may_still_be_paid() {
     // The working directory belongs to the process.
     own_process!();
     let folder = tempfile::tempdir().unwrap();

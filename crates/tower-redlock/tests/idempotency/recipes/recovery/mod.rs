@@ -1,4 +1,4 @@
-//! The handler of the README together with the examples of `Recovery` and `LockedAttempt::abort`.
+//! The handler of "Charging once" with the examples of `Recovery` and `LockedAttempt::abort`.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -70,30 +70,7 @@ fn unavailable(error: impl std::fmt::Debug) -> StatusCode {
 }
 // The recipe ends.
 
-#[rustfmt::skip]
-// The recipe begins.
-async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(), BoxError> {
-    let reference = &id.to_string()[..32]; // exactly what your handler sends
-    // The store may also have requests of other routes and services.
-    let Some(cents) = payments::cents(reference).await? else { return Ok(()) };
-    let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
-
-    let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
-    // A pending charge is an error, so its request stays unfinished.
-    let found = provider::find(reference, since).await;
-    if let Some(decision) = found.map_err(|error| format!("no decision of the provider: {error}"))? {
-        payments::book(reference, &decision).await?; // first, because a finished request is not listed again
-        let response = match decision {
-            Decision::Paid => (StatusCode::CREATED, format!("charged {cents} cents\n")),
-            Decision::Declined => (StatusCode::PAYMENT_REQUIRED, "declined\n".into()),
-        };
-        request.complete_with(response).await?;
-    } else if request.abort().await? == WriteResult::Stored {
-        payments::fail(reference).await?;
-    }
-    Ok(())
-}
-// The recipe ends.
+include!("task.rs");
 
 #[rustfmt::skip]
 #[allow(clippy::let_and_return)]
@@ -125,10 +102,13 @@ async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Resu
 }
 
 #[test]
-fn the_readme_and_the_api_docs_have_the_recovery_that_is_tested() {
-    let pages =
-        [include_str!("../../../README.md"), include_str!("../../../src/idempotency/recovery.rs")];
-    assert_printed(&pages.concat(), include_str!("recovery.rs"));
+fn the_guide_and_the_api_docs_have_the_recovery_that_is_tested() {
+    let pages = [
+        include_str!("../../../../src/guide/charging_once.md"),
+        include_str!("../../../../src/idempotency/recovery.rs"),
+    ];
+    assert_printed(&pages.concat(), include_str!("mod.rs"));
+    assert_printed(&pages.concat(), include_str!("task.rs"));
 }
 
 struct Shop {
@@ -185,7 +165,7 @@ impl Shop {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_recovery_books_a_charge_of_the_readme_and_leaves_other_routes_alone() {
+async fn the_recovery_books_a_charge_of_the_guide_and_leaves_other_routes_alone() {
     for (cents, decision, status, body) in [
         (PAID, Decision::Paid, 201, "charged 500 cents\n"),
         (DECLINED, Decision::Declined, 402, "declined\n"),
@@ -330,7 +310,7 @@ async fn two_shops_send_the_same_reference_unless_one_names_its_service() {
     }
 }
 
-/// The README warns of this.
+/// "Charging once" warns of this.
 #[tokio::test(start_paused = true)]
 async fn a_running_shop_that_adds_a_service_name_charges_a_retry_again() {
     let mut shop = Shop::new();

@@ -1,46 +1,45 @@
-//! The handler from the README of `tower-redlock` under the crash test. Only its provider is
-//! replaced.
+//! The handler from the guide "Charging once" under the crash test. Only its provider is replaced.
 
-#![allow(dead_code, reason = "the README's `main` needs Redis, so it is not called")]
+#![allow(dead_code, reason = "the guide's `main` needs Redis, so it is not called")]
 
-// A test of `tower-redlock` keeps this file equal to the README.
-include!("../../../../crates/tower-redlock/tests/idempotency/recipes/readme_service/program.rs");
+// A test of `tower-redlock` keeps this file equal to the guide.
+include!("../../../../crates/tower-redlock/tests/idempotency/recipes/charging_once/program.rs");
 
 use tower_redlock::idempotency::MemoryRecords;
 use tower_redlock_test::{self as crash_test, Service};
 
 #[test]
-fn the_handler_of_the_readme_charges_once_through_crashes_and_retries() {
-    crash_test::retries(|| Readme);
+fn the_handler_of_the_guide_charges_once_through_crashes_and_retries() {
+    crash_test::retries(|| Shop);
 }
 
 #[test]
-fn the_handler_of_the_readme_waits_for_a_pending_charge() {
-    crash_test::pending_charges(|| Readme);
+fn the_handler_of_the_guide_waits_for_a_pending_charge() {
+    crash_test::pending_charges(|| Shop);
 }
 
-/// The README warns of this, and sends its readers to this example.
+/// The guide warns of this, and sends its readers to this example.
 #[test]
 #[should_panic(expected = "The buyer was charged 2 times")]
-fn the_handler_of_the_readme_charges_a_new_key_as_a_new_payment() {
-    crash_test::second_clicks(|| Readme);
+fn the_handler_of_the_guide_charges_a_new_key_as_a_new_payment() {
+    crash_test::second_clicks(|| Shop);
 }
 
-/// The README builds its router in `main`, so this file has to repeat that part.
+/// The guide builds its router in `main`, so this file has to repeat that part.
 #[test]
-fn the_router_of_this_test_is_that_of_the_readme() {
+fn the_router_of_this_test_is_that_of_the_guide() {
     fn router(source: &str) -> Vec<&str> {
         let lines = source.lines().map(str::trim).skip_while(|line| !line.starts_with("let once"));
         lines.take_while(|line| !line.is_empty()).collect()
     }
 
-    let page = include_str!("../../../../crates/tower-redlock/README.md");
-    let (_, service) = page.split_once("### A complete payment service").unwrap();
+    let page = include_str!("../../../../crates/tower-redlock/src/guide/charging_once.md");
+    let (_, service) = page.split_once("## A complete payment service").unwrap();
 
-    let readme = router(service);
+    let printed = router(service);
 
-    assert!(!readme.is_empty());
-    assert_eq!(router(include_str!("readme.rs")), readme);
+    assert!(!printed.is_empty());
+    assert_eq!(router(include_str!("charging_once.rs")), printed);
 }
 
 fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Error>> {
@@ -63,9 +62,9 @@ fn address() -> &'static str {
     "127.0.0.1:0"
 }
 
-struct Readme;
+struct Shop;
 
-impl Service for Readme {
+impl Service for Shop {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
         app(&redlock, records).unwrap()
     }

@@ -1,0 +1,20 @@
+// The router of the READMEs. Each test that includes this file has its own `redeem`.
+
+// The recipe begins.
+fn app(config: Config) -> Result<Router, LockError> {
+    let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
+    let app = Router::new()
+        .route("/accounts/{account}/redeem", post(redeem))
+        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
+        .route("/health", get("ok")); // after the layer, so it is not locked
+    Ok(app)
+}
+// The recipe ends.
+
+// The recipe begins.
+#[derive(serde::Deserialize)] struct AccountId { account: u64 }
+#[derive(serde::Deserialize)] struct VoucherId { voucher: u64 }
+impl LockResource for VoucherId {
+    fn lock_key(&self) -> Key { Key::hashed(format!("voucher:{}", self.voucher)) }
+}
+// The recipe ends.
