@@ -12,8 +12,7 @@
 
 use std::time::Duration;
 
-use axum::{Router, routing::post};
-use http::request::Parts;
+use axum::{Extension, Router, routing::post};
 use redlock_core::Redlock;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
@@ -34,10 +33,6 @@ async fn pay() -> &'static str {
 #[derive(Clone)]
 struct User(String);
 
-fn user(request: &Parts) -> Option<String> {
-    request.extensions.get::<User>().map(|user| user.0.clone())
-}
-
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().init(); // the log says why locks fail
@@ -46,10 +41,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let account = key::path_params(|id: u64| format!("account:{id}"));
     let one_at_a_time =
         RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
+    let user = key::extension(|user: &User| user.0.clone());
     let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).caller(user);
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw).route_layer(one_at_a_time))
-        .route("/payments", post(pay).route_layer(once));
+        .route("/payments", post(pay).route_layer(once))
+        // Replace this layer with your authentication. Here, every request comes from one user.
+        .layer(Extension(User("alice".into())));
 
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     // Serves until SIGTERM or ctrl-c. Running requests then finish, and their locks are released.

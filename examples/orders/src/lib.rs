@@ -12,7 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, request::Parts};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{BoxError, Extension, Router, routing::post};
 use redlock_core::Redlock;
@@ -20,6 +20,7 @@ use sha2::{Digest, Sha256};
 use tower_redlock::idempotency::{
     IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished,
 };
+use tower_redlock::key;
 
 pub use job::Job;
 pub use sqlite::SqliteOrders;
@@ -129,7 +130,7 @@ fn router<O: Orders, P: Provider>(
     state: (O, P, Reference),
 ) -> Result<Router, BoxError> {
     let once = IdempotencyLayer::new(redlock, records)
-        .caller(|request: &Parts| request.extensions.get::<User>().map(|user| user.0.clone()))
+        .caller(key::extension(|user: &User| user.0.clone()))
         .on_unfinished(policy)
         .keep_for(Duration::MAX) // never forget a response
         .lock(|lock| lock.finish_within(TIME_LIMIT))?; // stop a handler that hangs
