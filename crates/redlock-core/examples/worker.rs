@@ -2,7 +2,7 @@
 //!
 //! Set `REDLOCK_SERVERS=redis://127.0.0.1:7001,redis://127.0.0.1:7002,redis://127.0.0.1:7003`, and
 //! run `cargo run -p redlock-core --example worker` in several terminals. If one is stopped or
-//! killed, another one takes over.
+//! killed, another one takes over. On new servers, the job starts after a quarantine of 30 seconds.
 
 use std::error::Error;
 use std::time::Duration;
