@@ -5,6 +5,7 @@ mod dashboard;
 mod databases;
 mod demo;
 mod events;
+mod lookups;
 mod page;
 mod payments;
 mod processes;

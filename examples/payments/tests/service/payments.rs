@@ -1,21 +1,11 @@
 //! Payments and withdrawals, which are booked once.
 
-use std::process::Command;
-
 use redlock_tests::{HANG, eventually};
 use reqwest::Method;
 use serde_json::{Value, json};
 use sqlx::{query, query_scalar};
 
-use crate::support::{Database, Provider, Service, answer, command};
-
-/// Returns the command of a service that charges through this provider, and recovers payments only
-/// when it starts.
-fn with_provider(database: &Database, provider: &Provider) -> Command {
-    let mut command = command(database);
-    command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_RECOVERY", "1h");
-    command
-}
+use crate::support::{Database, Provider, Service, answer, command, with_provider};
 
 #[tokio::test]
 async fn a_repeated_payment_or_withdrawal_is_booked_once_and_gets_the_same_answer() {

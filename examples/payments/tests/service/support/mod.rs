@@ -4,11 +4,12 @@
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
-use axum::routing::post;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, Postgres, eventually, provision};
 use reqwest::{Client, Method, RequestBuilder};
@@ -68,7 +69,9 @@ pub async fn fleet() -> Fleet {
 pub struct Provider {
     pub url: String,
     answer: watch::Sender<Option<StatusCode>>,
-    lookup: watch::Sender<StatusCode>,
+    /// The status of the answer to a lookup, and the state of the charge in its body.
+    lookup: watch::Sender<(StatusCode, &'static str)>,
+    lookups: Arc<AtomicUsize>,
     payment_ids: Arc<Mutex<Vec<String>>>,
 }
 
@@ -83,19 +86,35 @@ impl Provider {
             let status = answers.subscribe().wait_for(Option::is_some).await.unwrap().unwrap();
             (status, [("location", "/")])
         });
-        let (lookup, status) = watch::channel(StatusCode::NOT_FOUND);
-        let find = axum::routing::get(async move || (*status.borrow(), r#"{"status":"charged"}"#));
+        let (lookup, found) = watch::channel((StatusCode::NOT_FOUND, "charged"));
+        let lookups = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&lookups);
+        let find = get(async move || {
+            let (status, state) = *found.borrow();
+            count.fetch_add(1, Ordering::SeqCst);
+            (status, Json(json!({ "status": state })))
+        });
         let router = Router::new().route("/charges", charge).route("/charges/{id}", find);
         let router = router.fallback(async || "welcome");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, router).into_future());
-        Self { url, answer, lookup, payment_ids }
+        Self { url, answer, lookup, lookups, payment_ids }
     }
 
     /// Answers the lookups of charges with this status, instead of 404.
     pub fn answer_lookups(&self, status: u16) {
-        self.lookup.send_replace(status.try_into().unwrap());
+        self.answer_lookups_with(status, "charged");
+    }
+
+    /// Answers the lookups of charges with this status, and with a charge in this state.
+    pub fn answer_lookups_with(&self, status: u16, state: &'static str) {
+        self.lookup.send_replace((status.try_into().unwrap(), state));
+    }
+
+    /// Returns the number of lookups so far.
+    pub fn lookups(&self) -> usize {
+        self.lookups.load(Ordering::SeqCst)
     }
 
     /// Answers all waiting and later requests with this status.
@@ -120,6 +139,14 @@ pub fn command(database: &Database) -> Command {
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
     command.env("RUST_LOG", "off").env("DATABASE_URL", &database.url);
     command.env("PAYMENTS_ADDR", "127.0.0.1:0");
+    command
+}
+
+/// Returns the command of a service that charges through this provider, and recovers payments only
+/// when it starts.
+pub fn with_provider(database: &Database, provider: &Provider) -> Command {
+    let mut command = command(database);
+    command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_RECOVERY", "1h");
     command
 }
 
