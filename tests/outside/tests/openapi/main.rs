@@ -63,6 +63,28 @@ fn the_document_of_utoipa_describes_a_locked_route() {
 }
 
 #[test]
+fn the_document_of_utoipa_has_a_locked_query_parameter_in_the_query() {
+    block_on(async {
+        let redlock = Redlock::in_memory();
+        let (router, document) = with_utoipa::app(redlock.clone());
+        let document = serde_json::to_value(document).unwrap();
+
+        let code = &document["paths"]["/redemptions"]["post"]["parameters"][0];
+        assert_eq!(code["name"], "code");
+        assert_eq!(code["in"], "query");
+        assert_eq!(code["schema"]["type"], "string");
+
+        let _held = redlock.lock("voucher:spring").await.unwrap();
+        for (code, status) in [("spring", 423), ("summer", 200)] {
+            let request = Request::post(format!("/redemptions?code={code}"));
+            let request = request.body(Body::empty()).unwrap();
+            let response = router.clone().oneshot(request).await.unwrap();
+            assert_eq!(response.status(), status, "{code}");
+        }
+    });
+}
+
+#[test]
 fn the_document_of_aide_describes_a_locked_route() {
     block_on(document_describes_the_responses(with_aide::app));
 }

@@ -5,10 +5,16 @@
 //! cargo add serde --features derive
 //! ```
 //!
-//! `Locked<…>` works as a handler's argument without a wrapper. `LockErrors` describes the 423 and
-//! the 503 that the lock layer sends, and `params(Account)` documents the locked parameter.
+//! `LockErrors` describes the 423 and the 503 that the lock layer sends.
+//!
+//! Name each locked parameter in `params(…)`, and give its struct a `parameter_in`, as `Account`
+//! and `Voucher` do. utoipa infers parameters from the type of an argument as it is written, and
+//! does not look inside `Locked<…>`. It would document a query parameter as a part of the path, and
+//! a path parameter without its type or not at all. A route that is locked only by the layer's key
+//! function has plain arguments, which utoipa understands.
 
-use axum::{Router, extract::Path, routing::post};
+use axum::extract::{Path, Query};
+use axum::{Router, routing::post};
 use redlock_core::{Key, Redlock};
 use serde::{Deserialize, Serialize};
 use tower_redlock::{LockResource, Locked, RedlockLayer};
@@ -60,13 +66,36 @@ async fn withdraw(account: Locked<Path<Account>>) -> String {
     format!("withdrawn from {}", account.id)
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Voucher {
+    code: String,
+}
+
+impl LockResource for Voucher {
+    fn lock_key(&self) -> Key {
+        Key::hashed(format!("voucher:{}", self.code))
+    }
+}
+
+#[utoipa::path(
+    post,
+    path = "/redemptions",
+    params(Voucher),
+    responses((status = 200, description = "Redeemed", body = String), LockErrors)
+)]
+async fn redeem(voucher: Locked<Query<Voucher>>) -> String {
+    format!("redeemed {}", voucher.code)
+}
+
 #[derive(OpenApi)]
-#[openapi(paths(withdraw), components(schemas(Problem)))]
+#[openapi(paths(withdraw, redeem), components(schemas(Problem)))]
 struct Api;
 
 pub fn app(redlock: Redlock) -> (Router, utoipa::openapi::OpenApi) {
     let router = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
+        .route("/redemptions", post(redeem))
         .route_layer(RedlockLayer::scope_only(redlock));
     (router, Api::openapi())
 }
