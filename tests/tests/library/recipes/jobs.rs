@@ -35,29 +35,7 @@ async fn nightly_report(redlock: &Redlock, day: &str) -> Result<bool, BoxError> 
 }
 // The recipe ends.
 
-#[rustfmt::skip]
-// The recipe begins.
-async fn clean_up_hourly(redlock: Redlock) {
-    let mut timer = interval(PERIOD); // the first tick is at once
-    timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    loop {
-        timer.tick().await;
-        let job = redlock
-            .lock("cleanup")
-            .name("cleanup")
-            .min_hold(HOLD)
-            .max_hold(PERIOD) // frees the key if the job hangs
-            .server_wait(Duration::from_secs(60));
-        // In its own task, so that a panic does not end this loop.
-        match tokio::spawn(job.run(|_lease| clean_up())).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) if error.is_contended() || error.is_closed() => {}
-            Ok(Err(error)) => eprintln!("the cleanup has failed: {error}"),
-            Err(panic) => eprintln!("the cleanup has failed: {panic}"),
-        }
-    }
-}
-// The recipe ends.
+include!("../../../../crates/redlock-core/tests/api/hourly_job/printed.rs");
 
 #[rustfmt::skip]
 // The recipe begins.
@@ -215,4 +193,7 @@ fn the_guide_prints_the_tested_recipe() {
     let guide = include_str!("../../../../crates/redlock-core/src/guide/scheduled_jobs.md");
     let upgrading = include_str!("../../../../docs/upgrading-older.md");
     assert_printed(&[guide, upgrading].concat(), include_str!("jobs.rs"));
+
+    let hourly = include_str!("../../../../crates/redlock-core/tests/api/hourly_job/printed.rs");
+    assert_printed(guide, hourly);
 }
