@@ -154,6 +154,22 @@ async fn redis_6_0_is_refused_in_the_default_mode_only() {
     says(&old.url(), &["doctor", "--safety", "plain"], 0, "keys can be locked").await;
 }
 
+/// With this `max_ttl`, a `doctor` that waited for the quarantine would outlast the test.
+#[tokio::test]
+async fn doctor_advises_the_plain_mode_for_dragonfly_and_garnet_without_waiting() {
+    for field in ["dragonfly_version:df-v1.40.0", "garnet_version:2.1.0"] {
+        let server = RedisServer::start().await;
+        let other = FakeServer::in_front_of(&server, move |command| {
+            let is_asked = command.name() == "INFO" && command.args() == ["server"];
+            is_asked.then(|| Reply::Bulk(format!("redis_version:7.4.0\r\n{field}")))
+        });
+
+        let waiting = ["doctor", "--wait", "--max-ttl", "1h"];
+        says(&other.url(), &waiting, 69, "set REDLOCK_SAFETY=plain in all processes").await;
+        says(&other.url(), &["doctor", "--safety", "plain"], 0, "keys can be locked").await;
+    }
+}
+
 #[tokio::test]
 async fn a_script_that_fails_to_end_the_quarantine_is_the_reason() {
     let server = RedisServer::start().await;

@@ -65,6 +65,18 @@ impl ServerInfo {
         self.field("master_replid").is_some_and(|id| id.bytes().any(|c| c != b'0'))
     }
 
+    /// The reason why the replication id of this server can't reveal a loss of data, if the server
+    /// is known for that.
+    pub(crate) fn flaw_of_replication_id(&self) -> Option<&'static str> {
+        if self.field("dragonfly_version").is_some() {
+            Some("it is Dragonfly, which can keep its replication id through a failover and back")
+        } else if self.field("garnet_version").is_some() {
+            Some("it is Garnet, which can keep its replication id through a restart")
+        } else {
+            None
+        }
+    }
+
     pub(crate) fn is_replica(&self) -> bool {
         self.field("role").is_some_and(|role| role != "master")
     }

@@ -1,8 +1,9 @@
-//! Proxies of managed services that hide what the guarded mode needs. The mocks follow the
-//! documentation of the vendors.
+//! Managed services and other servers that lack what the guarded mode needs. The mocks follow the
+//! documentation or the source code of the vendors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlock_core::{Config, KeyReader, Redlock, Released};
@@ -30,6 +31,14 @@ fn like_redis_cloud(command: &Command) -> Option<Reply> {
         "SELECT" => Some(Reply::Error("ERR DB index is out of range".into())),
         _ => None,
     }
+}
+
+/// A server whose `INFO server` has these fields. It reports the replication id of a real Redis.
+fn describing_itself(server: &RedisServer, fields: String) -> FakeServer {
+    FakeServer::in_front_of(server, move |command| {
+        let is_asked = command.name() == "INFO" && command.args() == ["server"];
+        is_asked.then(|| info(command, &[("server", &fields)]))
+    })
 }
 
 /// The server behind [`like_redis_cloud`], whose scripts can't read `INFO`.
@@ -129,6 +138,57 @@ async fn the_first_error_has_all_settings_for_a_server_without_a_replication_sec
 
     assert!(error.contains("it reports no replication id"), "{error}");
     locks_work(&variables).await;
+}
+
+/// Both report a replication id, which can stay the same although data is lost.
+#[tokio::test]
+async fn dragonfly_and_garnet_are_refused_at_once_and_work_in_the_plain_mode() {
+    for (fields, reason) in [
+        ("dragonfly_version:df-v1.40.0".to_owned(), "it is Dragonfly, which can keep its"),
+        (format!("garnet_version:2.1.0 {RUN_ID}"), "it is Garnet, which can keep its"),
+    ] {
+        let server = RedisServer::start().await;
+        let other = describing_itself(&server, format!("redis_version:7.4.0 {fields}"));
+        let mut variables = variables(&other.url(), "app:");
+
+        let error = follow_advice(&mut variables).await;
+
+        assert!(error.contains(reason), "{error}");
+        assert!(error.contains("set REDLOCK_SAFETY=plain in all processes"), "{error}");
+        locks_work(&variables).await;
+    }
+}
+
+/// Neither a refused section of `INFO` nor a failure of the diagnosis lets such a server vote.
+#[tokio::test]
+async fn garnet_is_refused_also_if_it_does_not_answer_each_question() {
+    for refused in ["memory", "return type(redis.pcall('INFO'"] {
+        let server = RedisServer::start().await;
+        let garnet = FakeServer::in_front_of(&server, move |command| {
+            if command.args().first()?.starts_with(refused) {
+                return Some(Reply::Error("NOPERM not now".into()));
+            }
+            let sections = [("server", "redis_version:7.4.0 garnet_version:2.1.0")];
+            (command.args() == ["server"]).then(|| info(command, &sections))
+        });
+
+        let error = follow_advice(&mut variables(&garnet.url(), "app:")).await;
+
+        assert!(error.contains("it is Garnet"), "{refused}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_redis_whose_paths_mention_another_server_votes_in_the_default_mode() {
+    let server = RedisServer::start().await;
+    let paths = "executable:/opt/dragonfly_version:1/redis config_file:/etc/garnet_version:2";
+    let redis = describing_itself(&server, format!("redis_version:7.4.0 {RUN_ID} {paths}"));
+    let config = Config::servers([redis.url()]).max_ttl(Duration::from_secs(3));
+    let redlock = Redlock::new(config.build().unwrap());
+
+    let guard = redlock.lock("order").wait(HANG).await.unwrap();
+
+    assert!(guard.fencing_token().is_some());
 }
 
 /// The server votes all the same. Both the log and `redlock doctor` warn.

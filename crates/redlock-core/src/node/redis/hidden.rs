@@ -1,8 +1,8 @@
 //! Servers that hide what the default mode needs, as the proxies of some managed services do.
 //!
 //! The default mode detects a loss of data by the replication id, which a script has to read. A
-//! server that hides the id works only in the plain mode, and often fails other checks too. So the
-//! first error about such a server names all the settings that have to change.
+//! server that hides the id, or keeps it through a loss, works only in the plain mode. It often
+//! fails other checks too, so the first error about it names all the settings that have to change.
 
 use super::cluster_mode::adapt_checks;
 use crate::cause::{Cause, CauseKind};
@@ -16,7 +16,7 @@ use crate::key::Key;
 /// A script that returns 1 if scripts may run `INFO`, and 0 otherwise.
 const READS_INFO: &str = "return type(redis.pcall('INFO', 'replication')) == 'string' and 1 or 0";
 
-/// Builds the error for a server that hides its replication id. The fields are the settings on
+/// Builds the error for a server without a usable replication id. The fields are the settings on
 /// which its advice depends.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Diagnosis<'a> {
@@ -28,16 +28,18 @@ pub(super) struct Diagnosis<'a> {
 }
 
 impl Diagnosis<'_> {
-    /// Returns the error for a server that hides its replication id. `None` for any other server.
-    /// The diagnosis writes nothing to the server.
+    /// Returns the error for a server without a usable replication id, and `None` for any other
+    /// server. The diagnosis writes nothing to the server.
     pub(super) async fn of(
         self,
         connection: &mut PrimaryConnection,
         info: &ServerInfo,
     ) -> Option<Cause> {
+        let flaw = info.flaw_of_replication_id();
         // A denied `INFO`, a replica and a Sentinel each have their own error, with a better fix
-        // than the plain mode.
-        if info.is_refused() || info.is_replica() || info.field("redis_mode") == Some("sentinel") {
+        // than the plain mode. But no permission mends a flaw of the server itself.
+        let lacks_permission = info.is_refused() && flaw.is_none();
+        if lacks_permission || info.is_replica() || info.field("redis_mode") == Some("sentinel") {
             return None;
         }
         let requests = connection.requests();
@@ -47,16 +49,16 @@ impl Diagnosis<'_> {
         // prefix has a hash tag.
         let [one, other] = [b"a", b"b"].map(|name| [self.key_prefix, name].concat());
         requests.command(5).arg("EVAL").arg("return 1").arg("2").arg(one).arg(other);
-        let hidden = match connection.reply().await.ok()? {
+        let reason = match connection.reply().await.ok()? {
             Frame::Integer(0) => "its scripts can't read INFO",
             Frame::Integer(_) if !info.has_replication_id() => "it reports no replication id",
-            _ => return None,
+            _ => flaw?,
         };
         let needs_tag = match connection.reply().await.ok()? {
             Frame::Error(error) => error_code(error) == "CROSSSLOT",
             _ => false,
         };
-        Some(Cause::new(CauseKind::Unsuitable, self.advice(hidden, info, needs_tag)))
+        Some(Cause::new(CauseKind::Unsuitable, self.advice(reason, info, needs_tag)))
     }
 
     /// Like [`of`](Self::of), but first reads `INFO` from the connection.
@@ -65,7 +67,7 @@ impl Diagnosis<'_> {
         self.of(&mut connection, &info).await
     }
 
-    fn advice(self, hidden: &str, info: &ServerInfo, needs_tag: bool) -> String {
+    fn advice(self, reason: &str, info: &ServerInfo, needs_tag: bool) -> String {
         let mut settings = String::from("REDLOCK_SAFETY=plain");
         for (check, _) in adapt_checks(info.failed_checks(), info, self.server) {
             if self.checks.policy(check) == CheckPolicy::Refuse {
@@ -79,7 +81,7 @@ impl Diagnosis<'_> {
         let database =
             if self.lacks_database { ", and remove the database from its URL" } else { "" };
         format!(
-            "{hidden}, so the default mode can't detect a loss of data; to use the plain mode, set \
+            "{reason}, so the default mode can't detect a loss of data; to use the plain mode, set \
              {settings} in all processes{database}; there are no fencing tokens then, and a lock can \
              get a second holder after a restart, a failover or an eviction"
         )
