@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::routing::post;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::Redlock;
-use redlock_tests::{HANG, Log, eventually, own_process};
+use redlock_tests::{HANG, eventually};
 use tower::ServiceExt;
 use tower_redlock::idempotency::{EXPIRES_IN, EventId, IdempotencyLayer, Unfinished};
 use tower_redlock::{LockScope, RedlockLayer};
@@ -171,33 +171,4 @@ async fn each_temporary_refusal_of_a_delivery_is_a_503() {
         assert_eq!(send(app, Request::post("/"), Body::from_stream(endless)).await.status(), 503);
         assert_eq!(send(app, Request::post("/"), "{}").await.status(), 400);
     }
-}
-
-#[tokio::test]
-async fn a_delivery_whose_event_may_be_lost_is_logged_once_for_each_cause() {
-    own_process!();
-    let log = Log::listen(tracing::Level::WARN);
-    let work = Work::default();
-    let app = work.app(once(&Store::default()).webhooks(EventId::field("id")).max_request_body(30));
-    let check = async |body: &'static str, status: u16, warning: Option<&str>| {
-        let earlier = log.text().len();
-        for _ in 0..2 {
-            assert_eq!(send(&app, Request::post("/"), body).await.status(), status);
-        }
-        let logged = log.text().split_off(earlier);
-        assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{logged}");
-        assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
-    };
-    let running = app.clone();
-
-    let first =
-        tokio::spawn(async move { send(&running, Request::post("/"), r#"{"id":1}"#).await });
-    work.gate.entered().await;
-    check(r#"{"id":1}"#, 503, None).await;
-    work.gate.open();
-    first.await.unwrap();
-    check(r#"{"id":1}"#, 201, None).await;
-    check(r#"{"id":1,"state":"refunded"}"#, 201, Some("its content differs")).await;
-    check(r#"{"event_id":2}"#, 400, Some("the field `id`")).await;
-    check(r#"{"id":3,"note":"more than thirty bytes"}"#, 413, Some("more than 30 bytes")).await;
 }

@@ -3,6 +3,7 @@
 mod forged_lines;
 mod ignored_records;
 mod log_floods;
+mod lost_events;
 #[cfg(feature = "metrics")]
 mod metrics;
 #[cfg(all(feature = "bb8-redis", feature = "metrics", feature = "sqlite"))]
