@@ -1,5 +1,6 @@
 //! Decides whether the client returns a response or retries the request.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -14,6 +15,10 @@ use crate::idempotency::{EXPIRES_IN, REPLAYED};
 
 /// The maximum size in bytes of an `application/problem+json` body that the client parses.
 const MAX_PROBLEM: usize = 4096;
+
+/// The statuses that Cloudflare sends in place of 502 and 504. Its 525 and 526 mean that TLS is set
+/// up wrongly, which no retry mends.
+const CLOUDFLARE_GATEWAY_ERRORS: RangeInclusive<u16> = 520..=524;
 
 pub(super) enum RetryDecision<B> {
     Final(Response<ResponseBody<B>>),
@@ -63,6 +68,9 @@ where
 }
 
 fn is_temporary(status: StatusCode) -> bool {
+    if CLOUDFLARE_GATEWAY_ERRORS.contains(&status.as_u16()) {
+        return true;
+    }
     matches!(
         status,
         StatusCode::REQUEST_TIMEOUT
@@ -140,13 +148,13 @@ mod tests {
 
     #[tokio::test]
     async fn only_temporary_failures_lead_to_another_try() {
-        for status in [408, 409, 423, 429, 502, 503, 504] {
+        for status in [408, 409, 423, 429, 502, 503, 504, 520, 521, 522, 523, 524] {
             assert_eq!(next_try(status, &[], "", true).await, Some(0.0), "{status}");
             for header in ["idempotent-replayed", "idempotency-expires-in"] {
                 assert_eq!(next_try(status, &[(header, "1")], "", true).await, None, "{status}");
             }
         }
-        for status in [200, 201, 303, 400, 401, 404, 410, 412, 422, 428, 500, 501] {
+        for status in [200, 201, 303, 400, 401, 404, 410, 412, 422, 428, 500, 501, 525, 526] {
             assert_eq!(next_try(status, &[("retry-after", "1")], "", true).await, None, "{status}");
         }
         assert_eq!(next_try(409, &[], "", false).await, None);
