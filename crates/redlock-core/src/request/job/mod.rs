@@ -206,7 +206,7 @@ impl<'r> Job<'r> {
                     None => vec![self.key.clone()],
                 };
                 if let Some(sighting) = self.sightings.look(&keys, error, &request.context).await {
-                    return Err(sighting.into());
+                    return Err(sighting.into_error());
                 }
                 if keys.iter().any(|key| self.may_be_evicted(key)) {
                     return Err(LockError::skipped(

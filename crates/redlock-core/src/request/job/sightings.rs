@@ -30,12 +30,13 @@ pub(super) struct Sighting {
     is_on_majority: bool,
 }
 
-impl From<Sighting> for LockError {
-    fn from(Sighting { holder, remaining, is_on_majority }: Sighting) -> Self {
+impl Sighting {
+    pub(super) fn into_error(self) -> LockError {
+        let Self { holder, remaining, is_on_majority } = self;
         if is_on_majority {
-            Self::held(Some(holder), Some(remaining))
+            LockError::held(Some(holder), Some(remaining))
         } else {
-            Self::skipped(format_args!(
+            LockError::skipped(format_args!(
                 "most lock servers may have lost their data, and the remaining servers show the key locked by {holder}"
             ))
         }
