@@ -27,7 +27,8 @@ pub(super) fn cut_off_primary(
     (info.lists_a_replica() && !is_protected).then_some(
         "If this primary is cut off and its replica is promoted, both can grant the same lock, \
          because an IP address, localhost, a Unix socket or a pool does not show the failover. \
-         Connect with the URL of a host name that follows the primary, or of Sentinels.",
+         Connect with the URL of a host name that follows the primary, or of Sentinels. Keep the \
+         database and the key prefix.",
     )
 }
 
