@@ -116,9 +116,6 @@ pub mod grpc {}
 
 /// [outages]: redlock_core::guide::servers#monitoring
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-/// [stale]: crate::guide::keys#lock-then-load
-/// [webhooks]: crate::guide::webhooks
-/// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
 #[doc = include_str!("monitoring.md")]
 ///
 /// ## In the API
