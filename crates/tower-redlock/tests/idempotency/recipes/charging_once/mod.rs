@@ -2,8 +2,8 @@
 
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod lookup;
-mod provider;
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod service;
+mod stand_in;
 
 const GUIDE: &str = include_str!("../../../../src/guide/charging_once.md");

@@ -60,7 +60,7 @@ mod provider {
 
 #[test]
 fn the_guide_has_the_provider_that_is_tested() {
-    assert_printed(GUIDE, include_str!("provider.rs"));
+    assert_printed(GUIDE, include_str!("stand_in.rs"));
 }
 
 #[tokio::test(start_paused = true)]
