@@ -354,7 +354,7 @@ async fn a_durable_server_whose_default_user_has_no_rights_keeps_a_lock_that_was
 const DATE: [(&str, &str); 2] = [("command", "date"), ("quarantine", "7")];
 
 #[tokio::test]
-async fn a_server_like_dragonfly_that_does_not_name_its_run_is_quarantined_after_a_restart() {
+async fn a_server_that_does_not_name_its_run_is_quarantined_after_a_restart() {
     let unnamed = ("info_field(server_info, 'run_id')", "''");
     let server = RedisServer::start().await;
 

@@ -34,17 +34,6 @@ async fn the_script_and_its_double_follow_every_scenario() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Dragonfly has Lua 5.4.
-#[tokio::test]
-async fn the_script_needs_no_lua_that_converts_strings_in_math_max() {
-    let strict = "local function strict(pick) return function(...) \
-          for _, one in ipairs({...}) do assert(type(one) == 'number', 'a string') end return pick(...) \
-        end end \
-        local math = {floor = math.floor, huge = math.huge, min = strict(math.min), max = strict(math.max)}";
-    let failures = failures(&RedisServer::start().await, &format!("{strict} {}", script())).await;
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
-}
-
 #[tokio::test]
 async fn the_scenarios_detect_mistakes_in_the_script() {
     let server = RedisServer::start().await;

@@ -49,13 +49,13 @@ impl Diagnosis<'_> {
         // prefix has a hash tag.
         let [one, other] = [b"a", b"b"].map(|name| [self.key_prefix, name].concat());
         requests.command(5).arg("EVAL").arg("return 1").arg("2").arg(one).arg(other);
-        let reason = match connection.reply().await.ok()? {
-            Frame::Integer(0) => "its scripts can't read INFO",
-            Frame::Integer(_) if !info.has_replication_id() => "it reports no replication id",
+        let reason = match connection.reply().await {
+            Ok(Frame::Integer(0)) => "its scripts can't read INFO",
+            Ok(Frame::Integer(_)) if !info.has_replication_id() => "it reports no replication id",
             _ => flaw?,
         };
-        let needs_tag = match connection.reply().await.ok()? {
-            Frame::Error(error) => error_code(error) == "CROSSSLOT",
+        let needs_tag = match connection.reply().await {
+            Ok(Frame::Error(error)) => error_code(error) == "CROSSSLOT",
             _ => false,
         };
         Some(Cause::new(CauseKind::Unsuitable, self.advice(reason, info, needs_tag)))
