@@ -98,7 +98,6 @@ pub mod client {}
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [interrupted-requests]: crate::guide::interrupted_requests
 /// [lock-then-load]: crate::guide::keys#lock-then-load
-/// [logs]: crate::guide::monitoring#logs
 /// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [orders]: crate::guide#in-the-repository

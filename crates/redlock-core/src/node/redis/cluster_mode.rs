@@ -10,7 +10,8 @@ use crate::config::{CheckPolicy, CheckedServer, Config, ServerCheck, hash_tag};
 use crate::key::Key;
 
 const IS_SENTINEL: &str = "it is a Sentinel; use redis+sentinel://s1:26379,s2:26379,s3:26379/NAME, with all Sentinels \
-                           and the name that follows `sentinel monitor` in their configuration";
+                           and the name that follows `sentinel monitor` in their configuration, and then your \
+                           database if you use one";
 
 /// Adapts the `failed` checks if the server is a Sentinel or a cluster node. Cluster mode is fine
 /// with a cluster URL. With the wrong kind of URL, the error names the right one.
