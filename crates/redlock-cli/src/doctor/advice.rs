@@ -6,8 +6,8 @@ use redlock_core::{CauseKind, Config, ServerAnswer, ServerFacts, ServerReport};
 
 /// The advice for an address whose connections reach different servers.
 pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the primary, and not to its replicas. If \
-                                          Sentinels choose the primary, use redis+sentinel://s1,s2,s3/NAME, followed by \
-                                          the database of your URL if it has one.";
+                                          Sentinels choose the primary, use redis+sentinel://s1,s2,s3/NAME, followed \
+                                          by the database of your URL if it has one.";
 
 /// Appended to the advice for a quarantine if the server knows only other key prefixes. It explains
 /// why the server may vote for those prefixes, but not for this one.
