@@ -20,7 +20,7 @@ use super::request_log::RequestLog;
 use super::settings::Settings;
 use super::store::admission::Permit;
 use super::store::{Entry, RecordStore};
-use crate::lock::{self, Requester};
+use crate::lock::{self, LockScope, Requester};
 use crate::read_body;
 use crate::rejection::{Rejection, RejectionKind};
 use crate::store_call::in_time;
@@ -86,6 +86,8 @@ where
                 Ok(Incoming::Unrecorded(body)) => return pass(inner, parts, body).await,
                 Err(rejection) => return rejected(rejection),
             };
+            // An outer lock layer must not drop a recorded request, even before its lock.
+            let _claim = parts.extensions.get::<LockScope>().map(|outer| outer.claims().token());
             let (identity, found) = match look_up(&*store, record_ids, bytes.len()).await {
                 Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),
@@ -93,13 +95,15 @@ where
             settings.outage.succeeded();
             // An unfinished attempt is not refused yet. Only the lock shows whether it is still
             // running or was interrupted.
-            let is_new = match replay(&settings, &identity, found) {
-                ControlFlow::Continue(attempt) => attempt.is_none(),
+            let attempt = match replay(&settings, &identity, found) {
+                ControlFlow::Continue(attempt) => attempt,
                 ControlFlow::Break(response) => return Ok(response.map(ResponseBody::buffered)),
             };
             let keys = record_ids.lock_keys();
             let log = RequestLog::new(&settings, &parts);
-            let work = Work::new(settings.responder.refuses_with_503(), parts.extensions.get());
+            let needs_503 = settings.responder.refuses_with_503();
+            let may_be_duplicate = settings.may_be_duplicate(&identity, attempt);
+            let work = Work::new(needs_503, may_be_duplicate, parts.extensions.get());
             parts.extensions.insert(work.clone());
             // This id is provisional. `Recorder` chooses the id again under the lock, and then
             // replaces the id in the extensions.
@@ -114,7 +118,7 @@ where
                     let recording = Recording {
                         settings,
                         record_ids,
-                        is_new,
+                        is_new: attempt.is_none(),
                         may_have_worked: false,
                         work,
                         scope,

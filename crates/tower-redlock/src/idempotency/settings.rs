@@ -21,7 +21,7 @@ use super::store::record::{Record, unix_seconds};
 use super::warnings::Warnings;
 use crate::key::idempotency_key::{HEADER, Named};
 use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
-use crate::work::verdict::Excluded;
+use crate::work::verdict::{Answer, Excluded};
 
 /// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These
 /// headers are neither stored nor replayed, because they contain credentials that are meant only
@@ -111,6 +111,14 @@ pub enum Unfinished {
 /// The function of [`IdempotencyLayer::fingerprint`](super::IdempotencyLayer::fingerprint).
 pub(super) type Payload = Arc<dyn Fn(&Parts, &Bytes) -> Vec<u8> + Send + Sync>;
 
+/// Which responses are stored.
+#[derive(Clone)]
+pub(super) enum RecordIf {
+    Function(Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>),
+    /// The rule for webhooks. It also needs the trailers, which a function does not get.
+    Success,
+}
+
 #[derive(Clone)]
 pub(super) struct Settings {
     pub(super) service: Arc<str>,
@@ -125,7 +133,7 @@ pub(super) struct Settings {
     pub(super) min_key_len: usize,
     pub(super) on_unfinished: Unfinished,
     pub(super) keep_for: Duration,
-    pub(super) record_if: Arc<dyn Fn(&response::Parts) -> bool + Send + Sync>,
+    pub(super) record_if: RecordIf,
     pub(super) unrecorded_headers: Arc<[HeaderName]>,
     pub(super) fingerprint_headers: Arc<[HeaderName]>,
     pub(super) payload: Option<Payload>,
@@ -155,7 +163,7 @@ impl Default for Settings {
             min_key_len: 1,
             on_unfinished: Unfinished::default(),
             keep_for: Duration::from_secs(24 * 60 * 60),
-            record_if: Arc::new(|_| true),
+            record_if: RecordIf::Function(Arc::new(|_| true)),
             unrecorded_headers: CREDENTIAL_HEADERS.into(),
             fingerprint_headers: [].into(),
             payload: None,
@@ -223,7 +231,13 @@ impl Settings {
         has_route: bool,
         owner: Option<Owner>,
     ) -> Option<Excluded> {
-        if !(self.record_if)(response) {
+        let is_selected = match &self.record_if {
+            RecordIf::Function(record_if) => record_if(response),
+            RecordIf::Success => {
+                Answer::of(response.status, &response.headers, None) == Answer::Success
+            }
+        };
+        if !is_selected {
             return Some(Excluded::ByRecordIf);
         }
         // The router's own 404 is not stored. During a deployment, the retry may reach an instance
@@ -232,6 +246,14 @@ impl Settings {
         let has_to_sign_in =
             owner.is_some_and(|owner| owner.has_to_sign_in(response.status, &response.headers));
         (is_unknown || has_to_sign_in).then_some(Excluded::ByDefault)
+    }
+
+    /// Returns whether the end of its body excludes a response: a webhook's delivery by gRPC has
+    /// failed in its trailers, or has broken off before them.
+    pub(super) fn is_excluded_by_body<B>(&self, answer: Answer, body: &BufferedBody<B>) -> bool {
+        let is_broken = self.responder.is_grpc() && body.error().is_some();
+        let has_failed = answer != Answer::Success || is_broken;
+        matches!(self.record_if, RecordIf::Success) && has_failed
     }
 
     /// Creates the record of a response. `whole` has the body and the trailers if they were read to

@@ -7,7 +7,7 @@ use http::HeaderName;
 use super::identity::caller::Callers;
 use super::identity::key_source::KeySource;
 use super::layer::IdempotencyLayer;
-use super::settings::Unfinished;
+use super::settings::{RecordIf, Unfinished};
 
 /// How long the ids of webhook events are remembered. Senders retry for about three days, and a
 /// person can resend an event for some weeks.
@@ -73,20 +73,23 @@ impl<T> IdempotencyLayer<T> {
     /// # Ok(()) }
     /// ```
     ///
+    /// A delivery by gRPC succeeds only with the status `OK`. A stream sends that status last, so
+    /// let it fit into [`max_response_wait`](Self::max_response_wait) and
+    /// [`max_response_body`](Self::max_response_body). Otherwise the layer can't see a failure, and
+    /// does not handle the event again.
+    ///
     /// The [guide](crate::guide::webhooks#what-the-call-sets) also lists the settings that this
     /// call changes. A later call can change them again.
     pub fn webhooks(self, id: EventId) -> Self {
-        self.keep_for(KEEP_EVENTS)
-            .record_if(|response| response.status.is_success())
-            .on_unfinished(Unfinished::PassToHandler)
-            .set(|settings| {
-                settings.source = id.0;
-                settings.compares_requests = false;
-                settings.is_for_webhooks = true;
-                settings.responder.refuse_with_503();
-                if matches!(settings.callers, Callers::Credentials) {
-                    settings.callers = Callers::Anonymous;
-                }
-            })
+        self.keep_for(KEEP_EVENTS).on_unfinished(Unfinished::PassToHandler).set(|settings| {
+            settings.source = id.0;
+            settings.record_if = RecordIf::Success;
+            settings.compares_requests = false;
+            settings.is_for_webhooks = true;
+            settings.responder.refuse_with_503();
+            if matches!(settings.callers, Callers::Credentials) {
+                settings.callers = Callers::Anonymous;
+            }
+        })
     }
 }

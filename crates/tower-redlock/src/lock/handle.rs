@@ -14,6 +14,7 @@ use http_body::Body;
 use redlock_core::{Key, LostReason};
 use tower_service::Service;
 
+use super::abandoned::{LimitAfterDisconnect, abandoned, warn_of_drop};
 use super::body::ResponseBody;
 use super::held::Requester;
 use super::scope::{LockScope, ScopeOwner};
@@ -52,7 +53,10 @@ where
         Ok(keys) => scope.lock_keys(keys, None, by).await,
         Err(rejection) => Err(scope.reject(rejection, &[])),
     };
-    if let Err(rejection) = locked {
+    if let Err(mut rejection) = locked {
+        if by == Requester::IdempotencyLayer {
+            rejection = rejection.with_status_of_duplicate();
+        }
         return Ok(respond(rejection));
     }
     let service = service(&scope);
@@ -85,10 +89,11 @@ where
     };
     let settings = Arc::clone(owner.settings());
     match settings.on_disconnect.unwrap_or_default() {
-        Disconnect::Cancel => run(owner, Vec::new(), method, is_watched, handler).await,
+        Disconnect::Cancel => run(owner, Vec::new(), None, method, is_watched, handler).await,
         Disconnect::Detach => {
             let around = owner.around();
-            let handling = run(owner, around, method, is_watched, handler);
+            let (limit, _connected) = LimitAfterDisconnect::of(&scope, &method).unzip();
+            let handling = run(owner, around, limit, method, is_watched, handler);
             match settings.state.detached.spawn(handling).await {
                 Ok(handled) => handled,
                 Err(error) => match error.try_into_panic() {
@@ -125,13 +130,14 @@ where
     Ok(service.call(request))
 }
 
-/// Runs the handler until it returns or loses a lock, and releases the locks.
+/// Runs the handler until it returns, loses a lock or is abandoned, and releases the locks.
 ///
 /// `around` keeps the locks of outer layers for a detached handler, which may outlive those layers.
 /// `is_watched` says that an outer `IdempotencyLayer` records the response.
 async fn run<F, B, E>(
     owner: ScopeOwner,
     around: Vec<ScopeOwner>,
+    limit: Option<LimitAfterDisconnect>,
     method: Method,
     is_watched: bool,
     handler: F,
@@ -163,6 +169,11 @@ where
                 None => Ok(result),
             },
             () = max_hold_without_lease(&owner) => Err(Rejection::lost(LostReason::MaxHold)),
+            () = abandoned(&owner, limit) => {
+                warn_of_drop(&owner, &method);
+                // There is no lock to release, and no client that gets this response.
+                return Ok(respond(Rejection::stopped()));
+            }
             never = watch_hold(owner.scope()) => match never {},
         }
     };

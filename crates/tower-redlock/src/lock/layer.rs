@@ -153,6 +153,17 @@ impl RedlockLayer {
     ///   released, and its client gets a 500. Choose a limit far above the timeouts of the calls
     ///   that the handler makes.
     ///
+    /// A request may have no lock, for example because of [`methods`](Self::methods). Its handler
+    /// runs for as long as its client waits. What happens after a disconnect depends on the method:
+    ///
+    /// - The handler of a [safe method](Method::is_safe), such as `GET`, is dropped `limit` later,
+    ///   with a warning. It is kept while the request has or awaits a lock of any layer, and if an
+    ///   [`IdempotencyLayer`](crate::IdempotencyLayer) records it. A lock that the handler takes
+    ///   directly from a [`Redlock`] does not count. If several layers detach the handler, their
+    ///   limits add up.
+    /// - The handler of another method, such as `POST`, runs to its end, because its work must not
+    ///   stop halfway. **If it can hang, put a timeout inside of this layer.**
+    ///
     /// This method sets [`Disconnect::Detach`] and [`max_hold`](Self::max_hold), so the limit
     /// appears under the name `max_hold` in the log events and metrics of `redlock_core`. Run the
     /// server with [`serve`](crate::serve()), which waits for these handlers before the process
@@ -425,7 +436,9 @@ impl RedlockLayer {
 
     /// Limits how long a lock is held, renewals included. Once the limit is reached, the lock
     /// counts as lost. The limit also stops a handler that runs
-    /// [without locks on the servers](Self::on_unavailable). Default: unlimited.
+    /// [without locks on the servers](Self::on_unavailable), unless an inner layer has detached it.
+    /// With [`Disconnect::Detach`], this is the limit of [`finish_within`](Self::finish_within).
+    /// Default: unlimited.
     ///
     /// # Errors
     ///

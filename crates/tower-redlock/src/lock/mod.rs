@@ -1,5 +1,6 @@
 //! The lock of a request: the layer and its service, and the locks that handlers take themselves.
 
+mod abandoned;
 mod access;
 mod acquire;
 mod body;

@@ -13,7 +13,7 @@
 //! - **The write of a record** (`idempotency/writes.rs`) stores an attempt or a response. Each
 //!   recorded request starts such writes. A write ends with the answer of the store or after 2
 //!   minutes, and `serve` waits for it.
-//! - **A late release** (`lock/scope/mod.rs`) keeps a request's lock after the request has ended,
+//! - **A late release** (`lock/scope/owner.rs`) keeps a request's lock after the request has ended,
 //!   because its record is still being written. The task ends when that write ends or the lease is
 //!   lost. If the write stores an attempt, the task ends after at most 30 seconds.
 //! - **A cleanup** (`idempotency/store/cleanup.rs`) deletes expired records. A request starts it,

@@ -23,6 +23,7 @@ pub(super) struct State {
     pub(super) detached: Detached,
     pub(super) outage: Outage,
     pub(super) last_stopped: LastWarning,
+    pub(super) last_abandoned: LastWarning,
     pub(super) last_slow_holder: LastWarning,
     pub(super) warned_of_tenant: AtomicBool,
 }
@@ -36,6 +37,7 @@ impl State {
             detached: Detached::default(),
             outage: Outage::default(),
             last_stopped: LastWarning::default(),
+            last_abandoned: LastWarning::default(),
             last_slow_holder: LastWarning::default(),
             warned_of_tenant: AtomicBool::new(false),
         }

@@ -297,10 +297,23 @@ impl Rejection {
         if responder.refuses_with_503() && self.is_temporary_4xx() {
             self.status = StatusCode::SERVICE_UNAVAILABLE;
         }
-        if self.kind == RejectionKind::Locked {
-            self.status = responder.locked_status().unwrap_or(self.status);
+        if self.kind == RejectionKind::Locked
+            && let Some(status) = responder.locked_status()
+            && status >= StatusCode::BAD_REQUEST
+        {
+            self.status = status;
         }
         self.responder = responder.clone();
+        self
+    }
+
+    /// Gives the refused lock of a record the status of `in_progress`, even if that is no error.
+    /// Any request but a duplicate would take such a status as a promise that its work gets done.
+    pub(crate) fn with_status_of_duplicate(mut self) -> Self {
+        let may_be_duplicate = self.responder.work().is_some_and(|work| work.may_be_duplicate);
+        if self.kind == RejectionKind::Locked && may_be_duplicate {
+            self.status = self.responder.locked_status().unwrap_or(self.status);
+        }
         self
     }
 

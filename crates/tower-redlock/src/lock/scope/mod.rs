@@ -1,27 +1,20 @@
 //! The locks of one request. Handlers acquire them; the layer owns and releases them.
 
 mod admit;
+mod owner;
 
 use std::fmt;
-use std::future::poll_fn;
 use std::iter::successors;
-use std::mem;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, join_all, select};
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use http::request::Parts;
 use parking_lot::{Mutex, MutexGuard};
-use redlock_core::{FencingToken, Guard, IntoKey, Key, Lease, LeaseState, LostReason};
-use tokio::runtime::Handle;
-use tokio::sync::Notify;
-use tokio::sync::oneshot::{self, error::TryRecvError};
-use tokio::time::timeout;
+use redlock_core::{FencingToken, Guard, IntoKey, Key, Lease};
+use tokio::sync::{Notify, oneshot};
+use tokio_util::task::TaskTracker;
 
+pub(super) use self::owner::ScopeOwner;
 use super::access::Access;
 use super::detached::Detached;
 use super::held::{Held, Requester};
@@ -59,8 +52,10 @@ use crate::work::Work;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
-/// let layer = RedlockLayer::scope_only(redlock.clone()).wait(Duration::from_secs(2));
-/// let app: Router = Router::new().route("/transfers/{from}/{to}", post(transfer)).layer(layer);
+/// let lock = RedlockLayer::scope_only(redlock)
+///     .wait(Duration::from_secs(2))
+///     .finish_within(Duration::from_secs(60))?;
+/// let app: Router = Router::new().route("/transfers/{from}/{to}", post(transfer).route_layer(lock));
 ///
 /// // Transfers in both directions wait for each other.
 /// let request = |path| app.clone().oneshot(Request::post(path).body(Body::empty()).unwrap());
@@ -95,6 +90,8 @@ struct Shared {
     /// This mutex is held while a lock is acquired, so that two concurrent calls of one request for
     /// the same key share one lease.
     acquiring: tokio::sync::Mutex<()>,
+    /// See [`LockScope::claims`].
+    claims: TaskTracker,
 }
 
 impl LockScope {
@@ -290,6 +287,7 @@ impl LockScope {
         let missing = held.lock().missing(&keys, by, settings);
         let missing = missing.map_err(|rejection| self.reject(rejection, &keys))?;
         let access = missing.access;
+        let claim = self.claims().token();
         let locks = self.admit(missing, ttl, by).await;
         let locks = locks.map_err(|rejection| {
             let blocks_itself =
@@ -305,6 +303,9 @@ impl LockScope {
             return Err(self.with_responder(Rejection::request_ended()));
         }
         held.add(locks, by);
+        if held.has_begun() {
+            held.claim = Some(claim);
+        }
         if by.is_layer() {
             // The layer does not use the leases that this method returns. `added` wakes
             // `ScopeOwner::lost`, so that it also watches the new keys. The layer calls `lost` only
@@ -375,6 +376,12 @@ impl LockScope {
         &self.shared.settings.state.detached
     }
 
+    /// Returns the tracker that all scopes of the request share. It has a token for as long as any
+    /// layer awaits, holds or releases a lock for the request, or records it.
+    pub(crate) fn claims(&self) -> &TaskTracker {
+        &self.shared.claims
+    }
+
     pub(super) fn settings(&self) -> &Settings {
         &self.shared.settings
     }
@@ -422,152 +429,5 @@ impl fmt::Debug for LockScope {
             .field("fallback", &held.fallback())
             .field("ended", &held.has_ended())
             .finish_non_exhaustive()
-    }
-}
-
-/// An owner of the locks of a scope. Dropping the last owner ends the scope and releases the locks
-/// in the background.
-#[derive(Debug)]
-pub(super) struct ScopeOwner(LockScope);
-
-impl ScopeOwner {
-    pub(super) fn new(settings: Arc<Settings>, parts: &Parts, by: Requester) -> Self {
-        let outer = parts.extensions.get::<LockScope>().cloned();
-        let tenant = match (&settings.tenant, &outer) {
-            (Some(tenant), _) => tenant(parts),
-            // Without its own `tenant` function, a layer inherits the tenant of the outer
-            // layer.
-            (None, Some(outer)) => outer.shared.tenant.clone(),
-            (None, None) => Ok(None),
-        };
-        Self(LockScope {
-            shared: Arc::new(Shared {
-                responder: settings.responder.to(parts),
-                tenant,
-                settings,
-                locks_outside: by == Requester::IdempotencyLayer && outer.is_some(),
-                outer,
-                owners: AtomicUsize::new(1),
-                held: Mutex::default(),
-                added: Notify::new(),
-                acquiring: tokio::sync::Mutex::default(),
-            }),
-        })
-    }
-
-    pub(super) fn scope(&self) -> LockScope {
-        self.0.clone()
-    }
-
-    pub(super) fn settings(&self) -> &Arc<Settings> {
-        &self.0.shared.settings
-    }
-
-    pub(super) fn has_locks(&self) -> bool {
-        !self.0.shared.held.lock().is_empty()
-    }
-
-    /// Returns whether a detached handler of an inner layer also owns these locks.
-    pub(super) fn is_shared(&self) -> bool {
-        self.0.shared.owners.load(Ordering::Acquire) > 1
-    }
-
-    /// Returns a new owner for the locks of each outer layer. A detached handler keeps these
-    /// owners, so that those locks stay held even if the outer layers are dropped.
-    pub(super) fn around(&self) -> Vec<Self> {
-        let outer = |scope: &LockScope| scope.shared.outer.clone();
-        let around = successors(outer(&self.0), outer);
-        let around = around.inspect(|scope| {
-            scope.shared.owners.fetch_add(1, Ordering::Relaxed);
-        });
-        around.map(Self).collect()
-    }
-
-    /// Resolves when a lock of the scope is lost.
-    pub(super) fn lost(&self) -> impl Future<Output = LostReason> + Send + use<> {
-        let scope = self.scope();
-        async move {
-            let shared = &scope.shared;
-            // `leases` and `losses` live outside of the loop, so that each new lock adds one
-            // future, and the futures of the earlier locks are not built again.
-            let mut leases = Vec::<Lease>::new();
-            let mut losses = FuturesUnordered::new();
-            loop {
-                let mut added = pin!(shared.added.notified());
-                // Register for the notification before reading the guards, so that a guard that is
-                // added in between is not missed.
-                added.as_mut().enable();
-                for guard in shared.held.lock().guards().skip(leases.len()) {
-                    let lease = guard.lease().clone();
-                    leases.push(lease.clone());
-                    losses.push(async move { lease.lost().await });
-                }
-                let any_lost = poll_fn(|cx| {
-                    // Check each lease against the clock at every poll. Right after the process was
-                    // suspended, a lease may have expired although its timer has not fired yet.
-                    let lost = leases.iter().find_map(|lease| match lease.state() {
-                        LeaseState::Lost(reason) => Some(reason),
-                        _ => None,
-                    });
-                    match (lost, losses.poll_next_unpin(cx)) {
-                        (Some(reason), _) | (_, Poll::Ready(Some(reason))) => Poll::Ready(reason),
-                        _ => Poll::Pending,
-                    }
-                });
-                tokio::select! {
-                    biased;
-                    reason = any_lost => return reason,
-                    () = added => {}
-                }
-            }
-        }
-    }
-
-    /// Ends the scope during this call, unless the scope has another owner. The returned future
-    /// releases the locks, and waits until the releases are answered or have timed out.
-    pub(super) fn release(self) -> impl Future<Output = ()> + Send + use<> {
-        let is_last = self.0.shared.owners.load(Ordering::Acquire) == 1;
-        let guards = if is_last { self.end() } else { Vec::new() };
-        async move {
-            join_all(guards.into_iter().map(Guard::release)).await;
-        }
-    }
-
-    fn end(&self) -> Vec<Guard> {
-        let mut held = self.0.shared.held.lock().end();
-        if let Some(held_for) = held.held_for() {
-            self.settings().state.hold_times.add(held_for);
-        }
-        let mut writes = mem::take(&mut held.writes);
-        writes.retain_mut(|(written, _)| written.try_recv() == Err(TryRecvError::Empty));
-        if !writes.is_empty() && Handle::try_current().is_ok() {
-            let guards = held.take_guards_of_layer();
-            self.settings().state.detached.spawn(async move {
-                let writes = writes.into_iter().map(|(written, at_most)| timeout(at_most, written));
-                // Stop waiting for the writes once all locks are lost, for example because they
-                // have reached `max_hold`.
-                let lost = join_all(guards.iter().map(|guard| guard.lease().lost()));
-                select(pin!(join_all(writes)), pin!(lost)).await;
-                join_all(guards.into_iter().map(Guard::release)).await;
-            });
-        }
-        let unawaited =
-            if held.releases_in_background { held.take_guards_of_layer() } else { Vec::new() };
-        let guards = held.into_guards();
-        for guard in unawaited {
-            // One poll is enough to send the release. Nobody waits for the reply.
-            _ = guard.release().now_or_never();
-        }
-        guards
-    }
-}
-
-impl Drop for ScopeOwner {
-    fn drop(&mut self) {
-        if self.0.shared.owners.fetch_sub(1, Ordering::AcqRel) == 1 {
-            // Dropping the guards releases the locks in the background. `end` has already unlocked
-            // the mutex `held` by then.
-            drop(self.end());
-        }
     }
 }

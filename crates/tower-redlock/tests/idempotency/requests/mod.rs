@@ -2,6 +2,8 @@
 
 mod fingerprints;
 mod first_requests;
+mod grpc_webhooks;
+mod in_progress;
 mod inner_service;
 mod key_sources;
 mod waiting_duplicates;

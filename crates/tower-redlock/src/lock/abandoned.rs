@@ -1,0 +1,65 @@
+//! The time limit of a detached handler that has neither a client nor a lock. No lease enforces
+//! `max_hold` for such a handler, so it could otherwise run forever.
+
+use std::future::pending;
+use std::time::Duration;
+
+use http::Method;
+use tokio::sync::oneshot;
+
+use super::scope::{LockScope, ScopeOwner};
+use super::settings::Lost;
+use super::timer::sleep;
+use crate::last_warning::warn_if_due;
+
+/// A limit that begins when the client leaves.
+pub(super) struct LimitAfterDisconnect {
+    limit: Duration,
+    disconnected: oneshot::Receiver<()>,
+}
+
+impl LimitAfterDisconnect {
+    /// Returns the limit, and a sender whose drop means that the client has left. Returns `None` if
+    /// the handler has no such limit. The work of an unsafe method must not stop halfway.
+    pub(super) fn of(scope: &LockScope, method: &Method) -> Option<(Self, oneshot::Sender<()>)> {
+        let settings = scope.settings();
+        let limit = settings.max_hold?;
+        if !method.is_safe() || settings.on_lost != Lost::Abort || scope.held().has_begun() {
+            return None;
+        }
+        let (connected, disconnected) = oneshot::channel();
+        Some((Self { limit, disconnected }, connected))
+    }
+}
+
+/// Resolves when the limit is over and the request neither has nor awaits a lock.
+pub(super) async fn abandoned(owner: &ScopeOwner, limit: Option<LimitAfterDisconnect>) {
+    let Some(LimitAfterDisconnect { limit, disconnected }) = limit else { return pending().await };
+    _ = disconnected.await;
+
+    let scope = owner.scope();
+    let claims = scope.claims();
+    // `wait` resolves only for a closed tracker, which still hands out tokens.
+    claims.close();
+    sleep(limit).await;
+    while !claims.is_empty() {
+        // After a refusal or a release, the handler gets the time to return by itself.
+        claims.wait().await;
+        sleep(limit).await;
+    }
+}
+
+/// Logs that an abandoned handler is dropped, unless it goes on in the task of an inner layer.
+pub(super) fn warn_of_drop(owner: &ScopeOwner, method: &Method) {
+    if owner.is_shared() {
+        return;
+    }
+    let settings = owner.settings();
+    warn_if_due!(
+        settings.state.last_abandoned,
+        name = settings.about(&[]).name(),
+        %method,
+        "a handler without a lock was stopped, because it has outlived its client by the limit \
+         of `finish_within`; give the calls that it makes a timeout"
+    );
+}

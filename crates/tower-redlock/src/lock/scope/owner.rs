@@ -1,0 +1,175 @@
+//! The layer's side of a scope: it begins the scope, watches its locks, and releases them.
+
+use std::future::poll_fn;
+use std::iter::successors;
+use std::mem;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+
+use futures_util::future::{FutureExt, join_all, select};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use http::request::Parts;
+use parking_lot::Mutex;
+use redlock_core::{Guard, Lease, LeaseState, LostReason};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
+
+use super::{LockScope, Shared};
+use crate::lock::held::Requester;
+use crate::lock::settings::Settings;
+
+/// An owner of the locks of a scope. Dropping the last owner ends the scope and releases the locks
+/// in the background.
+#[derive(Debug)]
+pub(in crate::lock) struct ScopeOwner(LockScope);
+
+impl ScopeOwner {
+    pub(in crate::lock) fn new(settings: Arc<Settings>, parts: &Parts, by: Requester) -> Self {
+        let outer = parts.extensions.get::<LockScope>().cloned();
+        let tenant = match (&settings.tenant, &outer) {
+            (Some(tenant), _) => tenant(parts),
+            // Without its own `tenant` function, a layer inherits the tenant of the outer
+            // layer.
+            (None, Some(outer)) => outer.shared.tenant.clone(),
+            (None, None) => Ok(None),
+        };
+        let claims = outer.as_ref().map_or_else(TaskTracker::new, |outer| outer.claims().clone());
+        Self(LockScope {
+            shared: Arc::new(Shared {
+                responder: settings.responder.to(parts),
+                tenant,
+                settings,
+                locks_outside: by == Requester::IdempotencyLayer && outer.is_some(),
+                outer,
+                owners: AtomicUsize::new(1),
+                held: Mutex::default(),
+                added: Notify::new(),
+                acquiring: tokio::sync::Mutex::default(),
+                claims,
+            }),
+        })
+    }
+
+    pub(in crate::lock) fn scope(&self) -> LockScope {
+        self.0.clone()
+    }
+
+    pub(in crate::lock) fn settings(&self) -> &Arc<Settings> {
+        &self.0.shared.settings
+    }
+
+    pub(in crate::lock) fn has_locks(&self) -> bool {
+        !self.0.shared.held.lock().is_empty()
+    }
+
+    /// Returns whether a detached handler of an inner layer also owns these locks.
+    pub(in crate::lock) fn is_shared(&self) -> bool {
+        self.0.shared.owners.load(Ordering::Acquire) > 1
+    }
+
+    /// Returns a new owner for the locks of each outer layer. A detached handler keeps these
+    /// owners, so that those locks stay held even if the outer layers are dropped.
+    pub(in crate::lock) fn around(&self) -> Vec<Self> {
+        let outer = |scope: &LockScope| scope.shared.outer.clone();
+        let around = successors(outer(&self.0), outer);
+        let around = around.inspect(|scope| {
+            scope.shared.owners.fetch_add(1, Ordering::Relaxed);
+        });
+        around.map(Self).collect()
+    }
+
+    /// Resolves when a lock of the scope is lost.
+    pub(in crate::lock) fn lost(&self) -> impl Future<Output = LostReason> + Send + use<> {
+        let scope = self.scope();
+        async move {
+            let shared = &scope.shared;
+            // `leases` and `losses` live outside of the loop, so that each new lock adds one
+            // future, and the futures of the earlier locks are not built again.
+            let mut leases = Vec::<Lease>::new();
+            let mut losses = FuturesUnordered::new();
+            loop {
+                let mut added = pin!(shared.added.notified());
+                // Register for the notification before reading the guards, so that a guard that is
+                // added in between is not missed.
+                added.as_mut().enable();
+                for guard in shared.held.lock().guards().skip(leases.len()) {
+                    let lease = guard.lease().clone();
+                    leases.push(lease.clone());
+                    losses.push(async move { lease.lost().await });
+                }
+                let any_lost = poll_fn(|cx| {
+                    // Check each lease against the clock at every poll. Right after the process was
+                    // suspended, a lease may have expired although its timer has not fired yet.
+                    let lost = leases.iter().find_map(|lease| match lease.state() {
+                        LeaseState::Lost(reason) => Some(reason),
+                        _ => None,
+                    });
+                    match (lost, losses.poll_next_unpin(cx)) {
+                        (Some(reason), _) | (_, Poll::Ready(Some(reason))) => Poll::Ready(reason),
+                        _ => Poll::Pending,
+                    }
+                });
+                tokio::select! {
+                    biased;
+                    reason = any_lost => return reason,
+                    () = added => {}
+                }
+            }
+        }
+    }
+
+    /// Ends the scope during this call, unless the scope has another owner. The returned future
+    /// releases the locks, and waits until the releases are answered or have timed out.
+    pub(in crate::lock) fn release(self) -> impl Future<Output = ()> + Send + use<> {
+        let is_last = self.0.shared.owners.load(Ordering::Acquire) == 1;
+        let claim = self.0.held().claim.clone();
+        let guards = if is_last { self.end() } else { Vec::new() };
+        async move {
+            join_all(guards.into_iter().map(Guard::release)).await;
+            drop(claim);
+        }
+    }
+
+    fn end(&self) -> Vec<Guard> {
+        let mut held = self.0.shared.held.lock().end();
+        if let Some(held_for) = held.held_for() {
+            self.settings().state.hold_times.add(held_for);
+        }
+        let mut writes = mem::take(&mut held.writes);
+        writes.retain_mut(|(written, _)| written.try_recv() == Err(TryRecvError::Empty));
+        if !writes.is_empty() && Handle::try_current().is_ok() {
+            let guards = held.take_guards_of_layer();
+            self.settings().state.detached.spawn(async move {
+                let writes = writes.into_iter().map(|(written, at_most)| timeout(at_most, written));
+                // Stop waiting for the writes once all locks are lost, for example because they
+                // have reached `max_hold`.
+                let lost = join_all(guards.iter().map(|guard| guard.lease().lost()));
+                select(pin!(join_all(writes)), pin!(lost)).await;
+                join_all(guards.into_iter().map(Guard::release)).await;
+            });
+        }
+        let unawaited =
+            if held.releases_in_background { held.take_guards_of_layer() } else { Vec::new() };
+        let guards = held.into_guards();
+        for guard in unawaited {
+            // One poll is enough to send the release. Nobody waits for the reply.
+            _ = guard.release().now_or_never();
+        }
+        guards
+    }
+}
+
+impl Drop for ScopeOwner {
+    fn drop(&mut self) {
+        if self.0.shared.owners.fetch_sub(1, Ordering::AcqRel) == 1 {
+            // Dropping the guards releases the locks in the background. `end` has already unlocked
+            // the mutex `held` by then.
+            drop(self.end());
+        }
+    }
+}
