@@ -1,0 +1,252 @@
+//! What the API docs promise about a case.
+
+use std::time::Duration;
+
+use http::{Method, StatusCode};
+use redlock_core::Key;
+use tower_redlock::{Disconnect, Lost, OnUnavailable};
+
+use super::case::{ACCOUNT, Call, Case, End, Kind, Layer, OwnLock};
+use super::handler::{History, Seen};
+
+/// Covers the rounding of timers, and the clock drift by which a lease ends early.
+const TOLERANCE: Duration = Duration::from_millis(50);
+
+/// A request, and the layers that apply to it.
+#[derive(Debug)]
+struct Request<'c> {
+    call: &'c Call,
+    history: &'c History,
+    layers: Vec<Layer>,
+    has_outage: bool,
+}
+
+/// A lock under which a handler runs.
+struct Lock<'c> {
+    key: &'c str,
+    /// The layer whose settings apply, and its index among the layers of the request.
+    layer: Layer,
+    depth: usize,
+    since: Duration,
+}
+
+impl Layer {
+    fn records(&self) -> bool {
+        matches!(self.kind, Kind::Idempotency { .. })
+    }
+
+    fn selects(&self, call: &Call) -> bool {
+        call.method == Method::POST || !self.is_for_post_only
+    }
+
+    fn detaches(&self) -> bool {
+        self.on_disconnect == Disconnect::Detach
+    }
+
+    /// The time after which the layer stops a handler.
+    fn limit(&self) -> Option<Duration> {
+        if self.on_lost == Lost::Abort { self.max_hold } else { None }
+    }
+}
+
+impl<'c> Request<'c> {
+    fn new(case: &Case, call: &'c Call, history: &'c History) -> Self {
+        let mut layers = case.layers.clone();
+        layers.retain(|layer| layer.selects(call) || !layer.records());
+        Self { call, history, layers, has_outage: case.outage.is_some() }
+    }
+
+    fn locks_of_layers(&self) -> Vec<Lock<'c>> {
+        let Some(since) = self.history.began_at else { return Vec::new() };
+        let mut locks = Vec::new();
+        for (depth, &layer) in self.layers.iter().enumerate() {
+            let key = match layer.kind {
+                Kind::KeyFunction if layer.selects(self.call) && self.call.has_key => layer.name,
+                Kind::Idempotency { .. } => &self.call.idempotency_key,
+                Kind::KeyFunction | Kind::ScopeOnly => continue,
+            };
+            locks.push(Lock { key, layer, depth, since });
+        }
+        locks
+    }
+
+    fn locks(&self) -> Vec<Lock<'c>> {
+        let mut locks = self.locks_of_layers();
+        if let Some(since) = self.history.locked_at {
+            // `IdempotencyLayer::lock`: inside of a lock layer, the settings of that layer apply.
+            let depth = self.layers.iter().rposition(|layer| !layer.records()).unwrap_or(0);
+            locks.push(Lock { key: self.own_key(), layer: self.layers[depth], depth, since });
+        }
+        locks
+    }
+
+    fn own_key(&self) -> &'static str {
+        match self.call.own_lock {
+            OwnLock::Late { key, .. } => key,
+            OwnLock::Argument | OwnLock::None => ACCOUNT,
+        }
+    }
+
+    fn may_have_lost(&self, lock: &Lock<'_>, at: Duration) -> bool {
+        let longest_hold = at - self.call.arrives_at + TOLERANCE;
+        let is_at_limit = lock.layer.max_hold.is_some_and(|limit| longest_hold >= limit);
+        is_at_limit || self.has_outage || self.history.was_unlocked_by_operator
+    }
+
+    fn may_be_aborted(&self, at: Duration) -> bool {
+        let aborts = |lock| self.may_have_lost(&lock, at) && lock.layer.on_lost == Lost::Abort;
+        self.locks().into_iter().any(aborts)
+    }
+
+    /// Returns the earliest and the latest time at which a disconnect stops the handler, or `None`
+    /// if it does not.
+    fn stop_by_disconnect(&self) -> Option<(Duration, Duration)> {
+        let History { seen, seen_at: left_at, asked_at, refused_at, .. } = *self.history;
+        if seen != Seen::Nothing {
+            return None;
+        }
+        let detaching: Vec<_> = self.layers.iter().filter(|layer| layer.detaches()).collect();
+        let Some(innermost) = detaching.last() else { return Some((left_at, left_at)) };
+
+        let awaits_a_lock = asked_at.is_some() && refused_at.is_none();
+        if !self.call.method.is_safe() || awaits_a_lock || !self.locks().is_empty() {
+            return None;
+        }
+        let limits: Option<Duration> = detaching.iter().map(|layer| layer.limit()).sum();
+        let without_lock_since = left_at.max(refused_at.unwrap_or_default());
+        Some((left_at + innermost.limit()?, without_lock_since + limits?))
+    }
+}
+
+pub(super) fn check(case: &Case, histories: &[History]) {
+    let calls = case.calls.iter().zip(histories);
+    let requests: Vec<_> = calls.map(|(call, history)| Request::new(case, call, history)).collect();
+
+    for (index, request) in requests.iter().enumerate() {
+        let mut others: Vec<_> = requests.iter().collect();
+        others.remove(index);
+        a_success_follows_a_run_of_the_handler(request, &others);
+
+        if request.history.began_at.is_none() {
+            assert_ne!(request.history.seen, Seen::Panic, "{request:#?}");
+            continue;
+        }
+        let ended_at = request.history.ended_at.expect("each handler has ended");
+        for other in others {
+            no_handler_begins_under_a_held_key(request, ended_at, other);
+        }
+        the_keys_of_the_layers_are_locked(request, ended_at);
+        a_limited_handler_ends_in_time(request, ended_at);
+        no_other_handler_is_dropped(request, ended_at);
+        a_waiting_client_learns_the_outcome(request);
+    }
+}
+
+fn no_handler_begins_under_a_held_key(holder: &Request<'_>, until: Duration, rival: &Request<'_>) {
+    for held in holder.locks() {
+        let overlaps =
+            |lock: &Lock<'_>| lock.key == held.key && (held.since..until).contains(&lock.since);
+        let Some(taken) = rival.locks().into_iter().find(overlaps) else { continue };
+        // The rival may have ended in the same instant, just before the holder began.
+        if rival.history.ended_at == Some(held.since) {
+            continue;
+        }
+
+        // With `Lost::Continue`, either handler may be the one that runs after its loss.
+        let is_lost =
+            holder.may_have_lost(&held, taken.since) || rival.may_have_lost(&taken, taken.since);
+        let continues = held.layer.on_lost == Lost::Continue && is_lost;
+        let has_fallback = holder.history.has_fallback || rival.history.has_fallback;
+        let fallback_allows_it = match held.layer.on_unavailable {
+            _ if held.key == holder.call.idempotency_key => false,
+            OnUnavailable::RunUnlocked => true,
+            OnUnavailable::ThisProcessOnly => holder.call.instance != rival.call.instance,
+            _ => false,
+        };
+        let falls_back = holder.has_outage && has_fallback && fallback_allows_it;
+        let is_allowed = continues || falls_back || holder.history.was_unlocked_by_operator;
+        assert!(is_allowed, "two handlers run under {}: {holder:#?} {rival:#?}", held.key);
+    }
+}
+
+fn a_success_follows_a_run_of_the_handler(request: &Request<'_>, others: &[&Request<'_>]) {
+    let Seen::Status(status) = request.history.seen else { return };
+    if !status.is_success() || request.history.has_done_its_work {
+        return;
+    }
+    let is_original = |other: &&Request<'_>| {
+        // `in_progress` answers before the handler of the original has ended, or even begun.
+        let is_far_enough = if status == StatusCode::ACCEPTED {
+            other.call.arrives_at <= request.history.seen_at
+        } else {
+            other.history.has_done_its_work
+        };
+        other.call.idempotency_key == request.call.idempotency_key && is_far_enough
+    };
+    let is_recorded = request.layers.iter().any(Layer::records);
+    let has_passed_the_layers = request.history.began_at.is_some();
+    let is_duplicate = is_recorded && !has_passed_the_layers && others.iter().any(is_original);
+    assert!(is_duplicate, "a success for a request that was not handled: {request:#?}");
+}
+
+fn the_keys_of_the_layers_are_locked(request: &Request<'_>, ended_at: Duration) {
+    for lock in request.locks_of_layers() {
+        if lock.layer.records() || request.may_have_lost(&lock, ended_at) {
+            continue;
+        }
+        let is_locked = request.history.keys_on_the_server.contains(&Key::hashed(lock.key));
+        assert!(is_locked, "{} is not locked: {request:#?}", lock.key);
+        if lock.key == request.own_key() {
+            assert_eq!(request.history.refused_at, None, "a request blocks itself: {request:#?}");
+        }
+    }
+}
+
+fn a_limited_handler_ends_in_time(request: &Request<'_>, ended_at: Duration) {
+    for lock in request.locks() {
+        let Some(limit) = lock.layer.limit() else { continue };
+        // `max_hold`: without a lease, the limit does not reach into the task of an inner layer.
+        let is_detached_inside = request.layers[lock.depth + 1..].iter().any(Layer::detaches);
+        if request.history.has_fallback && is_detached_inside {
+            continue;
+        }
+        let deadline = lock.since + limit + TOLERANCE;
+        assert!(ended_at <= deadline, "a handler outlasts `max_hold`: {request:#?}");
+    }
+    if let Some((_, latest)) = request.stop_by_disconnect() {
+        assert!(ended_at <= latest + TOLERANCE, "a handler outlives its client: {request:#?}");
+    }
+}
+
+fn no_other_handler_is_dropped(request: &Request<'_>, ended_at: Duration) {
+    if !request.history.was_dropped {
+        return;
+    }
+    let stop = request.stop_by_disconnect();
+    let is_disconnected = stop.is_some_and(|(earliest, _)| ended_at >= earliest);
+    let has_reason = is_disconnected || request.may_be_aborted(ended_at);
+    assert!(has_reason, "a handler is stopped halfway: {request:#?}");
+}
+
+fn a_waiting_client_learns_the_outcome(request: &Request<'_>) {
+    let History { seen, seen_at, was_dropped, has_done_its_work, .. } = *request.history;
+    if seen == Seen::Nothing {
+        return;
+    }
+    let innermost = request.locks_of_layers().pop();
+    let aborts = innermost.is_some_and(|lock| lock.layer.on_lost == Lost::Abort);
+    let is_surely_lost = request.history.was_unlocked_by_operator && !request.has_outage;
+    let is_aborted = is_surely_lost && aborts;
+
+    if was_dropped || is_aborted {
+        let is_told = [Seen::Status(StatusCode::INTERNAL_SERVER_ERROR), Seen::BrokenBody];
+        assert!(is_told.contains(&seen), "a loss is not reported: {request:#?}");
+    } else if has_done_its_work && !request.may_be_aborted(seen_at) {
+        let expected = match request.call.end {
+            End::Fails => Seen::Error,
+            End::Panics => Seen::Panic,
+            End::Returns | End::Hangs | End::LosesItsLock => Seen::Status(StatusCode::OK),
+        };
+        assert_eq!(seen, expected, "{request:#?}");
+    }
+}

@@ -1,0 +1,205 @@
+//! Runs a case on two instances of a service, and checks that it leaves nothing behind.
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use axum::serve::Listener;
+use futures_util::future::join_all;
+use http::request::Parts;
+use http::{HeaderName, Method, StatusCode};
+use http_body_util::BodyExt;
+use redlock_core::testing::Cluster;
+use redlock_core::{LockError, Redlock};
+use tokio::io::DuplexStream;
+use tokio::time::{Instant, sleep, timeout};
+use tower::util::BoxCloneService;
+use tower::{Layer as _, ServiceExt, service_fn};
+use tower_redlock::idempotency::{BufferedBody, EventId, IdempotencyLayer, MemoryRecords};
+use tower_redlock::{Detached, RedlockLayer};
+
+use super::case::{Call, Case, Client, INSTANCES, Kind, Layer};
+use super::handler::{Context, END_OF_HANGS, History, Seen, handle};
+
+const TTL: Duration = Duration::from_secs(3);
+
+/// The time for a release. It is far below the TTL, so that an expiry can't pass for a release.
+const RELEASE: Duration = Duration::from_millis(100);
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+type Service = BoxCloneService<Request, Response, &'static str>;
+
+struct Instance {
+    redlock: Redlock,
+    service: Service,
+    /// The tasks of each layer, the outermost first.
+    detached: Vec<Detached>,
+}
+
+impl Instance {
+    fn new(case: &Case, cluster: &Cluster, records: &Arc<MemoryRecords>) -> Self {
+        let redlock = cluster.redlock_with(|config| config.ttl(TTL)).unwrap();
+        let mut service = service_fn(handle).boxed_clone();
+        let mut detached = Vec::new();
+
+        for layer in case.layers.iter().rev() {
+            let mut configure = |lock: RedlockLayer| {
+                detached.insert(0, lock.detached());
+                with_settings(lock, layer)
+            };
+            if let Kind::Idempotency { in_progress, is_for_webhooks } = layer.kind {
+                let mut once = IdempotencyLayer::new(redlock.clone(), Arc::clone(records));
+                if is_for_webhooks {
+                    once = once.webhooks(EventId::header(IDEMPOTENCY_KEY));
+                }
+                let once = once.caller(|_: &Parts| "alice").methods(methods(layer));
+                let once = once.in_progress(in_progress).lock(configure).unwrap();
+                let inner = service
+                    .map_request(|request: Request<BufferedBody<Body>>| request.map(Body::new));
+                service = once.layer(inner).map_response(IntoResponse::into_response).boxed_clone();
+            } else {
+                let lock = configure(lock_layer(&redlock, layer)).unwrap().layer(service);
+                service = lock.map_response(IntoResponse::into_response).boxed_clone();
+            }
+        }
+        Self { redlock, service, detached }
+    }
+}
+
+fn lock_layer(redlock: &Redlock, layer: &Layer) -> RedlockLayer {
+    if layer.kind == Kind::ScopeOnly {
+        return RedlockLayer::scope_only(redlock.clone());
+    }
+    let key = layer.name;
+    RedlockLayer::new(redlock.clone(), move |parts: &Parts| {
+        let context: &Context = parts.extensions.get().unwrap();
+        context.call.has_key.then_some(key)
+    })
+}
+
+fn methods(layer: &Layer) -> Vec<Method> {
+    if layer.is_for_post_only { vec![Method::POST] } else { vec![Method::GET, Method::POST] }
+}
+
+fn with_settings(lock: RedlockLayer, layer: &Layer) -> Result<RedlockLayer, LockError> {
+    let lock = lock
+        .methods(methods(layer))
+        .wait(layer.wait)
+        .hold(layer.hold)
+        .on_disconnect(layer.on_disconnect)
+        .on_lost(layer.on_lost)
+        .on_unavailable(layer.on_unavailable);
+    match layer.max_hold {
+        Some(limit) => lock.max_hold(limit),
+        None => Ok(lock),
+    }
+}
+
+async fn exchange(service: Service, request: Request, client: Client) -> Seen {
+    let patience = match client {
+        Client::LeavesAfter(patience) => patience,
+        Client::Stays | Client::LeavesTheBody => Duration::MAX,
+    };
+    let response = match timeout(patience, service.oneshot(request)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(_)) => return Seen::Error,
+        Err(_) => return Seen::Nothing,
+    };
+    let status = response.status();
+    if client != Client::LeavesTheBody && response.into_body().collect().await.is_err() {
+        return Seen::BrokenBody;
+    }
+    Seen::Status(status)
+}
+
+async fn send(call: &Call, instances: &[Instance], cluster: &Cluster) -> Context {
+    let instance = &instances[call.instance];
+    let context = Context {
+        call: call.clone(),
+        history: Arc::default(),
+        start: Instant::now(),
+        server: cluster.server(0),
+        redlock: instance.redlock.clone(),
+    };
+    let request = Request::builder()
+        .method(&call.method)
+        .header(IDEMPOTENCY_KEY, &call.idempotency_key)
+        .extension(context.clone())
+        .body(Body::empty());
+
+    sleep(call.arrives_at).await;
+    let client = tokio::spawn(exchange(instance.service.clone(), request.unwrap(), call.client));
+    let seen = client.await.unwrap_or(Seen::Panic);
+
+    context.history.lock().seen = seen;
+    context.history.lock().seen_at = context.start.elapsed();
+    context
+}
+
+/// Returns the history of each call.
+pub(super) async fn run(case: &Case) -> Vec<History> {
+    let cluster = Cluster::new(1);
+    let records = Arc::default();
+    let instances = [(); INSTANCES].map(|()| Instance::new(case, &cluster, &records));
+
+    let outage = async {
+        let Some(outage) = &case.outage else { return };
+        sleep(outage.start).await;
+        cluster.server(0).pause();
+        sleep(outage.end - outage.start).await;
+        cluster.server(0).resume();
+        // A key whose release was lost has to expire.
+        sleep(TTL).await;
+    };
+    let requests = async {
+        let calls = case.calls.iter().map(|call| send(call, &instances, &cluster));
+        let contexts = join_all(calls).await;
+        for detached in instances.iter().flat_map(|instance| &instance.detached) {
+            detached.finished().await;
+        }
+        contexts
+    };
+    let (contexts, ()) = tokio::join!(timeout(END_OF_HANGS + TTL, requests), outage);
+    let contexts = contexts.expect("all requests end");
+
+    assert_keys_are_free(&instances, &cluster).await;
+    for instance in instances {
+        let server = tower_redlock::serve(NoClients, Router::new(), instance.redlock);
+        let shutdown = timeout(RELEASE, server.with_graceful_shutdown(async {})).await;
+        shutdown.expect("the shutdown finishes").unwrap();
+    }
+    contexts.iter().map(|context| context.history.lock().clone()).collect()
+}
+
+/// Asks the server, and sends a request to each instance for the locks within that instance.
+async fn assert_keys_are_free(instances: &[Instance], cluster: &Cluster) {
+    for instance in 0..INSTANCES {
+        sleep(RELEASE).await;
+        assert_eq!(cluster.server(0).holders(), []);
+
+        let probe = send(&Call::probe(instance), instances, cluster).await;
+        assert_eq!(probe.history.lock().seen, Seen::Status(StatusCode::OK), "the keys are free");
+    }
+}
+
+/// A listener for `serve` that needs no real time.
+struct NoClients;
+
+impl Listener for NoClients {
+    type Io = DuplexStream;
+    type Addr = ();
+
+    async fn accept(&mut self) -> (DuplexStream, ()) {
+        pending().await
+    }
+
+    fn local_addr(&self) -> io::Result<()> {
+        Ok(())
+    }
+}
