@@ -49,9 +49,9 @@ impl<T> IdempotencyLayer<T> {
     ///
     /// use axum::{Router, body::Body, routing::post};
     /// use http::Request;
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
     /// use tower_redlock::idempotency::{EventId, IdempotencyLayer, MemoryRecords};
+    /// use tower_redlock::redlock_core::Redlock;
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

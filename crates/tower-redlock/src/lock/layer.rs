@@ -25,8 +25,8 @@ use crate::rejection::{Rejection, RejectionResponse, Responder};
 ///
 /// use axum::{Router, body::Body, routing::post};
 /// use http::{HeaderName, Method, Request, StatusCode};
-/// use redlock_core::Redlock;
 /// use tower::ServiceExt;
+/// use tower_redlock::redlock_core::Redlock;
 /// use tower_redlock::{RedlockLayer, key};
 ///
 /// const ORDER: HeaderName = HeaderName::from_static("x-order");
@@ -97,9 +97,9 @@ impl RedlockLayer {
     /// ```
     /// use axum::{Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
     /// use tower_redlock::RedlockLayer;
+    /// use tower_redlock::redlock_core::Redlock;
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -174,8 +174,8 @@ impl RedlockLayer {
     ///
     /// use axum::{Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -243,8 +243,8 @@ impl RedlockLayer {
     /// ```
     /// use axum::{Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -294,8 +294,8 @@ impl RedlockLayer {
     /// ```
     /// use axum::{Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -334,8 +334,8 @@ impl RedlockLayer {
     /// ```
     /// use axum::{Router, body::Body, routing::get};
     /// use http::{Method, Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -405,7 +405,7 @@ impl RedlockLayer {
     /// ```
     /// use std::time::Duration;
     ///
-    /// use redlock_core::{Config, Redlock};
+    /// use tower_redlock::redlock_core::{Config, Redlock};
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -528,10 +528,10 @@ impl RedlockLayer {
     /// ```
     /// use axum::{Json, Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use serde::Serialize;
     /// use tower::ServiceExt;
     /// use tower_redlock::layer::RejectionKind;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -577,8 +577,8 @@ impl RedlockLayer {
     /// ```
     /// use axum::{Router, body::Body, routing::post};
     /// use http::Request;
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -606,9 +606,9 @@ impl RedlockLayer {
     ///
     /// use axum::{Router, body::Body, routing::post};
     /// use http::Request;
-    /// use redlock_core::Redlock;
     /// use tower::ServiceExt;
     /// use tower_redlock::layer::RetryAfter;
+    /// use tower_redlock::redlock_core::Redlock;
     /// use tower_redlock::{RedlockLayer, key};
     ///
     /// # #[tokio::main(flavor = "current_thread")]

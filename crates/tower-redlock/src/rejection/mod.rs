@@ -70,9 +70,9 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// use axum::response::{IntoResponse, Response};
 /// use axum::{Json, Router, body::Body, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::Redlock;
 /// use tower::ServiceExt;
 /// use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+/// use tower_redlock::redlock_core::Redlock;
 /// use tower_redlock::{LockScope, RedlockLayer, Rejection};
 ///
 /// struct ApiError(StatusCode, &'static str);

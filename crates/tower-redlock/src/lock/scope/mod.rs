@@ -37,8 +37,8 @@ use crate::work::Work;
 ///
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::{Key, Redlock};
 /// use tower::ServiceExt;
+/// use tower_redlock::redlock_core::{Key, Redlock};
 /// use tower_redlock::{LockScope, RedlockLayer, Rejection};
 ///
 /// async fn transfer(
