@@ -77,15 +77,23 @@ impl Provider {
             if faults.lose_answers {
                 request = request.header(LOSE_ANSWERS, "true");
             }
-            match request.json(&charge).send().await.map(|response| response.status()) {
-                Ok(status) if status.is_success() => return Ok(true),
-                Ok(StatusCode::PAYMENT_REQUIRED) => return Ok(false),
+            match request.json(&charge).send().await {
+                Ok(response) if response.status().is_success() => {
+                    // The status confirms the charge, so the body is optional. But a provider may
+                    // answer a known id with its earlier charge, without comparing the requests.
+                    let confirmed: Value = response.json().await.unwrap_or_default();
+                    check_charge(&confirmed, payment)?;
+                    return Ok(true);
+                }
+                Ok(response) if response.status() == StatusCode::PAYMENT_REQUIRED => {
+                    return Ok(false);
+                }
                 // Any other answer leaves the outcome unknown. Some providers answer 422 while an
                 // earlier attempt still runs, or if that attempt had another body. A 401 or 404 may
                 // come from a wrong setting. In all of these cases the account may have been
                 // charged.
                 answer => tracing::warn!(
-                    ?answer,
+                    answer = ?answer.map(|response| response.status()),
                     payment.payment_id,
                     "the provider neither confirmed nor declined a charge"
                 ),
@@ -97,7 +105,7 @@ impl Provider {
 
     /// Returns whether the provider has charged a payment. If the provider has no lookup, this
     /// returns `false`. Such a provider has to remember the ids of payments, so that a repeated
-    /// charge is ignored.
+    /// charge is ignored. Fails if the charge with this id has another account or amount.
     pub(crate) async fn has_charge(&self, payment: &Payment) -> Result<bool> {
         let request = self.http.get(format!("{}/{}", self.charges_url, payment.payment_id));
         let found = async {
@@ -107,7 +115,11 @@ impl Provider {
             }
             response.error_for_status()?.json::<Value>().await.map(Some)
         };
-        match found.await.map_err(reqwest::Error::without_url) {
+        let found = found.await.map_err(reqwest::Error::without_url);
+        if let Ok(Some(charge)) = &found {
+            check_charge(charge, payment)?;
+        }
+        match found {
             Ok(None) => Ok(false),
             Ok(Some(charge)) if charge["status"] == "declined" => Ok(false),
             Ok(Some(charge)) if charge["status"] == "charged" => Ok(true),
@@ -122,6 +134,29 @@ impl Provider {
             }
         }
     }
+}
+
+/// Fails if the provider's charge has another account or amount than the payment. The id alone
+/// proves nothing, because a key gets the same id again after the database has lost its payment. A
+/// field that the provider does not send is not compared.
+fn check_charge(charge: &Value, payment: &Payment) -> Result<()> {
+    let account = &charge["account"];
+    let amount_cents = &charge["amount_cents"];
+    let account_matches = account.is_null() || *account == payment.account;
+    let amount_matches = amount_cents.is_null() || *amount_cents == payment.amount_cents;
+    if account_matches && amount_matches {
+        return Ok(());
+    }
+    tracing::error!(
+        payment.payment_id,
+        payment.account,
+        payment.amount_cents,
+        charge.account = %account,
+        charge.amount_cents = %amount_cents,
+        "the provider's charge has another account or amount than the payment with its id, so the \
+         payment stays in progress; see \"A reused key\" in examples/payments/README.md"
+    );
+    Err(outcome_unknown())
 }
 
 fn outcome_unknown() -> Problem {

@@ -111,8 +111,14 @@ async fn find(
     State(simulation): State<Shared>,
     Path(payment_id): Path<String>,
 ) -> Result<Json<Value>, StatusCode> {
-    simulation.lock().await.charges.get(&payment_id).ok_or(StatusCode::NOT_FOUND)?;
-    Ok(Json(json!({ "reference": payment_id, "status": "charged" })))
+    let simulation = simulation.lock().await;
+    let charge = simulation.charges.get(&payment_id).ok_or(StatusCode::NOT_FOUND)?;
+    Ok(Json(json!({
+        "reference": payment_id,
+        "status": "charged",
+        "account": charge.account,
+        "amount_cents": charge.amount_cents,
+    })))
 }
 
 /// Returns the charges by payment id, and the number of requests for a charge.

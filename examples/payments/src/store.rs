@@ -80,6 +80,20 @@ impl Payment {
         self.status == IN_PROGRESS
     }
 
+    /// Fails if a request names another account or amount than this payment. The layer compares a
+    /// request only with its idempotency record, which may have been removed or lost.
+    fn check_request(&self, new: &NewPayment) -> Result<()> {
+        if self.account == *new.account && self.amount_cents == new.amount_cents {
+            return Ok(());
+        }
+        let detail = format!(
+            "this `Idempotency-Key` belongs to the payment `{}`, which has another account or \
+             amount; use a new key for a new payment",
+            self.payment_id
+        );
+        Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail))
+    }
+
     /// The response to a request that would charge this payment again.
     fn refusal(&self) -> Problem {
         let Self { payment_id: id, status, .. } = self;
@@ -182,12 +196,13 @@ impl Store {
     }
 
     /// Saves a payment before its charge, which reserves the money. Attempts with the same record
-    /// share a payment. Fails if that payment is already charged or declined, which means that its
-    /// stored response was lost.
+    /// share a payment. Fails if that payment has another account or amount. Also fails if it is
+    /// already charged or declined, which means that its stored response was lost.
     pub(crate) async fn begin(&self, record: RecordId, new: &NewPayment) -> Result<Payment> {
         let NewPayment { account, amount_cents } = new;
         let mut transaction = self.lock_account(account).await?;
         if let Some(earlier) = payment_of(&mut *transaction, record).await? {
+            earlier.check_request(new)?;
             return if earlier.is_in_progress() { Ok(earlier) } else { Err(earlier.refusal()) };
         }
         check_balance(&mut transaction, account, *amount_cents).await?;

@@ -10,5 +10,6 @@ mod page;
 mod payments;
 mod processes;
 mod requests;
+mod reused_ids;
 mod settings;
 mod support;

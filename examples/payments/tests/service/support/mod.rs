@@ -16,7 +16,7 @@ use reqwest::{Client, Method, RequestBuilder};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use sqlx::AnyPool;
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -71,6 +71,8 @@ pub struct Provider {
     answer: watch::Sender<Option<StatusCode>>,
     /// The status of the answer to a lookup, and the state of the charge in its body.
     lookup: watch::Sender<(StatusCode, &'static str)>,
+    /// The other fields of the charge, in the answers to charges and to lookups.
+    fields: watch::Sender<Value>,
     lookups: Arc<AtomicUsize>,
     payment_ids: Arc<Mutex<Vec<String>>>,
 }
@@ -81,25 +83,37 @@ impl Provider {
         let payment_ids = Arc::new(Mutex::new(Vec::new()));
         let answers = answer.clone();
         let ids = Arc::clone(&payment_ids);
+        let fields = watch::Sender::new(Value::Null);
+        let charged = fields.subscribe();
         let charge = post(async move |headers: HeaderMap| {
             ids.lock().unwrap().push(headers["idempotency-key"].to_str().unwrap().to_owned());
             let status = answers.subscribe().wait_for(Option::is_some).await.unwrap().unwrap();
-            (status, [("location", "/")])
+            let charge = charged.borrow().clone();
+            let body = if charge.is_null() { String::new() } else { charge.to_string() };
+            (status, [("location", "/")], body)
         });
         let (lookup, found) = watch::channel((StatusCode::NOT_FOUND, "charged"));
         let lookups = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&lookups);
+        let described = fields.subscribe();
         let find = get(async move || {
             let (status, state) = *found.borrow();
             count.fetch_add(1, Ordering::SeqCst);
-            (status, Json(json!({ "status": state })))
+            let mut charge = described.borrow().clone();
+            charge["status"] = state.into();
+            (status, Json(charge))
         });
         let router = Router::new().route("/charges", charge).route("/charges/{id}", find);
         let router = router.fallback(async || "welcome");
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, router).into_future());
-        Self { url, answer, lookup, lookups, payment_ids }
+        Self { url, answer, lookup, fields, lookups, payment_ids }
+    }
+
+    /// Adds these fields to the answers to charges and to lookups.
+    pub fn describe_charges(&self, fields: Value) {
+        self.fields.send_replace(fields);
     }
 
     /// Answers the lookups of charges with this status, instead of 404.
@@ -148,6 +162,21 @@ pub fn with_provider(database: &Database, provider: &Provider) -> Command {
     let mut command = command(database);
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_RECOVERY", "1h");
     command
+}
+
+/// The warnings and errors of a service.
+pub struct Log(NamedTempFile);
+
+impl Log {
+    pub fn of(command: &mut Command) -> Self {
+        let file = NamedTempFile::new().unwrap();
+        command.env("RUST_LOG", "warn").env("NO_COLOR", "1").stderr(file.reopen().unwrap());
+        Self(file)
+    }
+
+    pub fn text(&self) -> String {
+        std::fs::read_to_string(&self.0).unwrap()
+    }
 }
 
 /// A process of the example. It is killed when dropped.
