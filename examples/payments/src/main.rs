@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use redlock_core::config::Safety;
 use redlock_core::{Config, Redlock};
 use reqwest::Client;
 use tokio::net::TcpListener;
@@ -62,7 +63,7 @@ Environment variables (examples/payments/README.md lists all of them):
   PAYMENTS_ADDR      Address to listen on [default: 127.0.0.1:3000]
   DATABASE_URL       SQLite or PostgreSQL URL [default: sqlite://payments.db]
   REDLOCK_SERVERS    Redis servers for the locks [default: locks in memory]
-  PAYMENTS_PROVIDER  URL of the payment provider [default: a simulated provider]";
+  PAYMENTS_PROVIDER  http:// URL of the payment provider [default: a simulated provider]";
 
 /// An example service that charges each payment once. Open its address in a browser to try it.
 #[derive(Debug, Parser)]
@@ -140,6 +141,12 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
         )
     })?;
     let (redlock, locks) = connect_locks(own_servers, settings.lock_servers)?;
+    if redlock.config().safety() == Safety::Plain {
+        tracing::warn!(
+            "withdrawals need fencing tokens, which the plain mode does not have, so each \
+             withdrawal gets a 500; remove REDLOCK_SAFETY=plain to use the default mode"
+        );
+    }
     let provider_url = match settings.provider {
         Some(url) => url,
         None => {

@@ -63,10 +63,15 @@ fn provider() -> Result<Option<Url>, String> {
     let variable = "PAYMENTS_PROVIDER";
     let example = "http://127.0.0.1:4000";
     let Some(value) = read(variable)? else { return Ok(None) };
-    match parse::<Url>(variable, example)? {
-        url if ["http", "https"].contains(&url.scheme()) => Ok(Some(url)),
-        _ => Err(invalid(variable, &value, "the scheme is neither http nor https", example)),
-    }
+    let url: Url = parse(variable, example)?;
+    let reason = match url.scheme() {
+        "http" => return Ok(Some(url)),
+        // Without TLS, each charge would fail, and its money would stay reserved. If you enable the
+        // feature in `Cargo.toml`, accept this scheme too.
+        "https" => "https needs the feature `rustls` of reqwest, which this example leaves out",
+        _ => "the scheme is not http",
+    };
+    Err(invalid(variable, &value, reason, example))
 }
 
 /// Reads the variables of the locks. They are checked even if `REDLOCK_SERVERS` is not set, because
