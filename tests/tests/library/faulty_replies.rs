@@ -1,4 +1,4 @@
-//! A server refuses commands for a while, or sends a reply too many.
+//! A server refuses commands for a while, sends a reply too many, or sends one of another type.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use redlock_core::Redlock;
+use redlock_core::{Redlock, Released};
 use redlock_tests::{
     Command, FakeServer, HANG, RedisServer, Reply, all_answer, eventually, plain_config,
 };
@@ -106,4 +106,56 @@ async fn a_job_keeps_waiting_when_an_outage_turns_into_one_that_needs_an_operato
     let redlock = connected(&failing).await;
 
     assert_eq!(redlock.lock("order").server_wait(HANG).run(async |_| "ran").await.unwrap(), "ran");
+}
+
+/// Sends each status in the reply of a script as a bulk string, as Kvrocks and Garnet do.
+fn with_statuses_as_bulk_strings(server: &RedisServer) -> FakeServer {
+    const CONVERT: &str = "local function convert(reply)
+        if type(reply) ~= 'table' then return reply end
+        for i, element in ipairs(reply) do reply[i] = convert(element) end
+        return reply.ok or reply
+    end";
+    FakeServer::in_front_of(server, |command| match command.name().as_str() {
+        "EVALSHA" if names_the_key(command) => Some(Reply::Error("NOSCRIPT use EVAL".into())),
+        "EVAL" => {
+            let (source, arguments) = command.args().split_first()?;
+            let source = format!("{CONVERT} return convert((function() {source}\nend)())");
+            Some(Reply::Run([&[command.name(), source], arguments].concat()))
+        }
+        _ => None,
+    })
+}
+
+#[tokio::test]
+async fn a_lock_is_handed_off_if_the_ok_of_a_script_is_a_bulk_string() {
+    let server = RedisServer::start().await;
+    let kvrocks = with_statuses_as_bulk_strings(&server);
+    let redlock = connected(&kvrocks).await;
+    let mut guard = redlock.try_lock("order").await.unwrap();
+
+    for _ in 0..20 {
+        drop(guard);
+        guard = redlock.try_lock("order").await.unwrap();
+        assert_eq!(server.get("order").await.unwrap(), guard.token().as_str());
+    }
+
+    guard.extend(redlock.config().ttl()).await.unwrap();
+    assert!(redlock.inspect("order").await.unwrap().held);
+    let adopted = redlock.lock("order").adopt(&guard.into_token()).await.unwrap();
+    assert_eq!(adopted.release().await, Released::Released);
+}
+
+#[tokio::test]
+async fn a_key_with_the_value_ok_is_not_handed_off() {
+    let server = RedisServer::start().await;
+    let kvrocks = with_statuses_as_bulk_strings(&server);
+    let redlock = connected(&kvrocks).await;
+    let guard = redlock.try_lock("order").await.unwrap();
+    server.run(&["SET", "order", "OK", "KEEPTTL"]).await;
+
+    drop(guard);
+    let error = redlock.try_lock("order").await.unwrap_err();
+
+    assert!(error.is_contended(), "{error}");
+    assert_eq!(server.get("order").await.unwrap(), "OK");
 }
