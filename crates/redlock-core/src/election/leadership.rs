@@ -113,7 +113,11 @@ impl Leadership {
                     term.0.wait_for(|state| (!is_valid(state)).then_some(())).await;
                     continue;
                 }
-                Some(_) => Role::Leading,
+                Some(_) => {
+                    // A pause that began before this term must not delay the read after its end.
+                    self.next_read = Instant::now();
+                    Role::Leading
+                }
                 None => tokio::select! {
                     biased;
                     _ = self.latest.changed() => continue,

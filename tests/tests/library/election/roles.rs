@@ -3,7 +3,7 @@
 use redlock_core::testing::Cluster;
 use redlock_core::{Leadership, Role};
 use redlock_tests::HANG;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Candidate, PAUSE, SECOND, candidate};
 
@@ -78,5 +78,26 @@ async fn a_change_of_the_leader_is_reported_if_each_call_is_dropped_early() {
     while leadership.role() != following("one") {
         let _dropped_early = timeout(SECOND / 50, leadership.changed()).await;
         assert!(start.elapsed() <= PAUSE, "no change was reported");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_short_term_is_reported_at_once() {
+    let cluster = Cluster::new(3);
+    for followed in 0..10 {
+        let election = cluster.redlock().election("mailer");
+        let mut leadership = election.watch();
+        reports(&mut leadership, &Role::Following { leader: None }).await;
+        // The pauses between the reads grow while nothing changes.
+        assert!(timeout(followed * SECOND, leadership.changed()).await.is_err());
+        let term = tokio::spawn(election.run(|_| sleep(SECOND / 10)));
+        while leadership.changed().await.unwrap() != Role::Leading {}
+        let began = Instant::now();
+
+        let role = leadership.changed().await.unwrap();
+
+        assert_eq!(role, Role::Following { leader: None });
+        assert!(began.elapsed() <= SECOND / 9, "{:?}", began.elapsed());
+        term.await.unwrap().unwrap();
     }
 }
