@@ -15,6 +15,7 @@ mod metric;
 mod no_metric;
 mod once;
 
+use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,6 +61,20 @@ pub(crate) fn register_lock(name: &'static str) {
     });
 }
 
+tokio::task_local! {
+    /// [`AcquireTelemetry::is_unavailable`] of the acquisition that is being polled. Its future
+    /// can't borrow that field from the [`Watched`] that owns both, and a shared flag would cost
+    /// each lock an allocation.
+    static IS_UNAVAILABLE: Cell<bool>;
+}
+
+/// Notes the result of the latest attempt of the acquisition that is being polled. It decides which
+/// outcome is counted if the acquisition is dropped.
+pub(crate) fn note_attempt(error: Option<&LockError>) {
+    let is_unavailable = error.is_some_and(|error| error.kind() == ErrorKind::Unavailable);
+    let _watched_or_not = IS_UNAVAILABLE.try_with(|flag| flag.set(is_unavailable));
+}
+
 pin_project! {
     /// Wraps the future of an acquisition, and reports its outcome to logs and metrics. It is
     /// written by hand, because an `async` block would reserve memory for the large inner future
@@ -94,7 +109,8 @@ where
 {
     register_lock(name);
     let span = tracing::debug_span!("acquire", name = shown(name), lock = Empty, outcome = Empty);
-    let telemetry = AcquireTelemetry { name, since: Instant::now(), over: false };
+    let telemetry =
+        AcquireTelemetry { name, since: Instant::now(), over: false, is_unavailable: false };
     Watched { acquire: acquire.instrument(span), telemetry, identify }
 }
 
@@ -106,7 +122,12 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut this = self.project();
-        let acquired = ready!(this.acquire.as_mut().poll(cx));
+        let polled = IS_UNAVAILABLE.sync_scope(Cell::new(this.telemetry.is_unavailable), || {
+            let polled = this.acquire.as_mut().poll(cx);
+            this.telemetry.is_unavailable = IS_UNAVAILABLE.with(Cell::get);
+            polled
+        });
+        let acquired = ready!(polled);
         let span = this.acquire.span();
         match &acquired {
             Ok(lock) => this.telemetry.succeeded(span, (this.identify)(lock)),
@@ -121,6 +142,8 @@ struct AcquireTelemetry {
     name: &'static str,
     since: Instant,
     over: bool,
+    /// Whether the latest attempt has failed because too few servers vote.
+    is_unavailable: bool,
 }
 
 impl AcquireTelemetry {
@@ -170,10 +193,17 @@ impl AcquireTelemetry {
     /// Reports that the acquisition was dropped, unless it already had an outcome.
     fn cancelled(&self, span: &Span) {
         if !self.over {
-            self.count("cancelled");
+            // Alerts have to see an outage even if each caller gives up before its `wait` is over.
+            let outcome = if self.is_unavailable { "unavailable" } else { "cancelled" };
+            self.count(outcome);
             let name = shown(self.name);
             span.in_scope(|| {
-                tracing::debug!(name, waited_ms = millis(self.since), "lock request cancelled");
+                tracing::debug!(
+                    name,
+                    outcome,
+                    waited_ms = millis(self.since),
+                    "lock request cancelled"
+                );
             });
         }
     }

@@ -21,7 +21,7 @@ use crate::key::Key;
 use crate::lock::attempt::AcquireParams;
 use crate::quarantine::state::State;
 use crate::report::{ServerAnswer, ServerReport};
-use crate::telemetry::shown;
+use crate::telemetry::{note_attempt, shown};
 
 /// How long a job repeats attempts that have no definite result. Attempts fail in this way while
 /// connections are still opening, or while machines that started together each get a minority of
@@ -193,6 +193,8 @@ impl<'r> Job<'r> {
         let request = self.request;
         self.delay.count();
         let result = request.acquire(self.key, self.params.clone(), Some(wait)).await;
+        // The result may come from the wait queue, without an attempt on the servers.
+        note_attempt(result.as_ref().err());
         if let Err(error) = &result
             && self.is_scheduled()
         {

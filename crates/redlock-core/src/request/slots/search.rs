@@ -23,6 +23,7 @@ use crate::lock::fairness::{LONG_PAUSE, freed, poll_interval};
 use crate::lock::ticket::Ticket;
 use crate::lock::waiters::{WaitOutcome, Waiting};
 use crate::request::acquisition::{Acquisition, or_closed};
+use crate::telemetry::note_attempt;
 
 /// The most slots that a waiting request watches for a release. If the key has more, a random
 /// subset is watched.
@@ -80,6 +81,7 @@ impl<'a> Search<'a> {
                 Err(error) if is_temporary(&error) => error,
                 decided => return decided,
             };
+            note_attempt(Some(&error));
             search.queue.failed(&error);
             search.turn.end();
             if left().is_zero() {

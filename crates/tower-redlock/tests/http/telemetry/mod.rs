@@ -1,5 +1,6 @@
 //! The log and the metrics of locks.
 
+mod dropped_requests;
 mod forged_lines;
 mod lock_log;
 mod log_floods;
