@@ -87,6 +87,7 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// Dropping the future drops `work` and releases the lock in the background.
+    #[doc(alias = "transaction")]
     pub async fn with_lock<F, T>(
         &self,
         key: impl IntoKey,

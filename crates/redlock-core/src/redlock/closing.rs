@@ -14,8 +14,11 @@ use crate::node::lane::shutdown::SHUTDOWN_GRACE;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Closed {
-    /// The number of commands, mostly releases, that no server confirmed in time. Their keys expire
+    /// The number of commands, mostly releases, that were not confirmed in time. Their keys expire
     /// with their time to live.
+    ///
+    /// Each server counts separately. So while one of three servers is down, a release can count
+    /// although the other two have confirmed it, and its lock is free.
     pub unreleased: usize,
     /// The number of keys that stay locked until they expire, because their work may still run.
     pub left_to_expire: usize,

@@ -23,7 +23,7 @@ struct SharedService {
     runtime: Option<runtime::Id>,
 }
 
-/// Returns the lock service that the clones of this configuration share, and creates it if there is
+/// Returns the [`Redlock`] that the clones of this configuration share, and creates it if there is
 /// none. Layers that are made from these clones therefore have the same locks and connections, and
 /// are closed together.
 ///
