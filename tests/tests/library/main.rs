@@ -18,6 +18,7 @@ mod recipes;
 mod release_at_exit;
 mod retries;
 mod runtimes;
+mod server_warnings;
 mod settings;
 mod stalls;
 mod standby;

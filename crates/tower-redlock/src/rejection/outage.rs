@@ -20,6 +20,11 @@ use crate::last_warning::LastWarning;
 /// down.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
+/// A request that is affected this long after the previous one begins a new outage or overload. A
+/// quiet service may have had no successful request in between, which would have ended the earlier
+/// one.
+const NEW_PERIOD_AFTER: Duration = Duration::from_secs(60);
+
 /// The error for a request that timed out in the store's admission queue, or found that queue full.
 /// The store is busy, and not down.
 #[derive(Debug)]
@@ -104,6 +109,8 @@ impl Period {
     fn affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         let now = Instant::now();
         let mut affected = self.affected.lock();
+        // No end is logged for the earlier period, because no request has shown that it has ended.
+        affected.take_if(|earlier| now - earlier.last >= NEW_PERIOD_AFTER);
         let begins = affected.is_none();
         let period =
             affected.get_or_insert(Affected { kind, name, first: now, last: now, requests: 0 });

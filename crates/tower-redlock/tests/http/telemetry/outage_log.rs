@@ -223,3 +223,46 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
         assert!(lines[10].contains("requests=10"), "{lines:#?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_after_a_quiet_minute_begins_a_new_outage() {
+    own_process!();
+    let log = Log::listen(Level::INFO);
+    let mut seen = 0;
+    let cluster = Cluster::new(1);
+    let store = Store::default();
+    let locked = |policy| {
+        let layer = RedlockLayer::new(cluster.redlock(), key::path());
+        post(|| async {}).layer(layer.on_unavailable(policy))
+    };
+    let fenced = FenceLayer::new(store.clone(), key::path());
+    let once = IdempotencyLayer::new(Redlock::in_memory(), store.clone()).shared_between_callers();
+    let app = Router::new()
+        .route("/refused", locked(OnUnavailable::Refuse))
+        .route("/unlocked", locked(OnUnavailable::RunUnlocked))
+        .route("/local", locked(OnUnavailable::ThisProcessOnly))
+        .route("/fenced", post(|| async {}).layer(fenced))
+        .route("/once", post(|| async {}).layer(once));
+
+    for path in ["/refused", "/unlocked", "/local", "/fenced", "/once"] {
+        let mut lines_after = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
+            let request = Request::post(path).header(fencing::HEADER, 7);
+            send(app.clone(), request.header("idempotency-key", "k")).await;
+            new_lines(&log, &mut seen)
+        };
+
+        cluster.server(0).pause();
+        store.0.store(true, Ordering::SeqCst);
+        for (gap, warnings) in [(0, 1), (59, 0), (59, 0), (60, 1), (1, 0)] {
+            let lines = lines_after(gap).await;
+            assert_eq!(levels(&lines), [0, warnings, 0, 0], "{path} after {gap} s: {lines:#?}");
+        }
+
+        cluster.heal();
+        store.0.store(false, Ordering::SeqCst);
+        let lines = lines_after(100).await;
+        assert_eq!(levels(&lines), [0, 0, 1, 0], "{path}: {lines:#?}");
+        assert!(lines[0].contains("requests=2 lasted=1"), "{path}: {lines:#?}");
+    }
+}
