@@ -415,7 +415,8 @@ impl ConfigBuilder {
     /// with a smaller epoch, or with the same epoch and a different configuration, and the error
     /// shows the difference. The first process with a larger epoch puts the server into
     /// [quarantine](crate::guide::default_mode) for one [`max_ttl`](Self::max_ttl), until all locks
-    /// of the old configuration have expired.
+    /// of the old configuration have expired. Running work loses its locks, so let the old
+    /// processes finish and stop first.
     ///
     /// To change the groups, use [`previous`](Self::previous), which causes no quarantine. For any
     /// other change, follow [these steps](crate::guide::servers#changing-the-servers).
@@ -435,6 +436,10 @@ impl ConfigBuilder {
     /// detect a wrong address. To replace a server, follow
     /// [these steps](crate::guide::servers#changing-the-servers). Otherwise two processes can hold
     /// the same lock.
+    ///
+    /// If there are several groups, each also needs [its own name](Group::named), because a group
+    /// without one is still identified by its addresses. For groups that are in use, follow
+    /// [Naming groups](crate::guide::resharding#naming-groups).
     ///
     /// Default: none. The addresses are compared instead, and `localhost` equals `127.0.0.1`.
     pub fn fleet(mut self, name: impl Into<String>) -> Self {
@@ -460,7 +465,8 @@ impl ConfigBuilder {
         self
     }
 
-    /// Sets the scheme that assigns keys to groups. It has no effect with one group.
+    /// Sets the scheme that assigns keys to groups. In [`Safety::Guarded`], the servers refuse a
+    /// process with another scheme, even if there is only one group.
     ///
     /// Default: [`RingScheme::Xxh3`].
     pub fn ring(mut self, scheme: RingScheme) -> Self {

@@ -48,7 +48,7 @@ impl Config {
     /// error too, unless the value itself contains single quotes around it.
     ///
     /// Commas separate servers, and semicolons separate groups. In a password, write them as `%2C`
-    /// and `%3B`. Groups can have [names](crate::Group::named), as in
+    /// and `%3B`. Give each of several groups a [name](crate::Group::named), as in
     /// `eu=redis://eu-1;us=redis://us-1`. `REDLOCK_PREVIOUS` lists the groups before a
     /// [resharding](crate::Redlock::finish_resharding), in the same form.
     ///

@@ -21,7 +21,8 @@ use crate::config::server::{CheckedServer, Server};
 ///
 /// The name decides which keys the group owns, see [`RingScheme`](crate::RingScheme). A group
 /// without a name is named after the addresses of its servers. Its keys therefore move to other
-/// groups when a server is replaced.
+/// groups when a server is replaced. Adding a name moves keys too, so follow
+/// [Naming groups](crate::guide::resharding#naming-groups) if several groups are in use.
 #[derive(Clone, Debug)]
 pub struct Group {
     name: String,

@@ -103,8 +103,8 @@ pub use crate::protocol::ring::RingScheme;
 /// # servers = [{ primary = "mymaster", sentinels = ["redis://s1:26379", "redis://s2:26379", "redis://s3:26379"] }]
 /// # A Redis Cluster is one URL with its seeds:
 /// # servers = ["rediss+cluster://locker:change-me@node-1,node-2"]
-/// # Groups of servers replace `servers`. Their names are optional.
-/// # cluster = [{ name = "eu", servers = ["redis://eu-1"] }, ["redis://us-1"]]
+/// # Groups of servers replace `servers`. Name them, so that their addresses can change.
+/// # cluster = [{ name = "eu", servers = ["redis://eu-1"] }, { name = "us", servers = ["redis://us-1"] }]
 /// ```
 #[derive(Clone)]
 pub struct Config {

@@ -168,6 +168,7 @@ pub mod services {}
 /// [cut-off]: crate::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: crate::guide::eviction
 /// [growing]: crate::guide::resharding#from-one-server-to-three
+/// [naming]: crate::guide::resharding#naming-groups
 /// [one]: crate::guide::one_server
 /// [quarantine]: crate::guide::default_mode
 /// [resharding]: crate::guide::resharding#more-or-fewer-groups

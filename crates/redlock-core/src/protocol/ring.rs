@@ -17,8 +17,8 @@ const MIN_COLLIDING_GROUPS: usize = 12;
 /// The scheme that assigns keys to groups of servers.
 ///
 /// All processes that share locks must use the same scheme and groups. Otherwise two of them may
-/// lock the same key on different groups, and both succeed. With one group the scheme has no
-/// effect.
+/// lock the same key on different groups, and both succeed. In the default mode, the servers
+/// refuse a process with another scheme, even if there is only one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RingScheme {
@@ -33,6 +33,10 @@ pub enum RingScheme {
     Xxh3,
     /// The placement of [lyokato/redlock](https://github.com/lyokato/redlock), bit for bit, so that
     /// Elixir services and this library can share locks.
+    ///
+    /// To share locks, pass the whole key and set no
+    /// [`key_prefix`](crate::ConfigBuilder::key_prefix), because the Elixir library hashes the
+    /// whole key, while this ring leaves the prefix out.
     ///
     /// The keys of a group depend on its position, so list the groups in the same order everywhere.
     /// With 12 and more groups the shares are uneven: of 16 groups, the second gets a sixth of its

@@ -8,7 +8,7 @@ use axum::routing::{get, post};
 use axum::{Router, response::Response};
 use futures_util::future::join_all;
 use http::{HeaderMap, Method, StatusCode, header::COOKIE, request::Parts};
-use redlock_core::{Config, Key, LockError, Redlock, testing::Cluster};
+use redlock_core::{Config, Group, Key, LockError, Redlock, testing::Cluster};
 use redlock_tests::{Fleet, HANG, LONG_TTL, assert_printed, eventually, provision};
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
@@ -109,13 +109,14 @@ async fn the_route_of_the_main_readme_frees_its_key_after_each_fault() -> Result
 async fn the_router_of_the_main_readme_locks_only_the_routes_before_its_layer_on_two_groups()
 -> Result<(), Box<dyn std::error::Error>> {
     let fleets = [Fleet::start(3).await, Fleet::start(3).await];
-    let groups = fleets.each_ref().map(Fleet::urls);
-    let patient = Config::cluster(groups.clone()).ttl(LONG_TTL).max_ttl(LONG_TTL);
+    let [first, second] = fleets.each_ref().map(Fleet::urls);
+    let groups = [Group::named("first", first.clone()), Group::named("second", second.clone())];
+    let patient = Config::cluster(groups).ttl(LONG_TTL).max_ttl(LONG_TTL);
     let other = Redlock::new(patient.server_deadline(HANG).build()?);
     provision(&other).await;
-    let [first, second] = groups;
     // The recipe begins.
-    let config = Config::cluster([first, second]).build()?;
+    let groups = [Group::named("first", first), Group::named("second", second)];
+    let config = Config::cluster(groups).build()?;
     // The recipe ends.
     let app = app(config)?;
     let get = async |path| status_of(&app, Request::get(path), "").await;
