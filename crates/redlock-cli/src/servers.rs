@@ -25,8 +25,8 @@ pub(crate) struct Servers {
     /// If the URLs contain passwords, use the variable instead, because other users of the machine
     /// can read command-line arguments.
     ///
-    /// To spread keys over several groups of servers, separate the groups with semicolons. Groups
-    /// can have names: eu=redis://eu-1;us=redis://us-1.
+    /// To spread keys over several groups of servers, separate the groups with semicolons. Name
+    /// them from the start, so that their addresses can change: eu=redis://eu-1;us=redis://us-1.
     ///
     /// A Redis Cluster counts as one server. List some of its nodes in one URL:
     /// redis+cluster://node-1,node-2.
@@ -70,7 +70,7 @@ pub(crate) struct Servers {
     ///
     /// The servers refuse a process whose list of servers differs from the list of the other
     /// processes. With a fleet name, they compare this name instead of the addresses, so that you
-    /// can replace a server.
+    /// can replace a server. If there are several groups, each also needs its own name for that.
     #[arg(long, global = true, value_name = "NAME")]
     fleet: Option<String>,
     /// Declare that the servers keep every write, even after a power failure

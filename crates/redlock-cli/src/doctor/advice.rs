@@ -13,6 +13,22 @@ pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the 
 /// why the server may vote for those prefixes, but not for this one.
 pub(super) const OWN_QUARANTINE: &str = " Each key prefix has a quarantine of its own.";
 
+/// Warns if one of several groups has no name. Previous groups do not count, because they stay
+/// unnamed during the move that adds the names.
+pub(super) fn advice_on_group_names(config: &Config) -> Option<&'static str> {
+    // The library names such a group after its sorted addresses.
+    let has_unnamed = config.groups().any(|(name, mut addresses)| {
+        addresses.sort_unstable();
+        name == addresses.join(",")
+    });
+    let has_several = config.groups().count() > 1;
+    (has_several && has_unnamed).then_some(
+        "Warning: a group has no name, so a change of its addresses can stop locks or give them two holders, even \
+         with a fleet name. Just adding a name can do the same. Before an address changes, follow \"Naming groups\" \
+         in the guide `resharding` of redlock-core, and keep REDLOCK_PREVIOUS for your longest min_hold.\n",
+    )
+}
+
 /// Advises a longer server deadline if a round trip takes more than half of the deadline.
 pub(super) fn advice_on_distance(round_trip: Duration, config: &Config) -> Option<String> {
     let deadline = config.server_deadline();

@@ -18,7 +18,10 @@ use redlock_core::{
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::advice::{OWN_QUARANTINE, SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch};
+use self::advice::{
+    OWN_QUARANTINE, SEVERAL_SERVERS, advice, advice_on_distance, advice_on_epoch,
+    advice_on_group_names,
+};
 use self::memory::advice_on_eviction;
 use self::records::Unfinished;
 use self::resharding::refuse_unprepared;
@@ -225,6 +228,7 @@ pub(crate) fn report(
         text += "Each key is on one server only. To lock each key on a majority of the servers, \
                  separate the URLs with commas instead of semicolons.\n";
     }
+    text.extend(advice_on_group_names(config));
     text.extend(store.map(NamedStore::text));
     let text = format!("{text}{voting} of {} servers vote: {result}", findings.len());
     let json = json!({

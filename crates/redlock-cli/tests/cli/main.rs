@@ -7,6 +7,7 @@ mod deployment;
 mod exclusion;
 mod exit_codes;
 mod first_process;
+mod group_names;
 mod help;
 mod keys;
 mod logins;
@@ -77,7 +78,7 @@ fn in_terminal(fleet: &Fleet, shell: &str) -> Command {
     let mut terminal = Command::from(clean_command("env"));
     terminal
         .args([
-            "--default-signal=INT,HUP",
+            "--default-signal=INT,HUP,TTOU",
             "script",
             "--quiet",
             "--return",
