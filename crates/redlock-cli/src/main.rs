@@ -88,7 +88,8 @@ enum Command {
     ///
     /// If the lock can't be renewed, `redlock` stops the command before another machine can get the
     /// lock. The command gets SIGTERM when a third of the time to live is left, and SIGKILL when
-    /// the lock expires.
+    /// the lock expires. The same happens before the end of --max-hold. A long --min-hold can
+    /// lengthen the time between the two signals, but only to a third of --max-ttl.
     ///
     /// SIGTERM and SIGKILL go to all processes that the command has started. They do not reach
     /// programs of other users, such as those under `sudo`. On systems other than Linux, they reach
@@ -113,6 +114,9 @@ enum Command {
     /// it can read from the terminal. INT and QUIT then reach the command only from the keyboard,
     /// and only on Linux does `redlock` stop and await its child processes. To avoid these effects,
     /// add `</dev/null`.
+    ///
+    /// If such a command prompts in the background, it waits for `fg`, and its lock is renewed
+    /// meanwhile.
     ///
     /// If standard input is a pipe or a file, the command can't prompt for a password on the
     /// terminal.
@@ -165,8 +169,9 @@ enum Command {
     /// locks.
     ///
     /// Warnings do not change the exit code. The command also warns of shards without a replica,
-    /// and of addresses that a cluster announces but this machine can't reach. A server does not
-    /// vote if its address leads sometimes to a primary and sometimes to its replica.
+    /// of a group without a name beside other groups, and of addresses that a cluster announces but
+    /// this machine can't reach. A server does not vote if its address leads sometimes to a primary
+    /// and sometimes to its replica.
     Doctor {
         /// Wait until all servers vote, for example before you restart the next server
         ///
@@ -203,7 +208,8 @@ enum Command {
     /// First deploy every service with the new servers in REDLOCK_SERVERS, the old servers in
     /// REDLOCK_PREVIOUS, and a higher REDLOCK_EPOCH. `redlock doctor` checks these settings before
     /// you deploy them. Then run this command once, with the same settings. It takes one --max-ttl,
-    /// plus about 2 seconds for each server. Finally, deploy the services without REDLOCK_PREVIOUS.
+    /// plus about 2 seconds for each server. Finally, wait until the longest --min-hold of the old
+    /// processes has passed, and deploy the services without REDLOCK_PREVIOUS.
     FinishResharding {
         #[command(flatten)]
         format: Format,

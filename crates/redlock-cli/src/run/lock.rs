@@ -101,9 +101,13 @@ impl Run {
     /// Whether the key of a scheduled job stays locked for longer than a run with the same options
     /// could have locked it. If so, a run with a longer `--min-hold` has left the lock.
     fn is_left_by_another_schedule(&self, left: Duration, config: &Config) -> bool {
-        // The plain mode allows a time to live above `max_ttl`.
-        let lease = config.max_ttl().max(self.ttl.unwrap_or_default());
+        let lease = self.longest_ttl(config);
         self.is_scheduled() && self.permits.is_none() && left > self.min_hold.saturating_add(lease)
+    }
+
+    /// Returns `max_ttl`, or a longer `--ttl`, which the plain mode allows.
+    pub(super) fn longest_ttl(&self, config: &Config) -> Duration {
+        config.max_ttl().max(self.ttl.unwrap_or_default())
     }
 
     /// Releases the lock of a command that did not start. It unlocks by the token, because a normal

@@ -6,6 +6,7 @@ mod lock;
 mod process;
 mod program;
 mod signals;
+mod terminal;
 
 use std::ffi::OsString;
 use std::pin::pin;
@@ -21,12 +22,13 @@ pub(crate) use self::lock::RESTART_WAIT;
 use self::process::Process;
 use self::program::find;
 use self::signals::{Signals, background_reads, resume_group, suspensions};
+use self::terminal::BackgroundWrites;
 use crate::failure::{Failure, LOCKED, LOST};
-use crate::report::printable;
+use crate::report::{print_message, printable};
 
-/// The system suspends a background command that reads from the terminal. `redlock` resumes the
-/// command after this pause.
-const READ_PAUSE: Duration = Duration::from_secs(1);
+/// The system suspends a background command that uses the terminal. `redlock` resumes the command
+/// after this pause.
+const TERMINAL_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
@@ -122,8 +124,8 @@ impl Run {
             signal = signals.next() => return Err(Failure::of_signal(signal.as_raw())),
         };
         let locked_at = Instant::now();
-        let process = match Process::start(&self.command, &self.variables(&guard)) {
-            Ok(process) => process,
+        let (mut process, mut background_writes) = match self.start(&guard) {
+            Ok(started) => started,
             Err(failure) => {
                 self.release_now(guard, redlock).await;
                 return Err(failure);
@@ -136,10 +138,15 @@ impl Run {
                 forget_failure(&self.key, redlock).await;
             }
         };
+        // The command is stopped when only a third of the lease is left. Renewals begin when two
+        // thirds are left, so by then several renewals have failed. In the plain mode, the lease
+        // covers all of `--min-hold`, and a third of that would stop a healthy job far too early.
+        let grace = guard.remaining().min(self.longest_ttl(redlock.config())) / 3;
         // Remove the note that an earlier run has failed. Otherwise the machines that find the key
         // locked by this run would report that old failure. The removal runs concurrently with
         // `supervise`, so that slow servers can't delay the forwarding of signals.
-        let supervised = self.supervise(process, &guard, signals, stops);
+        let supervised =
+            self.supervise(&mut process, &guard, grace, signals, stops, &mut background_writes);
         let (ended, ()) = tokio::join!(supervised, forget_earlier_failure());
         // Remove the note a second time, because it may have been written while the command ran.
         // That happens if an operator has released the key of an earlier run by hand: that run
@@ -149,25 +156,40 @@ impl Run {
         if !matches!(ended, Ok(0)) && !rest.is_zero() {
             note_failure(&self.key, rest, redlock).await;
         }
+        drop(background_writes);
+        if !process.postponed().is_empty() {
+            // Release the lock first, because these messages may suspend `redlock` until `fg`.
+            let _released = guard.release().await;
+            for message in process.postponed() {
+                print_message(message);
+            }
+        }
         ended
     }
 
-    /// Forwards signals to the command, and stops the command before the lease ends. Returns the
-    /// exit code of the command.
+    /// Starts the command. TTOU is caught only from here on, because the wait for the lock prints
+    /// messages.
+    fn start(&self, guard: &Guard) -> Result<(Process, BackgroundWrites), Failure> {
+        let background_writes = BackgroundWrites::catch()?;
+        let process = Process::start(&self.command, &self.variables(guard))?;
+        Ok((process, background_writes))
+    }
+
+    /// Forwards signals to the command, and stops the command when `grace` of the lease is left.
+    /// Returns the exit code of the command.
     async fn supervise(
         &self,
-        mut process: Process,
+        process: &mut Process,
         lease: &Lease,
+        grace: Duration,
         mut signals: Signals,
         (mut suspensions, mut background_reads): (Signal, Signal),
+        background_writes: &mut BackgroundWrites,
     ) -> Result<u8, Failure> {
-        let mut reads_again_at = None;
-        // The command is stopped when only a third of the lease is left. Renewals begin when two
-        // thirds are left, so by then several renewals have failed.
-        let grace = lease.remaining() / 3;
+        let mut paused_until = None;
         let mut runs_out = pin!(self.runs_out(lease, grace));
         loop {
-            let resume_at = reads_again_at.unwrap_or_else(Instant::now);
+            let resume_at = paused_until.unwrap_or_else(Instant::now);
             tokio::select! {
                 biased;
                 // Signals are checked first. Ctrl-C reaches `redlock` and the command at the same
@@ -175,12 +197,12 @@ impl Run {
                 signal = signals.next() => process.forward(signal),
                 code = process.ended(self.kill_after) => return code,
                 _ = suspensions.recv() => resume_group(),
-                // `redlock` has to resume a command that has read from the terminal in the
-                // background. The shell sees only `redlock`, so its `fg` would not resume the
-                // command.
-                _ = background_reads.recv() => reads_again_at = Some(Instant::now() + READ_PAUSE),
-                () = sleep_until(resume_at), if reads_again_at.is_some() => {
-                    reads_again_at = None;
+                // `redlock` has to resume a command that has used the terminal in the background.
+                // The shell sees only `redlock`, so its `fg` would not resume the command.
+                _ = background_reads.recv() => paused_until = Some(Instant::now() + TERMINAL_PAUSE),
+                _ = background_writes.recv() => paused_until = Some(Instant::now() + TERMINAL_PAUSE),
+                () = sleep_until(resume_at), if paused_until.is_some() => {
+                    paused_until = None;
                     resume_group();
                 }
                 () = &mut runs_out => {

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::descendants::{Descendant, Descendants};
 use super::program::find;
+use super::terminal::refuses_messages;
 use crate::failure::{Failure, USAGE};
 use crate::report::{print_message, printable};
 
@@ -67,6 +68,8 @@ pub(crate) struct Process {
     /// The moment at which the command ended, if a signal killed it or had asked it to end.
     interrupted_at: Option<Instant>,
     has_reported: bool,
+    /// The messages that the terminal would have refused.
+    postponed: Vec<String>,
 }
 
 impl Process {
@@ -121,6 +124,7 @@ impl Process {
             stopped: String::new(),
             interrupted_at: None,
             has_reported: false,
+            postponed: Vec::new(),
         })
     }
 
@@ -162,36 +166,53 @@ impl Process {
         };
         if !replace(&mut self.has_reported, true) {
             if has_ended {
-                return print_message(&line);
+                return self.report(line);
             }
             line += &format!(
                 "; holding the lock for the remaining processes{}, which get KILL in {:.0?} (--kill-after)",
                 names(&self.to_end()),
                 until(kill_after)
             );
-            // Print on another thread, because standard error may be a full pipe, which would block
-            // the renewals of the lock.
-            let printed = spawn_blocking(move || print_message(&line));
-            let _printed_or_late = timeout(PAUSE, printed).await;
+            if refuses_messages() {
+                self.postponed.push(line);
+            } else {
+                // Print on another thread, because standard error may be a full pipe, which would
+                // block the renewals of the lock.
+                let printed = spawn_blocking(move || print_message(&line));
+                let _printed_or_late = timeout(PAUSE, printed).await;
+            }
         }
         if timeout(until(kill_after), self.all_ended()).await.is_err() && !self.kill().await {
-            print_message(MAY_STILL_RUN);
+            self.report(MAY_STILL_RUN.to_owned());
         }
     }
 
     /// Names the daemons that an interrupted command leaves behind, because one of them may be a
     /// worker that needs the lock.
-    fn report_daemons(&self) {
+    fn report_daemons(&mut self) {
         if !self.keeps_daemons() {
             return;
         }
         let names = names(self.descendants.list().iter().filter(|process| process.is_daemon));
         if !names.is_empty() {
-            print_message(&format!(
+            self.report(format!(
                 "the command has exited with 0, so its programs with a session of their own keep running without the \
                  lock{names}; stop them if they need the lock"
             ));
         }
+    }
+
+    fn report(&mut self, message: String) {
+        if refuses_messages() {
+            self.postponed.push(message);
+        } else {
+            print_message(&message);
+        }
+    }
+
+    /// The messages that remain to be printed when `redlock` may be suspended again.
+    pub(crate) fn postponed(&self) -> &[String] {
+        &self.postponed
     }
 
     fn keeps_daemons(&self) -> bool {

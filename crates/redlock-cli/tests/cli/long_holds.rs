@@ -57,6 +57,29 @@ async fn a_quiet_job_does_not_report_the_long_ttl_of_a_run_of_its_own_line() {
     running.ended().await;
 }
 
+/// In the plain mode, the lease is as long as the hold.
+#[tokio::test]
+async fn a_long_hold_does_not_stop_a_job_sooner_than_a_third_of_the_longest_ttl_before_max_hold() {
+    let fleet = Fleet::start(1).await;
+    let check = async |key: &str, option: &str, most: u64| {
+        let options = format!("--max-ttl 9s --min-hold 17s --max-hold 18s {option}");
+        let line = job(options.trim_end(), key, "exec sleep 900");
+
+        let stopped = answered(|| redlock(&fleet, &line)).await;
+
+        assert_eq!(stopped.code, Some(70), "{stopped:?}");
+        // A slow machine only makes the reported time shorter, or lets the lock expire.
+        let Some((_, rest)) = stopped.stderr.split_once("reaches --max-hold in ") else {
+            assert!(stopped.stderr.contains("was lost"), "{stopped:?}");
+            return;
+        };
+        let (left, _) = rest.split_once(". ").unwrap();
+        let left = humantime::parse_duration(left).unwrap();
+        assert!(left <= Duration::from_secs(most), "{option}: {stopped:?}");
+    };
+    tokio::join!(check("a", "", 3), check("b", "--permits 2", 3), check("c", "--ttl 12s", 4));
+}
+
 #[tokio::test]
 async fn the_failure_of_a_released_hold_is_forgotten_while_the_next_run_works() {
     let fleet = Fleet::start(1).await;

@@ -1,6 +1,7 @@
 //! The `redlock` CLI on real servers.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
+mod background;
 mod causes;
 mod cluster;
 mod deployment;

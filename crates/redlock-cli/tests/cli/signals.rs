@@ -107,7 +107,7 @@ async fn in_a_terminal_term_ends_the_program_of_a_script_but_no_other_child() {
     assert_eq!(running.ended().await.code, Some(143));
 }
 
-fn send(pid: &str, signal: Signal) {
+pub(super) fn send(pid: &str, signal: Signal) {
     kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), signal).unwrap();
 }
 
@@ -458,7 +458,7 @@ async fn goes_on_after_ctrl_z(pipeline: &str, script: &str) {
     assert!(ended.stdout.contains("got done"), "{ended:?}");
 }
 
-const RUN_JOB: &str =
+pub(super) const RUN_JOB: &str =
     r#""$PROGRAM" --server-deadline 4s --safety plain run --wait 5m --kill-after 1h job --"#;
 
 #[tokio::test]
