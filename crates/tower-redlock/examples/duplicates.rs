@@ -16,12 +16,12 @@ use futures_util::future::join_all;
 use http::header::{COOKIE, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderValue, Request, StatusCode};
-use redlock_core::Redlock;
 use ruts::store::moka::MokaStore;
 use ruts::{CookieOptions, Session, SessionLayer, store::Ttl};
 use tower::ServiceExt;
 use tower_cookies::CookieManagerLayer;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::redlock_core::Redlock;
 
 const DUPLICATES: usize = 50;
 const ROUNDS: usize = 20;

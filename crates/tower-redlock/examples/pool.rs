@@ -1,8 +1,8 @@
 //! A service whose locks use the Redis pool that it has already.
 //!
 //! `cargo run -p tower-redlock --features bb8-redis --example pool`, with a Redis on this machine.
-//! An application needs `redlock-core`, `tower-redlock` with the `bb8-redis` feature, `bb8-redis`
-//! 0.26, and `tracing` and `tracing-subscriber` for the log. Below Rust 1.95, it also needs
+//! An application needs `tower-redlock` with the `bb8-redis` feature, `bb8-redis` 0.26, and
+//! `tracing` and `tracing-subscriber` for the log. Below Rust 1.95, it also needs
 //! `cargo add tokio@~1.53`.
 
 use std::time::Duration;
@@ -13,8 +13,8 @@ use axum::{Router, routing::post};
 use bb8_redis::redis::io::tcp::TcpSettings;
 use bb8_redis::redis::{AsyncCommands, IntoConnectionInfo};
 use bb8_redis::{RedisConnectionManager, bb8::Pool};
-use redlock_core::{Config, Redlock};
 use tokio::net::TcpListener;
+use tower_redlock::redlock_core::{Config, Redlock};
 use tower_redlock::{RedlockLayer, key};
 
 type Redis = Pool<RedisConnectionManager>;

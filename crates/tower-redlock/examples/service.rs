@@ -13,10 +13,10 @@
 use std::time::Duration;
 
 use axum::{Extension, Router, routing::post};
-use redlock_core::Redlock;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+use tower_redlock::redlock_core::Redlock;
 use tower_redlock::{RedlockLayer, key};
 
 async fn withdraw() -> &'static str {

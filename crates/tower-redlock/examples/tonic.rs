@@ -7,8 +7,8 @@ use std::error::Error;
 use std::net::SocketAddr;
 
 use http::HeaderName;
-use redlock_core::Redlock;
 use tonic::transport::Server;
+use tower_redlock::redlock_core::Redlock;
 use tower_redlock::{RedlockLayer, key};
 
 const ORDER: HeaderName = HeaderName::from_static("x-order");

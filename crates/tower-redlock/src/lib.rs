@@ -4,8 +4,8 @@
 //! use std::time::Duration;
 //!
 //! use axum::{Router, routing::post};
-//! use redlock_core::Redlock;
 //! use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+//! use tower_redlock::redlock_core::Redlock;
 //! use tower_redlock::{RedlockLayer, key};
 //!
 //! # use axum::body::Body;
@@ -67,6 +67,10 @@
 //!
 //! A process that was paused may write after its lock has expired. To reject such a write, let your
 //! database check the [fencing token](redlock_core::fencing).
+//!
+//! This crate re-exports [`redlock_core`], so a web service needs no dependency on that crate.
+//! Where its pages import `redlock_core::Config`, write `tower_redlock::redlock_core::Config`. Add
+//! `redlock-core` only to enable one of its features, and take both crates from the same source.
 //!
 //! Create one [`Redlock`](redlock_core::Redlock), and pass a clone to each layer and to
 //! [`serve()`]. Clones share their locks, connections and shutdown, and so do clones of one

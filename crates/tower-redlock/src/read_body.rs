@@ -35,9 +35,9 @@ use crate::{BoxError, BoxFuture};
 ///
 /// use axum::{Router, body::Body, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::Redlock;
 /// use tower::{ServiceBuilder, ServiceExt};
 /// use tower_redlock::read_body::ReadBodyLayer;
+/// use tower_redlock::redlock_core::Redlock;
 /// use tower_redlock::{RedlockLayer, key};
 ///
 /// # #[tokio::main(flavor = "current_thread")]

@@ -27,9 +27,9 @@ pub struct Exclusive;
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::get};
 /// use http::{Request, StatusCode};
-/// use redlock_core::{Key, Redlock};
 /// use tower::ServiceExt;
 /// use tower_redlock::extract::{Read, Write};
+/// use tower_redlock::redlock_core::{Key, Redlock};
 /// use tower_redlock::{LockResource, Locked, RedlockLayer};
 /// # use serde::Deserialize;
 /// # #[derive(Deserialize)] struct CatalogId(String);
@@ -99,9 +99,9 @@ pub struct Write;
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::{Key, Redlock};
 /// use tower::ServiceExt;
 /// use tower_redlock::extract::Permits;
+/// use tower_redlock::redlock_core::{Key, Redlock};
 /// use tower_redlock::{LockResource, Locked, RedlockLayer};
 /// # use serde::Deserialize;
 /// # #[derive(Deserialize)] struct Provider(String);

@@ -27,8 +27,8 @@ use crate::rejection::Rejection;
 /// ```
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::{Key, Redlock};
 /// use tower::ServiceExt;
+/// use tower_redlock::redlock_core::{Key, Redlock};
 /// use tower_redlock::{LockResource, Locked, RedlockLayer};
 ///
 /// #[derive(serde::Deserialize)]

@@ -14,9 +14,9 @@ use redlock_core::Key;
 /// [Lock the id, then load the row](crate::guide::keys#lock-then-load).
 ///
 /// ```
-/// use redlock_core::Key;
 /// use serde::Deserialize;
 /// use tower_redlock::LockResource;
+/// use tower_redlock::redlock_core::Key;
 ///
 /// #[derive(Deserialize)]
 /// struct AccountId(String);
@@ -108,8 +108,8 @@ pub trait LockResource {
 /// value.
 ///
 /// ```
-/// use redlock_core::Key;
 /// use tower_redlock::LockResource;
+/// use tower_redlock::redlock_core::Key;
 ///
 /// /// Like `axum::Json`, with the errors of the application.
 /// struct AppJson<T>(T);

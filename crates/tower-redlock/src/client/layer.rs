@@ -42,9 +42,9 @@ use crate::{BoxError, BoxFuture};
 /// ```
 /// use axum::{Router, body::Body, routing::post};
 /// use http::Request;
-/// use redlock_core::Redlock;
 /// use tower::{Layer, ServiceExt};
 /// use tower_redlock::client::RetryLayer;
+/// use tower_redlock::redlock_core::Redlock;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

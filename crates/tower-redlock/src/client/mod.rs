@@ -6,10 +6,10 @@
 //!
 //! use axum::{Router, body::Body, routing::post};
 //! use http::{Request, StatusCode};
-//! use redlock_core::Redlock;
 //! use tower::{ServiceBuilder, ServiceExt};
 //! use tower_redlock::client::{RetryLayer, Tries};
 //! use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+//! use tower_redlock::redlock_core::Redlock;
 //! use tower_redlock::{RedlockLayer, key};
 //!
 //! # #[tokio::main(flavor = "current_thread", start_paused = true)]

@@ -46,10 +46,10 @@ impl PendingRecord {
     /// use axum::response::{IntoResponse, Response};
     /// use axum::{Router, body::Body, extract::State, routing::post};
     /// use http::{Request, StatusCode};
-    /// use redlock_core::Redlock;
     /// use sqlx::{AnyPool, any::AnyPoolOptions};
     /// use tower::ServiceExt;
     /// use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
+    /// use tower_redlock::redlock_core::Redlock;
     ///
     /// type BoxError = Box<dyn std::error::Error + Send + Sync>;
     ///

@@ -17,8 +17,8 @@ use super::{IntoResourceKey, KeyRejection};
 /// ```
 /// use axum::{Router, body::Body, routing::post};
 /// use http::{Request, StatusCode};
-/// use redlock_core::Redlock;
 /// use tower::ServiceExt;
+/// use tower_redlock::redlock_core::Redlock;
 /// use tower_redlock::{RedlockLayer, key};
 ///
 /// # #[tokio::main(flavor = "current_thread")]

@@ -182,10 +182,10 @@ impl<B> fmt::Debug for ResponseBody<B> {
 /// use axum::{Router, body::{Body, Bytes}, routing::post};
 /// use http::{Request, StatusCode};
 /// use http_body_util::BodyExt;
-/// use redlock_core::locks::LostReason;
-/// use redlock_core::Redlock;
 /// use tower::ServiceExt;
 /// use tower_redlock::layer::{Hold, LockLost};
+/// use tower_redlock::redlock_core::Redlock;
+/// use tower_redlock::redlock_core::locks::LostReason;
 /// use tower_redlock::{RedlockLayer, key};
 ///
 /// fn lost_reason(error: &(dyn std::error::Error + 'static)) -> Option<LostReason> {

@@ -9,7 +9,7 @@ use redlock_core::Redlock;
 /// The `Redlock` opens its own connections:
 ///
 /// ```
-/// use redlock_core::{Config, Redlock};
+/// use tower_redlock::redlock_core::{Config, Redlock};
 /// use tower_redlock::{RedlockLayer, key};
 ///
 /// let redlock = Redlock::new(Config::servers(["redis://redis.example.com"]).build()?);

@@ -36,8 +36,8 @@ use crate::idempotency::identity::record_id::RecordId;
 /// Clones share their records, so several layers can use one store.
 ///
 /// ```
-/// use redlock_core::Redlock;
 /// use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+/// use tower_redlock::redlock_core::Redlock;
 ///
 /// let records = MemoryRecords::new().max_records(1_000).max_bytes(8 * 1024 * 1024);
 /// # fn user(_: &http::request::Parts) -> &'static str { "alice" }

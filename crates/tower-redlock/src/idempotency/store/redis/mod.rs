@@ -55,8 +55,8 @@ const MAX_LOOKUPS: usize = 512;
 ///
 /// ```no_run
 /// # fn layer() -> Result<(), Box<dyn std::error::Error>> {
-/// use redlock_core::{Config, Redlock};
 /// use tower_redlock::idempotency::{IdempotencyLayer, RedisRecords};
+/// use tower_redlock::redlock_core::{Config, Redlock};
 ///
 /// let redlock = Redlock::new(Config::from_env()?.build()?);
 /// let records = RedisRecords::from_redlock(&redlock)?;

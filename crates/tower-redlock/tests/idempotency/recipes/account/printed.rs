@@ -2,8 +2,8 @@ use axum::RequestPartsExt;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::{StatusCode, request::Parts};
 use axum::response::{IntoResponse, Response};
-use redlock_core::Key;
 use sqlx::SqlitePool;
+use tower_redlock::redlock_core::Key;
 use tower_redlock::{LockResource, Locked, idempotency::PendingRecord};
 
 #[derive(serde::Deserialize)]

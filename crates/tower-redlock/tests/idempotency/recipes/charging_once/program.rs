@@ -5,9 +5,9 @@ use axum::extract::Request;
 use axum::http::{StatusCode, header::AUTHORIZATION};
 use axum::middleware::{Next, from_fn};
 use axum::{Router, response::Response, routing::post};
-use redlock_core::{Config, Redlock};
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, SqlRecords, Unfinished};
 use tower_redlock::key;
+use tower_redlock::redlock_core::{Config, Redlock};
 
 /// Runs once for each user, path and Idempotency-Key, and again only if it was interrupted.
 async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String), StatusCode> {

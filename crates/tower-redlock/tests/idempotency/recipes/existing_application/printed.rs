@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use axum::middleware::{Next, from_fn_with_state};
 use axum::{Router, extract::Request, response::Response, routing::post};
-use redlock_core::{Config, LockError, Redlock};
 use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
+use tower_redlock::redlock_core::{Config, LockError, Redlock};
 use tower_redlock::{RedlockLayer, Rejection, key};
 
 #[derive(Clone)]
@@ -61,7 +61,7 @@ async fn withdraw(
 // The recipe ends.
 
 // The recipe begins.
-use redlock_core::Key;
+use tower_redlock::redlock_core::Key;
 use tower_redlock::{LockResource, Locked};
 
 #[derive(serde::Deserialize)]
