@@ -219,7 +219,7 @@ pub mod recipes {}
 
 /// [capacity]: crate::guide#in-the-repository
 /// [interrupted]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
-/// [servers]: redlock_core::guide::servers
+/// [urls]: redlock_core::guide::one_server#which-url-to-use
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode

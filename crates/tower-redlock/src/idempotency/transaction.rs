@@ -36,8 +36,8 @@ impl PendingRecord {
     ///   [`SaveError::Superseded`].
     ///
     /// The body is stored if its length is known and at most
-    /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise only the status
-    /// is stored, and duplicates get a 410, or that status if they are HTTP webhooks.
+    /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise the response is
+    /// stored without its body, and duplicates get a 410, or its status if they are HTTP webhooks.
     ///
     /// The response is stored as the handler passes it here. So if layers between the
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.

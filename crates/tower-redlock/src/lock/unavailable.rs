@@ -51,6 +51,11 @@ pub enum OnUnavailable {
     RunUnlocked,
     /// The handler runs under a lock within this process. Each instance counts permits and readers
     /// itself.
+    ///
+    /// Requests take these in-process locks even while the servers are available. All kinds of
+    /// locks on a key share one in-process lock, so an ordinary lock also excludes the readers and
+    /// permit holders of its instance. Under [`Hold::Body`](crate::Hold::Body), `max_hold` does not
+    /// free an in-process lock while the client stalls the response.
     ThisProcessOnly,
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::middleware::map_response;
-use axum::response::IntoResponse;
 use axum::routing::post;
 use futures_util::future::join_all;
 use futures_util::stream;
+use http::response::Builder;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
@@ -189,9 +189,9 @@ async fn a_response_has_the_key_of_its_tries_and_a_call_with_that_key_does_no_wo
     assert_eq!(send::<_, Body, _>(client, Request::get("/"), "").await.unwrap().key, None);
 }
 
-/// A payment service behind a proxy, which replaces the first response with `status`. Returns the
+/// A payment service behind a proxy, which replaces the first response with `failure`. Returns the
 /// status that the caller gets, the number of tries, and the number of payments.
-async fn pay_behind_a_failing_proxy(status: u16) -> (u16, u32, usize) {
+async fn pay_behind_a_failing_proxy(retries: RetryLayer, failure: Builder) -> (u16, u32, usize) {
     let payments = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&payments);
     let pay = async move || {
@@ -200,13 +200,13 @@ async fn pay_behind_a_failing_proxy(status: u16) -> (u16, u32, usize) {
     };
     let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
     let service = Router::new().route("/", post(pay)).layer(once.shared_between_callers());
-    let failure = Arc::new(Mutex::new(Some(StatusCode::from_u16(status).unwrap())));
+    let failure = Arc::new(Mutex::new(Some(failure.body(Body::empty()).unwrap())));
     let proxy = service.layer(map_response(move |response: Response<Body>| {
         let failure = failure.lock().take();
-        async move { failure.map_or(response, IntoResponse::into_response) }
+        async move { failure.unwrap_or(response) }
     }));
 
-    let client = RetryLayer::new().layer(proxy);
+    let client = retries.layer(proxy);
     let answer = send::<_, Body, _>(client, Request::post("/"), "").await.unwrap();
 
     (answer.status.as_u16(), answer.tries, payments.load(Ordering::SeqCst))
@@ -215,13 +215,33 @@ async fn pay_behind_a_failing_proxy(status: u16) -> (u16, u32, usize) {
 #[tokio::test(start_paused = true)]
 async fn a_payment_whose_response_a_gateway_or_cloudflare_has_lost_is_replayed() {
     for status in [502, 504, 520, 521, 522, 523, 524] {
-        assert_eq!(pay_behind_a_failing_proxy(status).await, (201, 2, 1), "{status}");
+        let failure = Response::builder().status(status);
+        let outcome = pay_behind_a_failing_proxy(RetryLayer::new(), failure).await;
+        assert_eq!(outcome, (201, 2, 1), "{status}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_with_the_retry_after_of_cloudflare_is_retried_only_with_a_longer_timeout() {
+    for status in [502, 504, 520, 521, 522, 523, 524] {
+        let seconds = if matches!(status, 502 | 520) { 60 } else { 120 };
+        let failure = || Response::builder().status(status).header("retry-after", seconds);
+        let start = Instant::now();
+
+        assert_eq!(pay_behind_a_failing_proxy(RetryLayer::new(), failure()).await, (status, 1, 1));
+        assert_eq!(start.elapsed(), Duration::ZERO, "{status}");
+
+        let patient = RetryLayer::new().timeout(Duration::from_secs(300));
+        assert_eq!(pay_behind_a_failing_proxy(patient, failure()).await, (201, 2, 1), "{status}");
+        assert_eq!(start.elapsed().as_secs(), seconds, "{status}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_other_errors_of_a_proxy_are_final() {
     for status in [403, 500, 505, 519, 525, 526, 530] {
-        assert_eq!(pay_behind_a_failing_proxy(status).await, (status, 1, 1));
+        let failure = Response::builder().status(status);
+        let outcome = pay_behind_a_failing_proxy(RetryLayer::new(), failure).await;
+        assert_eq!(outcome, (status, 1, 1));
     }
 }
