@@ -36,12 +36,15 @@ struct Event {
     id: String,
     #[serde(default)]
     data: serde_json::Value,
+    #[serde(default)]
+    related_object: serde_json::Value,
 }
 
 impl LockResource for Event {
     /// Names the object that the event is about. An event whose object has no id locks only itself.
     fn lock_key(&self) -> Key {
-        let object = self.data["object"]["id"].as_str().unwrap_or(&self.id);
+        let related = self.related_object["id"].as_str(); // in Stripe's thin events
+        let object = self.data["object"]["id"].as_str().or(related).unwrap_or(&self.id);
         Key::hashed(format!("stripe:{object}"))
     }
 }
@@ -82,7 +85,7 @@ fn is_signed(headers: &HeaderMap, body: &[u8]) -> bool {
 /// Inserts a row for the event's object, unless the table had one before the handler's work.
 async fn handle(headers: HeaderMap, event: Locked<Json<Event>>) -> StatusCode {
     RUNS.set(RUNS.get() + 1);
-    let object = &event.data["object"]["id"];
+    let object = event.related_object.get("id").unwrap_or(&event.data["object"]["id"]);
     let has_row = ROWS.with_borrow(|rows| rows.contains(object));
     sleep(Duration::from_millis(20)).await;
     let status = faulty(headers).await;
@@ -169,6 +172,24 @@ async fn three_events_of_one_object_all_succeed_on_three_instances_and_insert_on
     let instances = [(); 3].map(|()| stripe(redlock_on(&fleet), MemoryRecords::new()).unwrap());
     let data = [(); 3].map(|()| json!({ "object": { "id": "sub_1" } }));
     assert_eq!(deliver_together(&instances, data, "none").await, [Some(200); 3]);
+    assert_eq!(ROWS.take(), ["sub_1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn thin_events_take_turns_with_all_events_of_their_object_and_insert_one_row() {
+    let app = app();
+    let object = json!({ "id": "sub_1" });
+    let events = [
+        json!({ "id": "evt_1", "related_object": object }),
+        json!({ "id": "evt_2", "related_object": object, "data": {} }),
+        json!({ "id": "evt_3", "related_object": null, "data": { "object": object } }),
+        json!({ "id": "evt_4", "data": { "object": object } }),
+    ];
+
+    let bodies = events.map(|event| event.to_string());
+    let deliveries = bodies.map(|body| status_of(&app, signed_for(&body), body));
+
+    assert_eq!(join_all(deliveries).await, [Some(200); 4]);
     assert_eq!(ROWS.take(), ["sub_1"]);
 }
 
