@@ -42,7 +42,7 @@ async fn the_error_of_a_response_body_is_escaped() {
 
     send(&app, keyed("k"), "").await;
 
-    assert_escaped(&log, "only the status of this response is stored");
+    assert_escaped(&log, "the body of this response is not stored");
 }
 
 #[tokio::test]
