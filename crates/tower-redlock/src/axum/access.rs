@@ -25,6 +25,8 @@ pub struct Exclusive;
 /// blocks neither readers nor writers.
 ///
 /// ```
+/// use std::time::Duration;
+///
 /// use axum::{Router, body::Body, extract::Path, routing::get};
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
@@ -43,9 +45,9 @@ pub struct Exclusive;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
+/// let locks = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
 /// let app: Router = Router::new()
-///     .route("/catalogs/{id}", get(show).put(replace))
-///     .layer(RedlockLayer::scope_only(redlock.clone()));
+///     .route("/catalogs/{id}", get(show).put(replace).route_layer(locks));
 /// let show = || Request::get("/catalogs/7").body(Body::empty());
 /// let replace = || Request::put("/catalogs/7").body(Body::empty());
 ///
@@ -97,6 +99,8 @@ pub struct Write;
 /// second before each call.
 ///
 /// ```
+/// use std::time::Duration;
+///
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
@@ -114,9 +118,9 @@ pub struct Write;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
+/// let locks = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
 /// let app: Router = Router::new()
-///     .route("/charges/{provider}", post(charge))
-///     .layer(RedlockLayer::scope_only(redlock.clone()));
+///     .route("/charges/{provider}", post(charge).route_layer(locks));
 /// let charge = || Request::post("/charges/acme").body(Body::empty());
 ///
 /// let _first = redlock.lock("provider:acme").permits(2).await?;

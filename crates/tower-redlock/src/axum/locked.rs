@@ -18,13 +18,15 @@ use super::{Exclusive, LockAccess, LockResource};
 use crate::lock::LockScope;
 use crate::rejection::Rejection;
 
-/// Extracts `R` and locks it until the response is ready. The router needs a
+/// Extracts `R` and locks it until the response is ready. The route needs a
 /// [`RedlockLayer`](crate::RedlockLayer).
 ///
 /// `R` is extracted before the lock is taken, so it should be an id and not a row of your database.
 /// See [Lock, then load](#lock-then-load).
 ///
 /// ```
+/// use std::time::Duration;
+///
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
@@ -48,9 +50,10 @@ use crate::rejection::Rejection;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
-/// let app: Router = Router::new()
-///     .route("/accounts/{id}/withdrawals", post(withdraw))
-///     .layer(RedlockLayer::scope_only(redlock.clone()));
+/// // The handler keeps its lock and finishes, even if its client disconnects.
+/// let locks = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
+/// let app: Router =
+///     Router::new().route("/accounts/{id}/withdrawals", post(withdraw).route_layer(locks));
 /// let request = || Request::post("/accounts/7/withdrawals").body(Body::empty());
 ///
 /// assert_eq!(app.clone().oneshot(request()?).await?.status(), StatusCode::OK);
@@ -73,7 +76,7 @@ use crate::rejection::Rejection;
 /// | 423 | another request holds the lock |
 /// | 429 | all [`Permits`](crate::Permits) are in use |
 /// | 503 | the lock service is unavailable |
-/// | 500 | the router has no layer, the key has data of another program, or the request locks it in two ways |
+/// | 500 | the route has no layer, the key has data of another program, or the request locks it in two ways |
 /// | the status of `R::Rejection` | `R` could not be extracted |
 ///
 /// `Option<Locked<R>>` is `None` only if the request has no `R`. If another request holds the lock,

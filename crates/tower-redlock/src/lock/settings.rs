@@ -48,9 +48,10 @@ pub enum Disconnect {
     /// such as `POST`, unless you [choose](crate::RedlockLayer::on_disconnect) this policy
     /// explicitly.
     ///
-    /// Work that the handler has started with `spawn_blocking` or `tokio::spawn` continues without
-    /// the lock, so it can overlap with the next request. Use [`Detach`](Self::Detach) for such
-    /// handlers.
+    /// A database statement or a request that the handler has already sent continues without the
+    /// lock, and so does work that it has started with `spawn_blocking` or `tokio::spawn`. These
+    /// can overlap with the next request, so use
+    /// [`finish_within`](crate::RedlockLayer::finish_within) for such handlers.
     #[default]
     Cancel,
     /// The handler runs to its end under the lock, in its own task. This is for work that must

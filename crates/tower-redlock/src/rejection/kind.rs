@@ -69,7 +69,7 @@ pub enum RejectionKind {
     /// needs more than [`max_keys`](crate::RedlockLayer::max_keys) keys, 1,000 by default.
     BadKey,
     /// `missing-lock-layer` (500). A handler takes [`Locked`](crate::Locked) or
-    /// [`LockScope`](crate::LockScope), but its router has no
+    /// [`LockScope`](crate::LockScope), but its route has no
     /// [`RedlockLayer`](crate::RedlockLayer). In axum, a layer covers only the routes that were
     /// added before it.
     MissingLayer,

@@ -131,17 +131,19 @@ impl Rejection {
 
     #[cfg(feature = "axum")]
     pub(crate) fn missing_layer() -> Self {
-        let detail = "this handler takes `Locked<_>` or `LockScope`, but its router has no \
-                      `tower_redlock::RedlockLayer`; add \
-                      `.layer(RedlockLayer::scope_only(redlock))` after the routes";
+        // Without `finish_within`, a disconnect would release the lock while a statement still
+        // runs. Around a whole router, that layer would detach and limit the other routes too.
+        let detail = "this handler takes `Locked<_>` or `LockScope`, but its route has no \
+                      `tower_redlock::RedlockLayer`; add one to this route, as in \
+                      `post(handler).route_layer(RedlockLayer::scope_only(redlock).finish_within(limit)?)`";
         Self::new(RejectionKind::MissingLayer, StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
 
     #[cfg(feature = "axum")]
     pub(crate) fn not_recorded() -> Self {
         let detail = "this handler takes `PendingRecord`, but no `IdempotencyLayer` records this \
-                      request; add the layer after the routes (if the key is optional, take \
-                      `Option<PendingRecord>`)";
+                      request; add one to this route, as in `post(handler).route_layer(layer)` \
+                      (if the key is optional, take `Option<PendingRecord>`)";
         Self::new(RejectionKind::MissingLayer, StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
 

@@ -14,6 +14,7 @@ mod fingerprint;
 #[cfg(feature = "postgres")]
 mod interrupted_commits;
 mod locks;
+mod missing_layer;
 mod recovery;
 mod rendered_errors;
 #[cfg(feature = "postgres")]
