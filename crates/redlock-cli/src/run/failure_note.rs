@@ -8,7 +8,6 @@ use redlock_core::Redlock;
 
 use crate::inspect::holder;
 use crate::release::tokens;
-use crate::report::print_message;
 
 /// How long to wait for the note of a previous failure to expire. That note expires a moment after
 /// the job's key.
@@ -18,15 +17,21 @@ fn failure_key(key: &str) -> String {
     format!("{key}#failed")
 }
 
-/// Records that the job has failed, by locking `KEY#failed` for the `rest` of `--min-hold`.
-pub(super) async fn note_failure(key: &str, rest: Duration, redlock: &Redlock) {
+/// Records that the job has failed, by locking `KEY#failed` for the `rest` of `--min-hold`. The
+/// error is a message for the user.
+pub(super) async fn note_failure(
+    key: &str,
+    rest: Duration,
+    redlock: &Redlock,
+) -> Result<(), String> {
     let noted = redlock.lock(failure_key(key)).min_hold(rest).wait(NOTE_WAIT).await;
     if let Some(error) = noted.err().filter(|error| !error.is_contended()) {
-        print_message(&format!(
+        return Err(format!(
             "can't record that the command failed, so a start within {rest:.0?} will not report the \
              failure: {error}"
         ));
     }
+    Ok(())
 }
 
 /// Removes the failure note of an earlier run. The note still exists if the job's key was released

@@ -13,7 +13,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use redlock_core::{Guard, Lease, LeaseState, Redlock, parse_duration};
+use redlock_core::{Config, Guard, Lease, LeaseState, Redlock, parse_duration};
 use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -138,10 +138,7 @@ impl Run {
                 forget_failure(&self.key, redlock).await;
             }
         };
-        // The command is stopped when only a third of the lease is left. Renewals begin when two
-        // thirds are left, so by then several renewals have failed. In the plain mode, the lease
-        // covers all of `--min-hold`, and a third of that would stop a healthy job far too early.
-        let grace = guard.remaining().min(self.longest_ttl(redlock.config())) / 3;
+        let grace = self.grace(guard.remaining(), redlock.config());
         // Remove the note that an earlier run has failed. Otherwise the machines that find the key
         // locked by this run would report that old failure. The removal runs concurrently with
         // `supervise`, so that slow servers can't delay the forwarding of signals.
@@ -153,8 +150,11 @@ impl Run {
         // writes its failure note only later, when it notices the loss of its lock.
         forget_earlier_failure().await;
         let rest = self.min_hold.saturating_sub(locked_at.elapsed());
-        if !matches!(ended, Ok(0)) && !rest.is_zero() {
-            note_failure(&self.key, rest, redlock).await;
+        if !matches!(ended, Ok(0))
+            && !rest.is_zero()
+            && let Err(message) = note_failure(&self.key, rest, redlock).await
+        {
+            process.report(message);
         }
         drop(background_writes);
         if !process.postponed().is_empty() {
@@ -165,6 +165,14 @@ impl Run {
             }
         }
         ended
+    }
+
+    /// Returns the time between TERM and KILL, which is a third of the lease. Renewals begin when
+    /// two thirds are left, so by then several of them have failed.
+    fn grace(&self, lease: Duration, config: &Config) -> Duration {
+        // In the plain mode, the lease covers all of `--min-hold`, and a third of that would stop a
+        // healthy job far too early.
+        lease.min(self.longest_ttl(config)) / 3
     }
 
     /// Starts the command. TTOU is caught only from here on, because the wait for the lock prints
@@ -252,5 +260,27 @@ impl Run {
             ("REDLOCK_FENCING_TOKEN", guard.fencing_token().map(|token| token.to_string())),
             ("REDLOCK_SLOT", guard.slot().map(|slot| slot.to_string())),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, FromArgMatches};
+
+    use super::*;
+
+    #[test]
+    fn the_grace_is_a_third_of_the_lease_or_of_the_longest_ttl() {
+        let config = Config::memory().max_ttl(Duration::from_secs(30)).build().unwrap();
+
+        for (ttl, lease, expected) in [("9s", 9, 3), ("9s", 3_300, 10), ("3m", 3_300, 60)] {
+            let arguments = ["run", "--ttl", ttl, "key", "--", "true"];
+            let matches = Run::augment_args(Command::new("run")).try_get_matches_from(arguments);
+            let run = Run::from_arg_matches(&matches.unwrap()).unwrap();
+
+            let grace = run.grace(Duration::from_secs(lease), &config);
+
+            assert_eq!(grace, Duration::from_secs(expected), "--ttl {ttl}, a lease of {lease} s");
+        }
     }
 }

@@ -202,7 +202,8 @@ impl Process {
         }
     }
 
-    fn report(&mut self, message: String) {
+    /// Prints a message, or postpones it if the terminal would refuse it.
+    pub(crate) fn report(&mut self, message: String) {
         if refuses_messages() {
             self.postponed.push(message);
         } else {

@@ -97,6 +97,25 @@ async fn under_tostop_redlock_without_a_lock_is_suspended_by_its_message_and_pri
 }
 
 #[tokio::test]
+async fn under_tostop_the_message_about_an_unrecorded_failure_suspends_redlock_too() {
+    let fleet = Fleet::start(1).await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let script = format!("echo $$ >'{}'; exec sleep 900", file.path().display());
+    let run = r#""$PROGRAM" --server-deadline 4s --safety plain run"#;
+    let job = format!("{run} --min-hold 1h job -- sh -c \"$SCRIPT\"");
+    let (running, pid) = start(&fleet, "tostop", &job, &script).await;
+    let command = || fs::read_to_string(&file).unwrap();
+    eventually(HANG, "the command", async || !command().is_empty()).await;
+
+    fleet[0].kill();
+    send(command().trim(), Signal::KILL);
+    eventually(HANG, "the suspension", async || is_suspended(&pid)).await;
+    let ended = ended_after_fg(running).await;
+
+    assert!(ended.stdout.contains("can't record that the command failed"), "{ended:?}");
+}
+
+#[tokio::test]
 async fn a_command_ignores_ttou_only_if_the_caller_of_redlock_does() {
     let fleet = Fleet::start(1).await;
     let arguments = [
