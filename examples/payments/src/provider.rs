@@ -142,8 +142,8 @@ impl Provider {
 fn check_charge(charge: &Value, payment: &Payment) -> Result<()> {
     let account = &charge["account"];
     let amount_cents = &charge["amount_cents"];
-    let account_matches = account.is_null() || *account == payment.account;
-    let amount_matches = amount_cents.is_null() || *amount_cents == payment.amount_cents;
+    let account_matches = is_absent_or(account, &payment.account);
+    let amount_matches = is_absent_or(amount_cents, &payment.amount_cents.to_string());
     if account_matches && amount_matches {
         return Ok(());
     }
@@ -157,6 +157,16 @@ fn check_charge(charge: &Value, payment: &Payment) -> Result<()> {
          payment stays in progress; see \"A reused key\" in examples/payments/README.md"
     );
     Err(outcome_unknown())
+}
+
+/// Compares a field of the provider as text, because `10`, `10.0` and `"10"` are the same amount.
+fn is_absent_or(field: &Value, expected: &str) -> bool {
+    match field {
+        Value::Null => true,
+        Value::String(text) => text == expected,
+        Value::Number(number) => number.to_string().trim_end_matches(".0") == expected,
+        _ => false,
+    }
 }
 
 fn outcome_unknown() -> Problem {

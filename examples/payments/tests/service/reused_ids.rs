@@ -110,6 +110,8 @@ async fn a_charge_is_booked_if_each_field_that_the_provider_sends_matches() {
         json!({ "account": "alice", "amount_cents": 10 }),
         json!({ "account": "alice" }),
         json!({ "account": null, "amount_cents": 10 }),
+        json!({ "amount_cents": "10" }),
+        json!({ "amount_cents": 10.0 }),
         json!({}),
     ] {
         let database = Database::sqlite();
