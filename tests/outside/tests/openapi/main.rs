@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
-use redlock_core::Redlock;
+use redlock_core::{LockError, Redlock};
 use redlock_outside::block_on;
 use serde::Serialize;
 use serde_json::Value;
@@ -23,9 +23,11 @@ async fn withdraw(router: &Router) -> (String, String, Vec<u8>) {
     (parts.status.as_str().to_owned(), content_type, to_bytes(body, 4096).await.unwrap().into())
 }
 
-async fn document_describes_the_responses<D: Serialize>(app: fn(Redlock) -> (Router, D)) {
+async fn document_describes_the_responses<D: Serialize>(
+    app: fn(Redlock) -> Result<(Router, D), LockError>,
+) {
     let redlock = Redlock::in_memory();
-    let (router, document) = app(redlock.clone());
+    let (router, document) = app(redlock.clone()).unwrap();
     let document = serde_json::to_value(document).unwrap();
     let operation = &document["paths"]["/accounts/{id}/withdrawals"]["post"];
     let [id] = &operation["parameters"].as_array().unwrap()[..] else { panic!("{operation:#}") };
@@ -66,7 +68,7 @@ fn the_document_of_utoipa_describes_a_locked_route() {
 fn the_document_of_utoipa_has_a_locked_query_parameter_in_the_query() {
     block_on(async {
         let redlock = Redlock::in_memory();
-        let (router, document) = with_utoipa::app(redlock.clone());
+        let (router, document) = with_utoipa::app(redlock.clone()).unwrap();
         let document = serde_json::to_value(document).unwrap();
 
         let code = &document["paths"]["/redemptions"]["post"]["parameters"][0];

@@ -16,13 +16,15 @@
 //! Give the path's struct named fields, as `Account` has. aide takes the names of the parameters
 //! from these fields.
 
+use std::time::Duration;
+
 use aide::axum::{ApiRouter, routing::post_with};
 use aide::transform::{TransformOperation, TransformResponse};
 use aide::{UseApi, openapi::OpenApi};
 use axum::{Json, Router, extract::Path};
-use redlock_core::{Key, Redlock};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tower_redlock::redlock_core::{Key, LockError, Redlock};
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 /// Runs as `Locked<R>`, and is documented as `R`.
@@ -75,11 +77,11 @@ async fn withdraw(account: ApiLocked<Path<Account>>) -> String {
     format!("withdrawn from {}", account.id)
 }
 
-pub fn app(redlock: Redlock) -> (Router, OpenApi) {
+pub fn app(redlock: Redlock) -> Result<(Router, OpenApi), LockError> {
     let mut api = OpenApi::default();
     let router = ApiRouter::new()
         .api_route("/accounts/{id}/withdrawals", post_with(withdraw, lock_errors))
-        .route_layer(RedlockLayer::scope_only(redlock))
+        .route_layer(RedlockLayer::scope_only(redlock).finish_within(Duration::from_secs(60))?)
         .finish_api(&mut api);
-    (router, api)
+    Ok((router, api))
 }

@@ -13,10 +13,12 @@
 //! a path parameter without its type or not at all. A route that is locked only by the layer's key
 //! function has plain arguments, which utoipa understands.
 
+use std::time::Duration;
+
 use axum::extract::{Path, Query};
 use axum::{Router, routing::post};
-use redlock_core::{Key, Redlock};
 use serde::{Deserialize, Serialize};
+use tower_redlock::redlock_core::{Key, LockError, Redlock};
 use tower_redlock::{LockResource, Locked, RedlockLayer};
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
@@ -92,10 +94,10 @@ async fn redeem(voucher: Locked<Query<Voucher>>) -> String {
 #[openapi(paths(withdraw, redeem), components(schemas(Problem)))]
 struct Api;
 
-pub fn app(redlock: Redlock) -> (Router, utoipa::openapi::OpenApi) {
+pub fn app(redlock: Redlock) -> Result<(Router, utoipa::openapi::OpenApi), LockError> {
     let router = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
         .route("/redemptions", post(redeem))
-        .route_layer(RedlockLayer::scope_only(redlock));
-    (router, Api::openapi())
+        .route_layer(RedlockLayer::scope_only(redlock).finish_within(Duration::from_secs(60))?);
+    Ok((router, Api::openapi()))
 }
