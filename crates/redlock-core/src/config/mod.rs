@@ -72,7 +72,7 @@ pub use crate::protocol::ring::RingScheme;
 /// # Ok::<(), redlock_core::ConfigError>(())
 /// ```
 ///
-/// Layers that are made from clones of one configuration share one lock service. See
+/// Layers that are made from clones of one configuration share one `Redlock`. See
 /// [`Redlock::from`](crate::Redlock#impl-From%3CConfig%3E-for-Redlock).
 ///
 /// # Configuration files

@@ -43,7 +43,8 @@ pub(super) async fn abandoned(owner: &ScopeOwner, limit: Option<LimitAfterDiscon
     claims.close();
     sleep(limit).await;
     while !claims.is_empty() {
-        // After a refusal or a release, the handler gets the time to return by itself.
+        // The limit begins again when the lock is refused or released, so that the handler can
+        // return by itself.
         claims.wait().await;
         sleep(limit).await;
     }

@@ -139,7 +139,8 @@ impl RedlockLayer {
     }
 
     /// Creates a layer that locks nothing itself. Handlers acquire their locks with `Locked<R>` or
-    /// with a [`LockScope`](crate::LockScope), and the layer renews and releases these locks.
+    /// with a [`LockScope`](crate::LockScope), and the layer renews and releases these locks. If the
+    /// handlers write, add [`finish_within`](Self::finish_within).
     pub fn scope_only(redlock: impl IntoRedlock) -> Self {
         Self::with(redlock.into(), Arc::new(|_| Ok(Vec::new())))
     }
@@ -480,6 +481,8 @@ impl RedlockLayer {
     /// Sets what happens to a request while a majority of the lock servers is unavailable. Default:
     /// [`OnUnavailable::Refuse`], which responds with 503. With the other policies, two handlers
     /// may run with the same key. [`OnUnavailable`] lists the cases.
+    ///
+    /// The example simulates the outage with the `test-util` feature of `redlock-core`:
     ///
     /// ```
     /// use std::time::Duration;

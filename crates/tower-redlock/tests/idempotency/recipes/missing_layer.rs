@@ -107,7 +107,6 @@ mod on_postgresql {
         bank.blocks(1).await;
         first.abort(); // as the server does after a disconnect
         assert!(first.await.unwrap_err().is_cancelled());
-        bank.blocks(1).await;
 
         let second = tokio::spawn(buy());
         eventually(HANG, "the second request is refused, or sends its INSERT", async || {
