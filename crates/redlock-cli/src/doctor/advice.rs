@@ -149,7 +149,8 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
         }
         CauseKind::OtherSettings => {
             "Use the same servers and settings as the other processes that use this server. If you share no locks \
-             with them, use another key prefix. If they have all been stopped, raise your epoch."
+             with them, use another key prefix. If they have all been stopped, raise your epoch. But if you have \
+             named, added or removed groups, keys move, so follow the guide `resharding` of redlock-core instead."
         }
         CauseKind::OldEpoch => "Set --epoch to the epoch that your services use.",
         CauseKind::Resharding => "Set REDLOCK_PREVIOUS as in your services.",

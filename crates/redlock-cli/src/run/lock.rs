@@ -302,7 +302,7 @@ mod tests {
 
             assert_eq!(run(&cluster, &JOB).await, Ok(()));
 
-            note_failure("report", Duration::from_secs(30), &cluster.redlock()).await;
+            note_failure("report", Duration::from_secs(30), &cluster.redlock()).await.unwrap();
             if restarts {
                 cluster.servers().for_each(|server| server.restart());
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, eventually, provision};
 
-use super::{answered, redlock};
+use super::{answered, ended, redlock, with_servers};
 
 const KEYS: usize = 20;
 
@@ -41,6 +41,25 @@ async fn doctor_warns_of_an_unnamed_group_only_beside_another_group_and_still_ex
             "{servers}: {report:?}"
         );
     }
+}
+
+/// A larger epoch alone would lose the long holds of the keys that move.
+#[tokio::test]
+async fn doctor_leads_to_a_move_if_the_servers_refuse_added_names() {
+    let fleet = Fleet::start(2).await;
+    let urls = fleet.urls();
+    let unnamed = urls.join(";");
+    let named = format!("eu={};us={}", urls[0], urls[1]);
+    let first = answered(|| with_servers(&fleet, &["--servers", &unnamed, "provision"])).await;
+    assert_eq!(first.code, Some(0), "{first:?}");
+
+    let report = eventually(HANG, "the refusal", async || {
+        let report = ended(with_servers(&fleet, &["--servers", &named, "doctor"])).await;
+        if report.stdout.contains("raise your epoch") { Ok(report) } else { Err(report.stdout) }
+    })
+    .await;
+
+    assert!(report.stdout.contains("follow the guide `resharding`"), "{report:?}");
 }
 
 /// Runs jobs that leave long holds.
