@@ -85,7 +85,7 @@ fn is_signed(headers: &HeaderMap, body: &[u8]) -> bool {
 /// Inserts a row for the event's object, unless the table had one before the handler's work.
 async fn handle(headers: HeaderMap, event: Locked<Json<Event>>) -> StatusCode {
     RUNS.set(RUNS.get() + 1);
-    let object = event.related_object.get("id").unwrap_or(&event.data["object"]["id"]);
+    let object = event.related_object.get("id").unwrap_or_else(|| &event.data["object"]["id"]);
     let has_row = ROWS.with_borrow(|rows| rows.contains(object));
     sleep(Duration::from_millis(20)).await;
     let status = faulty(headers).await;
