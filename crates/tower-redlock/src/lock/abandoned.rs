@@ -36,8 +36,11 @@ impl LimitAfterDisconnect {
 pub(super) async fn abandoned(owner: &ScopeOwner, limit: Option<LimitAfterDisconnect>) {
     let Some(LimitAfterDisconnect { limit, disconnected }) = limit else { return pending().await };
     _ = disconnected.await;
+    // The box keeps the timer out of the future of each request, which is copied several times.
+    Box::pin(unclaimed_after(limit, owner.scope())).await;
+}
 
-    let scope = owner.scope();
+async fn unclaimed_after(limit: Duration, scope: LockScope) {
     let claims = scope.claims();
     // `wait` resolves only for a closed tracker, which still hands out tokens.
     claims.close();

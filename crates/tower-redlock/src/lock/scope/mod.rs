@@ -5,8 +5,8 @@ mod owner;
 
 use std::fmt;
 use std::iter::successors;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -90,8 +90,8 @@ struct Shared {
     /// This mutex is held while a lock is acquired, so that two concurrent calls of one request for
     /// the same key share one lease.
     acquiring: tokio::sync::Mutex<()>,
-    /// See [`LockScope::claims`].
-    claims: TaskTracker,
+    /// See [`LockScope::claims`]. Only the outermost scope has the tracker, from its first use on.
+    claims: OnceLock<TaskTracker>,
 }
 
 impl LockScope {
@@ -379,7 +379,10 @@ impl LockScope {
     /// Returns the tracker that all scopes of the request share. It has a token for as long as any
     /// layer awaits, holds or releases a lock for the request, or records it.
     pub(crate) fn claims(&self) -> &TaskTracker {
-        &self.shared.claims
+        match &self.shared.outer {
+            Some(outer) => outer.claims(),
+            None => self.shared.claims.get_or_init(TaskTracker::new),
+        }
     }
 
     pub(super) fn settings(&self) -> &Settings {

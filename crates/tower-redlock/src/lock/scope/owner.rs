@@ -4,8 +4,8 @@ use std::future::poll_fn;
 use std::iter::successors;
 use std::mem;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 
 use futures_util::future::{FutureExt, join_all, select};
@@ -17,7 +17,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
 
 use super::{LockScope, Shared};
 use crate::lock::held::Requester;
@@ -38,7 +37,6 @@ impl ScopeOwner {
             (None, Some(outer)) => outer.shared.tenant.clone(),
             (None, None) => Ok(None),
         };
-        let claims = outer.as_ref().map_or_else(TaskTracker::new, |outer| outer.claims().clone());
         Self(LockScope {
             shared: Arc::new(Shared {
                 responder: settings.responder.to(parts),
@@ -50,7 +48,7 @@ impl ScopeOwner {
                 held: Mutex::default(),
                 added: Notify::new(),
                 acquiring: tokio::sync::Mutex::default(),
-                claims,
+                claims: OnceLock::new(),
             }),
         })
     }
