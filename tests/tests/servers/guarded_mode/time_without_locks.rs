@@ -6,7 +6,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use redlock_core::{
@@ -265,11 +265,17 @@ async fn an_extension_a_hand_off_and_a_check_work_after_a_backup_has_attached() 
     users[2].ready().await.unwrap();
 }
 
-/// The clock of a machine that sleeps for an hour.
+/// The clock of a machine that can be suspended.
 #[derive(Debug, Default)]
 struct Sleeper {
     clock: SystemClock,
-    has_slept: AtomicBool,
+    slept_micros: AtomicU64,
+}
+
+impl Sleeper {
+    fn sleep(&self, duration: Duration) {
+        self.slept_micros.fetch_add(duration.as_micros().try_into().unwrap(), Ordering::Relaxed);
+    }
 }
 
 impl Clock for Sleeper {
@@ -278,8 +284,7 @@ impl Clock for Sleeper {
     }
 
     fn unix_micros(&self) -> u64 {
-        let slept = if self.has_slept.load(Ordering::Relaxed) { 3_600_000_000 } else { 0 };
-        self.clock.unix_micros() + slept
+        self.clock.unix_micros() + self.slept_micros.load(Ordering::Relaxed)
     }
 }
 
@@ -299,7 +304,7 @@ async fn a_machine_that_slept_while_the_server_was_restarted_costs_nothing() {
     let laptop = Redlock::new(laptop);
     gets_a_lock("before the sleep", &laptop).await;
 
-    clock.has_slept.store(true, Ordering::Relaxed);
+    clock.sleep(Duration::from_secs(3_600));
     address.lead_to(&[&fleet[1]]).await;
     gets_a_lock("after the sleep", &laptop).await;
 }
@@ -319,10 +324,14 @@ async fn a_failover_costs_one_max_ttl_although_an_idle_process_notices_it_later(
     replica.follow(fleet[0].port()).await;
     let name = Proxy::in_front_of(&fleet[0]).await;
     let busy = redlock(&[name.url()]);
-    let idle = redlock(&[name.url()]);
+    let clock = Arc::new(Sleeper::default());
+    let idle = Redlock::new(settings(&[name.url()]).clock(Arc::clone(&clock)).build().unwrap());
 
     gets_a_lock("before a failover", &busy).await;
     gets_a_lock("another process", &idle).await;
+    // The process tells the new server how long ago its last lock was. A delay of that message
+    // makes the lock look more recent, so the lock has to precede the failover by more than that.
+    clock.sleep(Duration::from_secs(60));
 
     replica.promote().await;
     name.lead_new_connections_to(&[&replica]);
