@@ -277,7 +277,7 @@ pub mod layer {
     //! | [the service is closing] | 503 and `Retry-After` | `…#closing` |
     //! | [the lock was lost while the handler ran] | 500, or 503 if the handler had not begun | `…#lock-lost` |
     //! | [the request has no usable lock key] | 400, or the status of the key function | `…#bad-lock-key` |
-    //! | [the router has no lock layer] | 500 | `…#missing-lock-layer` |
+    //! | [the route has no lock layer] | 500 | `…#missing-lock-layer` |
     //! | [a lock of the request is not allowed] | 500 | `…#lock-misconfigured` |
     //! | [the fencing token is stale] | 412 | `…#stale-token` |
     //! | [the fencing token is missing or invalid] | 428, 400 | `…#bad-fencing-token` |
@@ -298,7 +298,7 @@ pub mod layer {
     //! [the service is closing]: RejectionKind::Closing
     //! [the lock was lost while the handler ran]: RejectionKind::Lost
     //! [the request has no usable lock key]: RejectionKind::BadKey
-    //! [the router has no lock layer]: RejectionKind::MissingLayer
+    //! [the route has no lock layer]: RejectionKind::MissingLayer
     //! [a lock of the request is not allowed]: RejectionKind::Misconfigured
     //! [the fencing token is stale]: RejectionKind::StaleToken
     //! [the fencing token is missing or invalid]: RejectionKind::BadToken

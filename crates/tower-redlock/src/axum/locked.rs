@@ -293,7 +293,7 @@ impl<R: LockResource, A: LockAccess> Locked<R, A> {
 pub enum LockedRejection<E> {
     /// `R` was not extracted.
     Extract(E),
-    /// `R` was not locked, or the router has no layer.
+    /// `R` was not locked, or the route has no layer.
     Lock(Rejection),
 }
 

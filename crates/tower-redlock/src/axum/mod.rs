@@ -29,7 +29,7 @@ impl<S: Sync> FromRequestParts<S> for LockScope {
     }
 }
 
-/// `None` if the router has no lock layer.
+/// `None` if the route has no lock layer.
 impl<S: Sync> OptionalFromRequestParts<S> for LockScope {
     type Rejection = Infallible;
 
