@@ -118,7 +118,11 @@ fn start_log() {
     // exists already.
     let default = |_| EnvFilter::new("info,sqlx::postgres::notice=warn");
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(default);
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).init();
+    tracing_subscriber::fmt()
+        .log_internal_errors(false)
+        .with_env_filter(filter)
+        .with_writer(io::stderr)
+        .init();
 }
 
 async fn serve_provider(address: SocketAddr, behavior: Behavior) -> Result<(), Box<dyn Error>> {

@@ -56,7 +56,7 @@ async fn authenticate(mut request: Request, next: Next) -> Result<Response, Stat
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    tracing_subscriber::fmt().init();
+    tracing_subscriber::fmt().log_internal_errors(false).init();
     let redlock = Redlock::new(Config::from_env()?.build()?);
     let records = SqlRecords::connect("sqlite://payments.db").await?;
     records.create_table().await?;
