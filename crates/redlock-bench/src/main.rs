@@ -6,8 +6,8 @@
 //! each round, and the result is the median of those ratios. The numbers of commands are exact,
 //! because the servers count them.
 //!
-//! Exits with 1 if a counter misses its goal, a key is left behind, or a ratio misses its goal by a
-//! factor of two.
+//! Exits with 1 if a counter misses its goal, a key is left behind, a lock is lost that has to
+//! survive, or a ratio misses its goal by a factor of two.
 
 mod capacity;
 mod contender;
@@ -39,6 +39,7 @@ use serde_json::{Map, Value, json};
 use tokio::runtime::Builder;
 
 use crate::goal::Goal;
+use crate::leases::Fault;
 use crate::report::Section;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -88,6 +89,12 @@ struct Selection {
     /// The requests per second in the benchmark scenario `latency`
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..))]
     rates: Option<Vec<u32>>,
+    /// The numbers of held locks in the benchmark scenario `leases` [default: 100000]
+    #[arg(long, value_delimiter = ',', value_parser = count())]
+    leases: Option<Vec<usize>>,
+    /// The faults in the benchmark scenario `leases` [default: all]
+    #[arg(long, value_delimiter = ',')]
+    faults: Option<Vec<Fault>>,
 }
 
 fn count() -> RangedU64ValueParser<usize> {
@@ -143,7 +150,7 @@ impl Part {
             Self::Http => http::measure(scale).await,
             Self::Idempotency => idempotency::measure(scale).await,
             Self::Capacity => capacity::measure(scale).await,
-            Self::Leases => leases::measure().await,
+            Self::Leases => leases::measure(scale).await,
         }
     }
 }
