@@ -4,11 +4,11 @@
 //! The renewer's timers do not wait for any I/O: the end of a lease is announced whether or not a
 //! server answers.
 
-use std::collections::BTreeMap;
 use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, Id};
@@ -18,9 +18,10 @@ use crate::clock::{Clock, Moment, sleep_until};
 use crate::error::LockError;
 use crate::group::Group;
 use crate::lock::closing::{EndedLocks, KeptKeys};
-use crate::lock::held::HeldLock;
+use crate::lock::held::{HeldLock, LockTimers};
 use crate::lock::renewal::Extended;
 use crate::lock::standby::Standby;
+use crate::lock::timers::{Timers, yield_if_behind};
 use crate::node::HeldLocks;
 use crate::panic::{caught, restarted};
 use crate::protocol::validity::{Due, LeaseState, LostReason};
@@ -46,9 +47,11 @@ pub(crate) struct Renewer {
 
 #[derive(Debug)]
 struct Schedule {
-    by_time: BTreeMap<(Moment, u64), Arc<HeldLock>>,
+    timers: Timers,
     /// When the task wakes up next, at the latest.
     wakes_at: Moment,
+    /// When the standby wakes up next, at the latest.
+    standby_wakes_at: Moment,
     /// Whether the renewer's task is running. That task ends when its runtime does.
     is_driven: bool,
     is_closed: bool,
@@ -63,8 +66,9 @@ struct DueLocks {
 impl Renewer {
     pub(crate) fn new(clock: Arc<dyn Clock>, tasks: TaskRuntime, standby: Standby) -> Self {
         let schedule = Schedule {
-            by_time: BTreeMap::new(),
+            timers: Timers::default(),
             wakes_at: Moment::NEVER,
+            standby_wakes_at: Moment::NEVER,
             is_driven: false,
             is_closed: false,
         };
@@ -77,19 +81,20 @@ impl Renewer {
     /// has changed. A lock that needs no further timer is removed from the schedule.
     pub(crate) fn reschedule(self: &Arc<Self>, lock: &Arc<HeldLock>) {
         let mut schedule = self.schedule.lock();
-        schedule.remove(lock);
-        let (next_timer, overdue_at) = {
-            let validity = lock.validity.lock();
-            (validity.next_timer(), validity.overdue_at())
-        };
-        let Some(due) = next_timer else { return };
-        schedule.insert(due, Arc::clone(lock));
+        let timers = LockTimers::of(&lock.validity.lock());
+        schedule.timers.set(lock, timers);
+        let Some(due) = timers.due else { return };
         if due < schedule.wakes_at {
             schedule.wakes_at = due;
             self.earlier.notify_one();
         }
+        if let Some(overdue) = timers.overdue
+            && overdue < schedule.standby_wakes_at
+        {
+            schedule.standby_wakes_at = overdue;
+            self.standby.wake_up();
+        }
         self.drive(schedule);
-        self.standby.wake_by(overdue_at);
     }
 
     /// Restarts the renewer's task if it has ended with its runtime. A request calls this when it
@@ -97,7 +102,7 @@ impl Renewer {
     /// timer ends it and lets the request continue.
     pub(crate) fn continue_timers(self: &Arc<Self>) {
         let schedule = self.schedule.lock();
-        if !schedule.by_time.is_empty() {
+        if !schedule.timers.due.is_empty() {
             self.drive(schedule);
         }
     }
@@ -175,7 +180,7 @@ impl Renewer {
 
     /// The locks that are held, or whose release was put off.
     pub(crate) fn locks(&self) -> Vec<Arc<HeldLock>> {
-        self.schedule.lock().by_time.values().cloned().collect()
+        self.schedule.lock().timers.due.locks().cloned().collect()
     }
 
     /// Ends the renewer's task.
@@ -184,29 +189,34 @@ impl Renewer {
         self.earlier.notify_one();
     }
 
-    /// Returns the locks whose renewal is overdue, and sets the time at which the standby wakes up
-    /// for the next one.
-    pub(super) fn take_overdue(&self) -> Vec<Arc<HeldLock>> {
-        let schedule = self.schedule.lock();
+    /// Returns the next locks whose renewal may be overdue. The standby has to call
+    /// [`reschedule_overdue`](Self::reschedule_overdue) for each of them.
+    pub(super) fn overdue(&self) -> Vec<Arc<HeldLock>> {
         let now = self.clock.now();
-        let mut overdue = Vec::new();
-        let mut next = Moment::NEVER;
-        for lock in schedule.by_time.values() {
-            match lock.validity.lock().overdue_at() {
-                overdue_at if overdue_at <= now => overdue.push(Arc::clone(lock)),
-                overdue_at => next = next.min(overdue_at),
-            }
-        }
-        // Set the standby's wake-up time while `schedule` is locked. Otherwise another thread could
-        // add a lock that needs an earlier wake-up, and this call would overwrite that earlier
-        // time.
-        self.standby.wake_at(next);
-        overdue
+        self.schedule.lock().timers.overdue.elapsed(now)
     }
 
-    /// Takes the timers that are due, and notes when the task wakes up next. Returns `None` once
-    /// the renewer is closed. A held lock stays in the schedule even while its timer is handled, so
-    /// that closing always finds it.
+    /// Updates only the standby's timer of a lock. The standby can't use `reschedule`, which may
+    /// start the renewer's task on the caller's runtime.
+    pub(super) fn reschedule_overdue(&self, lock: &Arc<HeldLock>) {
+        let mut schedule = self.schedule.lock();
+        let due = lock.timers.lock().due;
+        let overdue = LockTimers::of(&lock.validity.lock()).overdue;
+        schedule.timers.set(lock, LockTimers { due, overdue });
+    }
+
+    /// Notes and returns when the standby wakes up next.
+    pub(super) fn plan_standby(&self) -> Moment {
+        let now = self.clock.now();
+        let mut schedule = self.schedule.lock();
+        let earliest = schedule.timers.overdue.earliest();
+        schedule.standby_wakes_at = next_wake_up(schedule.standby_wakes_at, earliest, now);
+        schedule.standby_wakes_at
+    }
+
+    /// Takes the next timers that are due, and notes when the task wakes up next. Returns `None`
+    /// once the renewer is closed. A held lock stays in the schedule even while its timer is
+    /// handled, so that closing always finds it.
     fn take_due(&self) -> Option<DueLocks> {
         let mut schedule = self.schedule.lock();
         if schedule.is_closed {
@@ -214,25 +224,15 @@ impl Renewer {
         }
         let now = self.clock.now();
         let mut locks = Vec::new();
-        while let Some(first) = schedule.by_time.first_entry()
-            && first.key().0 <= now
-        {
-            let lock = first.remove();
-            lock.timer.lock().take();
-            let (due, next_timer) = {
-                let mut validity = lock.validity.lock();
-                (validity.due(now), validity.next_timer())
-            };
-            if let Some(next_timer) = next_timer {
-                schedule.insert(next_timer, Arc::clone(&lock));
-            }
+        for lock in schedule.timers.due.elapsed(now) {
+            let mut validity = lock.validity.lock();
+            let due = validity.due(now);
+            let timers = LockTimers::of(&validity);
+            drop(validity);
+            schedule.timers.set(&lock, timers);
             locks.push((lock, due));
         }
-        let next = schedule.by_time.first_key_value().map_or(Moment::NEVER, |((due, _), _)| *due);
-        // Keep a planned wake-up even if the lock that needed it is gone. Most locks are released
-        // before their first timer, so the schedule is often empty. If the task then slept without
-        // a deadline, each new lock would have to wake it.
-        let next = if now < schedule.wakes_at { next.min(schedule.wakes_at) } else { next };
+        let next = next_wake_up(schedule.wakes_at, schedule.timers.due.earliest(), now);
         schedule.wakes_at = next;
         Some(DueLocks { locks, next })
     }
@@ -242,23 +242,15 @@ impl HeldLocks for Renewer {
     fn need_standby(&self) -> bool {
         let now = self.clock.now();
         let needs = |lock: &Arc<HeldLock>| lock.validity.lock().needs_standby(now);
-        self.kept_keys.are_renewed() || self.schedule.lock().by_time.values().any(needs)
+        self.kept_keys.are_renewed() || self.schedule.lock().timers.overdue.locks().any(needs)
     }
 }
 
-impl Schedule {
-    fn insert(&mut self, due: Moment, lock: Arc<HeldLock>) {
-        *lock.timer.lock() = Some(due);
-        self.by_time.insert((due, lock.id), lock);
-    }
-
-    /// Removes the timer of a lock. The caller still has a reference to the lock, so the lock's
-    /// destructor never runs while the schedule's mutex is locked.
-    fn remove(&mut self, lock: &Arc<HeldLock>) {
-        if let Some(due) = lock.timer.lock().take() {
-            self.by_time.remove(&(due, lock.id));
-        }
-    }
+/// Returns when to wake up for the `earliest` timer. A `planned` wake-up is kept even if the lock
+/// that needed it is gone. Most locks are released before their first timer, so the schedule is
+/// often empty. If a task then slept without a deadline, each new lock would have to wake it.
+fn next_wake_up(planned: Moment, earliest: Moment, now: Moment) -> Moment {
+    if now < planned { planned.min(earliest) } else { earliest }
 }
 
 /// The renewer's task. If its runtime ends, the task moves to another runtime on which one of the
@@ -275,7 +267,7 @@ impl Drop for Task {
     fn drop(&mut self) {
         let mut schedule = self.renewer.schedule.lock();
         schedule.wakes_at = Moment::NEVER;
-        let others = schedule.by_time.values().filter_map(|lock| {
+        let others = schedule.timers.due.locks().filter_map(|lock| {
             let runtime = lock.runtime.as_ref()?;
             let is_new = !self.runtimes.contains(&runtime.id());
             is_new.then(|| (lock.validity.lock().is_renewed(), runtime))
@@ -332,6 +324,12 @@ impl Task {
                     Due::Nothing => {}
                 }
             }
+            // Read the answers before further timers. A lease is extended only when its answer is
+            // read, and with many locks some timer is always due.
+            while let Some((_, lock)) = renewals.next().now_or_never().flatten() {
+                renewer.reschedule(&lock);
+            }
+            yield_if_behind(&*renewer.clock, next).await;
             tokio::select! {
                 biased;
                 () = sleep_until(&*renewer.clock, next) => {}

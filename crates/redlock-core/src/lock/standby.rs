@@ -19,13 +19,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Notify;
 
-use crate::clock::{Moment, sleep_until};
+use crate::clock::sleep_until;
 use crate::lock::renewal_schedule::Renewer;
+use crate::lock::timers::yield_if_behind;
 use crate::node::Node;
 use crate::node::round::limit::RoundLimit;
 use crate::panic::{caught, restarted};
@@ -55,8 +56,6 @@ pub(crate) struct Standby {
     mode: StandbyMode,
     is_started: AtomicBool,
     is_closed: AtomicBool,
-    /// When the next renewal may be overdue.
-    wakes_at: Mutex<Moment>,
     /// Notified when the standby has to wake up sooner.
     sooner: Notify,
     round_limit: Arc<RoundLimit>,
@@ -76,25 +75,10 @@ impl Standby {
             mode,
             is_started: AtomicBool::default(),
             is_closed: AtomicBool::default(),
-            wakes_at: Mutex::new(Moment::NEVER),
             sooner: Notify::new(),
             round_limit,
             nodes,
             is_needed: AtomicBool::default(),
-        }
-    }
-
-    /// Sets when the standby wakes up next.
-    pub(super) fn wake_at(&self, moment: Moment) {
-        *self.wakes_at.lock() = moment;
-    }
-
-    /// Makes the standby check for overdue renewals at `moment` at the latest.
-    pub(super) fn wake_by(&self, moment: Moment) {
-        let mut wakes_at = self.wakes_at.lock();
-        if moment < *wakes_at {
-            *wakes_at = moment;
-            self.sooner.notify_one();
         }
     }
 
@@ -105,7 +89,7 @@ impl Standby {
         }
     }
 
-    /// Makes the standby check for kept keys.
+    /// Makes the standby check its timers and the kept keys.
     pub(super) fn wake_up(&self) {
         self.sooner.notify_one();
     }
@@ -209,27 +193,27 @@ async fn stand_by(renewer: &Arc<Renewer>) {
         }
         let to_renew = renewer.kept_keys.take_to_renew().into_iter();
         kept_keys.extend(to_renew.map(|key| caught("a renewal", key.renew())));
-        let wakes_at = *standby.wakes_at.lock();
+        for lock in renewer.overdue() {
+            // Announce an expired lease here, because the renewer's task is blocked or has ended.
+            if !lock.notice_end()
+                && let Some(renewal) = lock.renew_on_standby()
+            {
+                renewals.push(caught("a renewal", renewal));
+            }
+            renewer.reschedule_overdue(&lock);
+        }
+        // Read all answers, because each turn of this loop may add many renewals.
+        while renewals.next().now_or_never().flatten().is_some() {}
+        let wakes_at = renewer.plan_standby();
+        yield_if_behind(&*renewer.clock, wakes_at).await;
         tokio::select! {
             biased;
-            () = sleep_until(&*renewer.clock, wakes_at) => {
-                for lock in renewer.take_overdue() {
-                    // Announce an expired lease here, because the renewer's task is blocked or has
-                    // ended.
-                    if lock.notice_end() {
-                        continue;
-                    }
-                    if let Some(renewal) = lock.renew_on_standby() {
-                        renewals.push(caught("a renewal", renewal));
-                    }
-                    let next_try = lock.validity.lock().overdue_at();
-                    standby.wake_by(next_try);
-                }
-            }
             () = standby.sooner.notified() => {}
             () = &mut end_long_waits => {}
-            Some(_) = renewals.next() => {}
             Some(_) = kept_keys.next() => {}
+            Some(_) = renewals.next() => {}
+            // The timer comes last, because with many locks it may always have elapsed.
+            () = sleep_until(&*renewer.clock, wakes_at) => {}
         }
     }
 }
