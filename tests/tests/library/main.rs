@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod background_tasks;
+mod busy_process;
 mod election;
 mod faulty_replies;
 mod fork;
