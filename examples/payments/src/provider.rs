@@ -66,7 +66,7 @@ impl Provider {
     }
 
     /// Charges a payment once, even if it is called again. Returns `false` if the provider declines
-    /// the charge.
+    /// the charge, and fails if the outcome is unknown.
     pub(crate) async fn charge(&self, payment: &Payment, faults: Faults) -> Result<bool> {
         let charge = json!({ "account": payment.account, "amount_cents": payment.amount_cents });
         for pause_ms in [100, 200, 0] {
@@ -78,13 +78,15 @@ impl Provider {
                 request = request.header(LOSE_ANSWERS, "true");
             }
             match request.json(&charge).send().await {
-                Ok(response) if response.status().is_success() => {
-                    // The status confirms the charge, so the body is optional. But a provider may
-                    // answer a known id with its earlier charge, without comparing the requests.
-                    let confirmed: Value = response.json().await.unwrap_or_default();
-                    check_charge(&confirmed, payment)?;
-                    return Ok(true);
-                }
+                Ok(response) if response.status().is_success() => match response.bytes().await {
+                    Ok(body) => return is_charged(&body, payment),
+                    // The lost body may have reported a decline.
+                    Err(error) => tracing::warn!(
+                        error = error.without_url().to_string(),
+                        payment.payment_id,
+                        "the provider's answer to a charge broke off"
+                    ),
+                },
                 Ok(response) if response.status() == StatusCode::PAYMENT_REQUIRED => {
                     return Ok(false);
                 }
@@ -133,6 +135,26 @@ impl Provider {
                 Err(outcome_unknown())
             }
         }
+    }
+}
+
+/// Reads the optional body of a 2xx answer to a charge. Returns `false` for a declined charge, and
+/// fails for a pending one. Each other `status` counts as charged, so if your provider has other
+/// words for these states, put them here and into `has_charge`.
+fn is_charged(body: &[u8], payment: &Payment) -> Result<bool> {
+    let charge: Value = serde_json::from_slice(body).unwrap_or_default();
+    // A provider may answer a known id with its earlier charge, without comparing the requests.
+    check_charge(&charge, payment)?;
+    match charge["status"].as_str() {
+        Some("declined") => Ok(false),
+        Some("pending") => {
+            tracing::warn!(
+                payment.payment_id,
+                "a charge is pending, so its payment stays in progress"
+            );
+            Err(outcome_unknown())
+        }
+        _ => Ok(true),
     }
 }
 

@@ -3,6 +3,7 @@
 
 mod dashboard;
 mod databases;
+mod decisions;
 mod demo;
 mod events;
 mod lookups;

@@ -65,6 +65,16 @@ async fn after_the_loss_of_the_database_the_charge_of_another_payment_is_not_boo
 
     assert_eq!(service.withdraw("freed", "alice", 100_000).await.status, 200);
     assert_eq!(service.pay("k", "alice", 70_000).await.status, 410);
+
+    // The record stays unfinished until the operator settles it, by the digits of the payment's id.
+    let operator = operator_of(&database).await;
+    let (record, _) = operator.unfinished(1).await.unwrap()[0];
+    assert!(record.to_string().starts_with(id.trim_start_matches("pay_")));
+    let attempt = operator.lock(&record).await.unwrap().unwrap();
+    assert_eq!(attempt.abort().await.unwrap(), WriteResult::Stored);
+
+    assert_eq!(service.pay("k", "alice", 70_000).await.status, 410);
+    assert!(operator.unfinished(1).await.unwrap().is_empty());
 }
 
 #[tokio::test]
