@@ -66,7 +66,7 @@ impl List {
         locks.dedup_by(|other, first| other.key == first.key);
         is_complete &= locks.len() <= self.limit;
         locks.truncate(self.limit);
-        Ok(report(&locks, is_complete))
+        Ok(report(&locks, &self.pattern, is_complete))
     }
 
     /// Returns the locks on a group of servers, and whether the list is complete.
@@ -203,7 +203,7 @@ fn lock(key: Vec<u8>, answers: &[&ServerAnswer], majority: usize) -> Option<Lock
     Some(Lock { key, holder, free_in })
 }
 
-fn report(locks: &[Lock], is_complete: bool) -> Report {
+fn report(locks: &[Lock], pattern: &str, is_complete: bool) -> Report {
     let key = |lock: &Lock| String::from_utf8_lossy(&lock.key).into_owned();
     let shown: Vec<String> = locks.iter().map(|lock| printable(&key(lock))).collect();
     let keys = shown.iter().map(|key| key.chars().count()).max().unwrap_or_default();
@@ -215,7 +215,8 @@ fn report(locks: &[Lock], is_complete: bool) -> Report {
         let _infallible = writeln!(text, "{key:keys$}  {holder:holders$}  {free_in}");
     }
     let _infallible = match (locks.len(), is_complete) {
-        (0, true) => write!(text, "no key is locked"),
+        (0, true) if pattern == "*" => write!(text, "no key is locked"),
+        (0, true) => write!(text, "no key is locked that matches {pattern:?}"),
         (1, true) => write!(text, "1 key is locked"),
         (locks, true) => write!(text, "{locks} keys are locked"),
         (locks, false) => {

@@ -71,6 +71,8 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
     let text = list(&fleet, &[]).await.stdout;
     assert!(text.starts_with("job      web-1  "), "{text}");
     assert!(text.ends_with("\n3 keys are locked (key prefix \"app:\")\n"), "{text}");
+    let unmatched = list(&fleet, &["order:"]).await.stdout;
+    assert_eq!(unmatched, "no key is locked that matches \"order:\" (key prefix \"app:\")\n");
 
     fleet.kill(1);
     assert_eq!(keys(&list(&fleet, &["--json", "order:*"]).await), ["order:1", "order:2"]);
