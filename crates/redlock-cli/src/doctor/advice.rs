@@ -24,7 +24,7 @@ pub(super) fn advice_on_group_names(config: &Config) -> Option<&'static str> {
     let has_several = config.groups().count() > 1;
     (has_several && has_unnamed).then_some(
         "Warning: a group has no name, so a change of its addresses can stop locks or give them two holders, even \
-         with a fleet name. Just adding a name can do the same. Before an address changes, follow \"Naming groups\" \
+         with a fleet name. Just adding a name can do the same. While all servers run, follow \"Naming groups\" \
          in the guide `resharding` of redlock-core, and keep REDLOCK_PREVIOUS for your longest min_hold.\n",
     )
 }
@@ -152,8 +152,14 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
              with them, use another key prefix. If they have all been stopped, raise your epoch. But if you have \
              named, added or removed groups, keys move, so follow the guide `resharding` of redlock-core instead."
         }
-        CauseKind::OldEpoch => "Set --epoch to the epoch that your services use.",
-        CauseKind::Resharding => "Set REDLOCK_PREVIOUS as in your services.",
+        CauseKind::OldEpoch => {
+            "Use both the servers and the epoch of your services. If they have moved to another server, changing \
+             only --epoch can give a lock two holders."
+        }
+        CauseKind::Resharding => {
+            "Set REDLOCK_PREVIOUS as in your services. If it is set already, compare the other settings too. If the \
+             move began with mistaken settings, follow the guide `resharding` of redlock-core."
+        }
         CauseKind::QuotedPrefix => {
             "Keep the quotes in the prefix until you can stop all processes together. The error shows how to keep them."
         }

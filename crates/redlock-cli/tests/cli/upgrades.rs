@@ -75,6 +75,24 @@ async fn doctor_fails_before_a_move_until_the_new_servers_refuse_a_process_witho
 }
 
 #[tokio::test]
+async fn a_move_that_began_with_wrong_servers_continues_with_a_larger_epoch() {
+    let old = Fleet::start(1).await;
+    let new = Fleet::start(3).await;
+    used_with(settings(&old)).await;
+    let wrong = Fleet::start(2).await;
+    let mistaken = Config::servers([new.urls(), wrong.urls()].concat()).max_ttl(MAX_TTL);
+    used_with(mistaken.previous([old.urls()]).epoch(1)).await;
+    let previous = old[0].url();
+    let moving = |epoch| [("REDLOCK_EPOCH", epoch), ("REDLOCK_PREVIOUS", &*previous)];
+
+    let report = doctor_fails(&new, &moving("1"), "RESHARDING").await;
+
+    assert!(report.stdout.contains("the move began with other settings"), "{report:?}");
+    assert!(report.stdout.contains("If it is set already"), "{report:?}");
+    first_contact(&new, &moving("2")).await;
+}
+
+#[tokio::test]
 async fn doctor_fails_before_a_group_is_removed_until_the_other_one_knows_of_it() {
     let eu = Fleet::start(1).await;
     let us = Fleet::start(1).await;

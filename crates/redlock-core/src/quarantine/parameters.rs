@@ -257,6 +257,12 @@ impl QuarantineParameters {
                 );
                 (CauseKind::OldEpoch, why)
             }
+            "RESHARDING" if self.resharding.is_some() => {
+                let why = "keys still move to other groups, and the move began with other settings \
+                           than this process has; use the same settings in all processes \
+                           (`redlock doctor` shows other options)";
+                (CauseKind::Resharding, why.into())
+            }
             "RESHARDING" => {
                 let why = "keys still move to other groups; set `previous` (REDLOCK_PREVIOUS) in \
                            this process to the same groups as in the other processes";
