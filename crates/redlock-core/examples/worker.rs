@@ -47,7 +47,9 @@ async fn stop_signal() -> io::Result<()> {
 async fn run_jobs(redlock: &Redlock) {
     loop {
         // The lock is renewed while the job runs. If it is lost, the job is dropped.
-        match redlock.with_lock("nightly-report", report).await {
+        // Without `max_hold`, a report that hangs would stop the job on all machines.
+        let job = redlock.lock("nightly-report").max_hold(Duration::from_secs(60));
+        match job.run(report).await {
             Ok(pages) => println!("{pages} pages written"),
             Err(error) if error.kind() == ErrorKind::Contended => {
                 println!("{} runs the job", error.holder().unwrap_or("another process"));
