@@ -207,6 +207,9 @@ impl Guard {
     /// A token can be adopted once. The other process sets its own
     /// [`min_hold`](crate::LockRequest::min_hold) if it needs one.
     ///
+    /// A writer's lock can't be handed off, because unlocking by token does not release all of its
+    /// keys.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = redlock_core::Redlock::in_memory();

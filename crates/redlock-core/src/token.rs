@@ -27,9 +27,6 @@ const WRITER_MARK: &str = "ff2000";
 /// process that has the token can extend and release the lock, which is how a lock is handed off to
 /// another process. Because the token is thus a secret, `Debug` hides its random half.
 ///
-/// A writer's lock can't be handed off in this way, because unlocking by token does not release
-/// all of its keys.
-///
 /// ```
 /// use redlock_core::locks::Token;
 ///

@@ -1,12 +1,11 @@
 //! Simulated servers that fail on command, for tests of code that uses locks.
 //!
 //! A [`Cluster`] needs no Redis, no sockets and no waiting. Its clients are ordinary [`Redlock`]s
-//! with the same quorum, deadlines, retries and quarantine as against real servers. A test can
+//! with the same quorum, retries and quarantine as against real servers. A test can
 //! pause a server, delay or lose its messages, restart it without its data, and more: see
 //! [`SimulatedServer`]. A [`Checker`] reports if two workers held the same lock.
 //!
-//! All times are tokio's. With `start_paused = true`, hours pass in milliseconds, and a
-//! single-threaded test has the same result at every run.
+//! All times are tokio's. With `start_paused = true`, hours pass in milliseconds.
 //!
 //! [`Redlock`]: crate::Redlock
 //!
