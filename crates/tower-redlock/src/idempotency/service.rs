@@ -87,7 +87,8 @@ where
                 Err(rejection) => return rejected(rejection),
             };
             // An outer lock layer must not drop a recorded request, even before its lock.
-            let _claim = parts.extensions.get::<LockScope>().map(|outer| outer.claims().token());
+            let _keep_alive =
+                parts.extensions.get::<LockScope>().map(|outer| outer.keep_alive().token());
             let (identity, found) = match look_up(&*store, record_ids, bytes.len()).await {
                 Ok(found) => found,
                 Err(error) => return rejected(Rejection::records_unavailable(error)),

@@ -37,18 +37,18 @@ pub(super) async fn abandoned(owner: &ScopeOwner, limit: Option<LimitAfterDiscon
     let Some(LimitAfterDisconnect { limit, disconnected }) = limit else { return pending().await };
     _ = disconnected.await;
     // The box keeps the timer out of the future of each request, which is copied several times.
-    Box::pin(unclaimed_after(limit, owner.scope())).await;
+    Box::pin(not_kept_alive_after(limit, owner.scope())).await;
 }
 
-async fn unclaimed_after(limit: Duration, scope: LockScope) {
-    let claims = scope.claims();
+async fn not_kept_alive_after(limit: Duration, scope: LockScope) {
+    let keep_alive = scope.keep_alive();
     // `wait` resolves only for a closed tracker, which still hands out tokens.
-    claims.close();
+    keep_alive.close();
     sleep(limit).await;
-    while !claims.is_empty() {
+    while !keep_alive.is_empty() {
         // The limit begins again when the lock is refused or released, so that the handler can
         // return by itself.
-        claims.wait().await;
+        keep_alive.wait().await;
         sleep(limit).await;
     }
 }

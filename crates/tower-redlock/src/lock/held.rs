@@ -51,8 +51,8 @@ pub(super) struct Held {
     pub(super) server: Option<ServerStops>,
     /// A graceful shutdown waits for this request until the token is dropped.
     counted: Option<TaskTrackerToken>,
-    /// The [claim](super::LockScope::claims) of these locks.
-    pub(super) claim: Option<TaskTrackerToken>,
+    /// The token with which these locks [keep the handler alive](super::LockScope::keep_alive).
+    pub(super) keep_alive: Option<TaskTrackerToken>,
     has_responded: bool,
     ended: bool,
 }

@@ -90,8 +90,8 @@ struct Shared {
     /// This mutex is held while a lock is acquired, so that two concurrent calls of one request for
     /// the same key share one lease.
     acquiring: tokio::sync::Mutex<()>,
-    /// See [`LockScope::claims`]. Only the outermost scope has the tracker, from its first use on.
-    claims: OnceLock<TaskTracker>,
+    /// See [`LockScope::keep_alive`]. Only the outermost scope has the tracker, once it is used.
+    keep_alive: OnceLock<TaskTracker>,
 }
 
 impl LockScope {
@@ -287,7 +287,7 @@ impl LockScope {
         let missing = held.lock().missing(&keys, by, settings);
         let missing = missing.map_err(|rejection| self.reject(rejection, &keys))?;
         let access = missing.access;
-        let claim = self.claims().token();
+        let keep_alive = self.keep_alive().token();
         let locks = self.admit(missing, ttl, by).await;
         let locks = locks.map_err(|rejection| {
             let blocks_itself =
@@ -304,7 +304,7 @@ impl LockScope {
         }
         held.add(locks, by);
         if held.has_begun() {
-            held.claim = Some(claim);
+            held.keep_alive = Some(keep_alive);
         }
         if by.is_layer() {
             // The layer does not use the leases that this method returns. `added` wakes
@@ -378,10 +378,10 @@ impl LockScope {
 
     /// Returns the tracker that all scopes of the request share. It has a token for as long as any
     /// layer awaits, holds or releases a lock for the request, or records it.
-    pub(crate) fn claims(&self) -> &TaskTracker {
+    pub(crate) fn keep_alive(&self) -> &TaskTracker {
         match &self.shared.outer {
-            Some(outer) => outer.claims(),
-            None => self.shared.claims.get_or_init(TaskTracker::new),
+            Some(outer) => outer.keep_alive(),
+            None => self.shared.keep_alive.get_or_init(TaskTracker::new),
         }
     }
 

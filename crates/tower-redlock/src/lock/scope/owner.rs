@@ -48,7 +48,7 @@ impl ScopeOwner {
                 held: Mutex::default(),
                 added: Notify::new(),
                 acquiring: tokio::sync::Mutex::default(),
-                claims: OnceLock::new(),
+                keep_alive: OnceLock::new(),
             }),
         })
     }
@@ -125,11 +125,11 @@ impl ScopeOwner {
     /// releases the locks, and waits until the releases are answered or have timed out.
     pub(in crate::lock) fn release(self) -> impl Future<Output = ()> + Send + use<> {
         let is_last = self.0.shared.owners.load(Ordering::Acquire) == 1;
-        let claim = self.0.held().claim.clone();
+        let keep_alive = self.0.held().keep_alive.clone();
         let guards = if is_last { self.end() } else { Vec::new() };
         async move {
             join_all(guards.into_iter().map(Guard::release)).await;
-            drop(claim);
+            drop(keep_alive);
         }
     }
 
