@@ -81,7 +81,7 @@ const FIRST_LIMIT: usize = 10_000;
 ///
 ///     let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
 ///     // A pending charge is an error, so its request stays unfinished.
-///     let found = provider::find(reference, since).await;
+///     let found = provider::find(reference, cents, since).await;
 ///     if let Some(decision) = found.map_err(|error| format!("no decision of the provider: {error}"))? {
 ///         payments::book(reference, &decision).await?; // first, because a finished request is not listed again
 ///         let response = match decision {
@@ -99,7 +99,7 @@ const FIRST_LIMIT: usize = 10_000;
 /// # mod provider {
 /// #     use std::time::SystemTime;
 /// #     use {super::Decision, http::StatusCode};
-/// #     pub async fn find(_: &str, _: SystemTime) -> Result<Option<Decision>, StatusCode> { Ok(None) }
+/// #     pub async fn find(_: &str, _: u64, _: SystemTime) -> Result<Option<Decision>, StatusCode> { Ok(None) }
 /// # }
 /// # mod payments {
 /// #     pub async fn cents(_: &str) -> std::io::Result<Option<u64>> { Ok(None) }

@@ -89,6 +89,7 @@ mod provider {
 
     pub(super) async fn find(
         reference: &str,
+        _cents: u64,
         _since: SystemTime,
     ) -> Result<Option<Decision>, StatusCode> {
         let answer = crash_test::find(reference).await;

@@ -23,8 +23,8 @@ pub(super) const PENDING: &str = "700";
 pub(super) const DECLINED: &str = "5000";
 
 thread_local! {
-    /// The reference of each charge, and its decision unless it is pending.
-    pub(super) static CHARGES: RefCell<Vec<(String, Option<Decision>)>> = RefCell::default();
+    /// The reference of each charge, its decision unless it is pending, and its amount.
+    pub(super) static CHARGES: RefCell<Vec<(String, Option<Decision>, u64)>> = RefCell::default();
     static PAYMENTS: RefCell<BTreeMap<String, (u64, Booking)>> = RefCell::default();
     /// The name of the step that fails.
     pub(super) static FAILING: Cell<&'static str> = const { Cell::new("") };
@@ -67,18 +67,22 @@ pub(super) mod provider {
             DECLINED => Some(Decision::Declined),
             _ => Some(Decision::Paid),
         };
-        CHARGES.with_borrow_mut(|charges| charges.push((reference.into(), decision)));
+        CHARGES.with_borrow_mut(|charges| charges.push((reference.into(), decision, cents)));
         step("answer").map_err(|_| StatusCode::BAD_GATEWAY)?;
         Ok(Charge { decision })
     }
 
     pub(crate) async fn find_charge(
         reference: &str,
+        cents: u64,
         _: SystemTime,
     ) -> Result<Option<Charge>, StatusCode> {
         step("search").map_err(|_| StatusCode::BAD_GATEWAY)?;
         CHARGES.with_borrow(|charges| {
             let found = charges.iter().find(|charge| charge.0 == reference);
+            if found.is_some_and(|charge| charge.2 != cents) {
+                return Err(StatusCode::BAD_GATEWAY);
+            }
             Ok(found.map(|charge| Charge { decision: charge.1 }))
         })
     }
@@ -89,9 +93,10 @@ pub(super) mod provider {
 
     pub(crate) async fn find(
         reference: &str,
+        cents: u64,
         since: SystemTime,
     ) -> Result<Option<Decision>, StatusCode> {
-        let found = find_charge(reference, since).await?;
+        let found = find_charge(reference, cents, since).await?;
         found.map(|charge| charge.decision.ok_or(StatusCode::BAD_GATEWAY)).transpose()
     }
 }

@@ -45,7 +45,9 @@ impl Service for Shop {
     /// Stands in for the webhook.
     async fn job(&self, _: Redlock, _: MemoryRecords) -> Result<(), BoxError> {
         for reference in payments::references(State::Open) {
-            if let Ok(Some(decision)) = provider::find(&reference, SystemTime::UNIX_EPOCH).await {
+            if let Ok(Some(decision)) =
+                provider::find(&reference, 500, SystemTime::UNIX_EPOCH).await
+            {
                 payments::book(&reference, &decision).await?;
             }
         }

@@ -66,11 +66,19 @@ mod provider {
         answer.map(Charge::new).map_err(|_| StatusCode::BAD_GATEWAY)
     }
 
-    pub async fn find_charge(reference: &str, _: SystemTime) -> Result<Option<Charge>, StatusCode> {
+    pub async fn find_charge(
+        reference: &str,
+        _cents: u64,
+        _: SystemTime,
+    ) -> Result<Option<Charge>, StatusCode> {
         Ok(fake::find(reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?.map(Charge::new))
     }
 
-    pub async fn find(reference: &str, since: SystemTime) -> Result<Option<Decision>, StatusCode> {
-        find_charge(reference, since).await?.map(Charge::decided).transpose()
+    pub async fn find(
+        reference: &str,
+        cents: u64,
+        since: SystemTime,
+    ) -> Result<Option<Decision>, StatusCode> {
+        find_charge(reference, cents, since).await?.map(Charge::decided).transpose()
     }
 }

@@ -17,7 +17,7 @@ async fn pay(record: PendingRecord, cents: String) -> Result<impl IntoResponse, 
     };
     opened.map_err(database_failed)?;
     let earlier = match record.unfinished_since() {
-        Some(since) => provider::find_charge(reference, since).await?,
+        Some(since) => provider::find_charge(reference, cents, since).await?,
         None => None,
     };
     let charge = match earlier {

@@ -30,7 +30,11 @@ mod provider {
         ready(Err(StatusCode::GATEWAY_TIMEOUT))
     }
 
-    pub(super) fn find(_: &str, _: SystemTime) -> Ready<Result<Option<Decision>, StatusCode>> {
+    pub(super) fn find(
+        _: &str,
+        _: u64,
+        _: SystemTime,
+    ) -> Ready<Result<Option<Decision>, StatusCode>> {
         if IS_LIMITED.replace(false) {
             return ready(Err(StatusCode::TOO_MANY_REQUESTS));
         }

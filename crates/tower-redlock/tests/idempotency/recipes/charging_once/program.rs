@@ -23,7 +23,7 @@ async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String
     let work = record.begin_work();
     // The provider may have decided on an interrupted attempt already.
     let earlier = match record.unfinished_since() {
-        Some(since) => provider::find(reference, since).await?,
+        Some(since) => provider::find(reference, cents, since).await?,
         None => None,
     };
     let decision = match earlier {

@@ -71,6 +71,7 @@ mod program {
 
         pub(super) async fn find(
             reference: &str,
+            _cents: u64,
             _: SystemTime,
         ) -> Result<Option<Decision>, StatusCode> {
             let is_in = |file| read_to_string(file).is_ok_and(|lines| lines.contains(reference));

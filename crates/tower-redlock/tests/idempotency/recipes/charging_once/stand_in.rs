@@ -33,21 +33,29 @@ mod provider {
 
     /// Search a real provider's charges for the reference, whatever their state. If you limit the search
     /// in time, begin well before `_since`, because clocks differ. `None` leads to a new charge, so
-    /// return an error if the search fails or finds a pending charge. Also return an error if the
-    /// amount of the charge differs from that of the request.
-    pub async fn find(reference: &str, _since: SystemTime) -> Result<Option<Decision>, StatusCode> {
+    /// return an error if the search fails or finds a pending charge. A charge of another amount
+    /// belongs to an earlier use of the key, so it is no decision on this request.
+    pub async fn find(reference: &str, cents: u64, _since: SystemTime) -> Result<Option<Decision>, StatusCode> {
         let charges = match read_to_string("charges.txt") {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             charges => charges.map_err(bad_gateway)?,
         };
         let mut found = None;
+        let mut has_other_amount = false;
         for charge in charges.lines().filter(|line| line.split(' ').next() == Some(reference)) {
+            if charge.split(' ').nth(2) != Some(&cents.to_string()) {
+                has_other_amount = true;
+                continue;
+            }
             match charge.split(' ').nth(1) {
                 Some("paid" | "refunded") => return Ok(Some(Decision::Paid)),
                 // The search continues, because another charge with this reference may be paid.
                 Some("declined") => found = Some(Decision::Declined),
                 _ => return Err(bad_gateway("the charge is pending, and may still be paid")),
             }
+        }
+        if has_other_amount {
+            return Err(bad_gateway("the reference has a charge of another amount"));
         }
         Ok(found)
     }
@@ -70,10 +78,10 @@ async fn the_search_of_the_guide_has_no_decision_for_a_charge_that_may_still_be_
     own_process!();
     let folder = tempfile::tempdir().unwrap();
     env::set_current_dir(&folder).unwrap();
-    let find = async || provider::find("ab", SystemTime::now()).await;
-    assert_eq!(find().await, Ok(None));
+    let find = async |cents| provider::find("ab", cents, SystemTime::now()).await;
+    assert_eq!(find(999_999).await, Ok(None));
     assert_eq!(provider::charge("ab", 999_999).await, Ok(Decision::Declined));
-    assert_eq!(find().await, Ok(Some(Decision::Declined)));
+    assert_eq!(find(999_999).await, Ok(Some(Decision::Declined)));
 
     let paid = Ok(Some(Decision::Paid));
     let pending = Err(StatusCode::BAD_GATEWAY);
@@ -89,6 +97,31 @@ async fn the_search_of_the_guide_has_no_decision_for_a_charge_that_may_still_be_
         ("abc paid 5\ncd pending 5", Ok(None)),
     ] {
         fs::write("charges.txt", charges).unwrap();
-        assert_eq!(find().await, expected, "{charges}");
+        assert_eq!(find(5).await, expected, "{charges}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_search_of_the_guide_takes_no_decision_from_a_charge_of_another_amount() {
+    own_process!();
+    let folder = tempfile::tempdir().unwrap();
+    env::set_current_dir(&folder).unwrap();
+
+    let paid = Ok(Some(Decision::Paid));
+    let unknown = Err(StatusCode::BAD_GATEWAY);
+    for (charges, expected) in [
+        ("ab paid 500", unknown),
+        ("ab paid 7000", unknown),
+        ("ab paid 700000", unknown),
+        ("ab paid", unknown),
+        ("ab refunded 500", unknown),
+        ("ab declined 500", unknown),
+        ("ab paid 500\nab declined 70000", unknown),
+        ("ab declined 999999\nab paid 70000", paid),
+        ("ab paid 500\nab paid 70000", paid),
+        ("cd paid 500", Ok(None)),
+    ] {
+        fs::write("charges.txt", charges).unwrap();
+        assert_eq!(provider::find("ab", 70_000, SystemTime::now()).await, expected, "{charges}");
     }
 }

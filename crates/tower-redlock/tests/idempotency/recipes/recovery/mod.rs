@@ -43,7 +43,7 @@ async fn pay(record: PendingRecord, cents: String) -> Result<(StatusCode, String
     // The recipe begins.
     // The provider may have decided on an interrupted attempt already.
     let earlier = match record.unfinished_since() {
-        Some(since) => provider::find(reference, since).await?,
+        Some(since) => provider::find(reference, cents, since).await?,
         None => None,
     };
     let decision = match earlier {
@@ -237,6 +237,18 @@ async fn a_key_that_returns_with_another_amount_after_an_abort_is_booked_with_th
     shop.an_hour_later().await;
     assert_eq!(shop.recover("").await, 0);
     assert_eq!(text(send(&shop.app(), keyed("order-1"), PAID).await).await, "charged 500 cents\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_that_returns_with_another_amount_after_its_record_was_lost_gets_no_receipt() {
+    let shop = Shop::new();
+    let without_records = Shop::new();
+
+    assert_eq!(shop.pay(PAID, "").await, 201);
+    assert_eq!(without_records.pay("70000", "call").await, 502);
+
+    assert_eq!(without_records.pay("70000", "").await, 502);
+    assert_eq!(charges(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(
 
     let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
     // A pending charge is an error, so its request stays unfinished.
-    let found = provider::find(reference, since).await;
+    let found = provider::find(reference, cents, since).await;
     if let Some(decision) = found.map_err(|error| format!("no decision of the provider: {error}"))? {
         payments::book(reference, &decision).await?; // first, because a finished request is not listed again
         let response = match decision {
