@@ -5,6 +5,7 @@
 
 use std::error::Error;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use http::HeaderName;
 use tonic::transport::Server;
@@ -15,7 +16,8 @@ const ORDER: HeaderName = HeaderName::from_static("x-order");
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let one_per_order = RedlockLayer::new(Redlock::in_memory(), key::header(ORDER));
+    let one_per_order = RedlockLayer::new(Redlock::in_memory(), key::header(ORDER))
+        .finish_within(Duration::from_secs(60))?;
 
     let (_reporter, service) = tonic_health::server::health_reporter();
     let address: SocketAddr = "127.0.0.1:50051".parse()?;

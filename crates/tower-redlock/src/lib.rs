@@ -141,7 +141,7 @@
 //! ([details](layer::RejectionKind::BadKey)).
 //!
 //! ## missing-lock-layer
-//! A handler needs a lock layer that its route lacks
+//! A handler needs a lock layer or an `IdempotencyLayer` that its route lacks
 //! ([details](layer::RejectionKind::MissingLayer)).
 //!
 //! ## lock-misconfigured

@@ -43,6 +43,8 @@ impl PendingRecord {
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
+    /// use std::time::Duration;
+    ///
     /// use axum::response::{IntoResponse, Response};
     /// use axum::{Router, body::Body, extract::State, routing::post};
     /// use http::{Request, StatusCode};
@@ -88,7 +90,8 @@ impl PendingRecord {
     /// # fn user(_: &http::request::Parts) -> &'static str { "alice" }
     /// let once = IdempotencyLayer::new(Redlock::in_memory(), records)
     ///     .caller(user)
-    ///     .on_unfinished(Unfinished::Rerun);
+    ///     .on_unfinished(Unfinished::Rerun)
+    ///     .lock(|lock| lock.finish_within(Duration::from_secs(60)))?; // stop a handler that hangs
     /// let app = Router::new().route("/payments", post(pay).layer(once)).with_state(database.clone());
     ///
     /// for _ in 0..2 {

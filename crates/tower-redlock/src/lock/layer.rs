@@ -50,8 +50,8 @@ use crate::rejection::{Rejection, RejectionResponse, Responder};
 /// sends its next request, the lock of its previous request never blocks it. A request that does
 /// not get the lock is answered with a [`Rejection`](crate::Rejection).
 ///
-/// By default, a handler is stopped when its client disconnects. For a payment or other work that
-/// must not stop halfway, add [`finish_within`](Self::finish_within).
+/// By default, a handler is stopped when its client disconnects. If the handler writes, even only
+/// once, add [`finish_within`](Self::finish_within).
 ///
 /// A handler that reads the request body holds the lock while it reads. Place a
 /// [`ReadBodyLayer`](crate::ReadBodyLayer) outside of this layer, so that a slow client does not
@@ -95,6 +95,8 @@ impl RedlockLayer {
     /// A request locks all of its keys or none, in an order in which requests can't deadlock.
     ///
     /// ```
+    /// use std::time::Duration;
+    ///
     /// use axum::{Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};
     /// use tower::ServiceExt;
@@ -105,12 +107,15 @@ impl RedlockLayer {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let redlock = Redlock::in_memory();
     /// let layer = RedlockLayer::new(redlock.clone(), |parts: &http::request::Parts| {
-    ///     let account = |name: &str| match parts.headers.get(name).and_then(|id| id.to_str().ok()) {
+    ///     // The id is parsed, so that 07 and 7 have one key.
+    ///     let id = |name: &str| parts.headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
+    ///     let account = |name: &str| match id(name) {
     ///         Some(id) => Ok(format!("account:{id}")),
     ///         None => Err((StatusCode::BAD_REQUEST, "send X-From and X-To")),
     ///     };
     ///     [account("x-from"), account("x-to")]
-    /// });
+    /// })
+    /// .finish_within(Duration::from_secs(60))?;
     /// let app: Router = Router::new().route("/transfers", post(async || ())).layer(layer);
     ///
     /// let transfer = || Request::post("/transfers").header("x-from", 7);
@@ -146,7 +151,7 @@ impl RedlockLayer {
     }
 
     /// Lets a handler finish even if its client disconnects, and stops a handler that runs longer
-    /// than `limit`. Use this setting for payments, and for other work that must not stop halfway.
+    /// than `limit`. Use this setting for each handler that writes, even only once.
     ///
     /// - If the client disconnects, or a timeout outside of this layer expires, the handler
     ///   finishes under its lock.

@@ -70,8 +70,10 @@ pub enum RejectionKind {
     BadKey,
     /// `missing-lock-layer` (500). A handler takes [`Locked`](crate::Locked) or
     /// [`LockScope`](crate::LockScope), but its route has no
-    /// [`RedlockLayer`](crate::RedlockLayer). In axum, a layer covers only the routes that were
-    /// added before it.
+    /// [`RedlockLayer`](crate::RedlockLayer). Or it takes a
+    /// [`PendingRecord`](crate::idempotency::PendingRecord), but no
+    /// [`IdempotencyLayer`](crate::IdempotencyLayer) records the request. In axum, a layer covers
+    /// only the routes that were added before it.
     MissingLayer,
     /// `lock-misconfigured` (500). The service has one of these mistakes:
     ///
