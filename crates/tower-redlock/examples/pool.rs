@@ -24,10 +24,12 @@ async fn withdraw(
     Path(account): Path<String>,
     State(redis): State<Redis>,
 ) -> Result<String, StatusCode> {
+    // Without the prefix, a client could name any key of the database, such as that of a lock.
+    let key = format!("balance:{account}");
     let mut redis = redis.get().await.map_err(unavailable)?;
-    let balance: Option<i64> = redis.get(&account).await.map_err(unavailable)?;
+    let balance: Option<i64> = redis.get(&key).await.map_err(unavailable)?;
     let balance = balance.unwrap_or(100) - 1;
-    let () = redis.set(&account, balance).await.map_err(unavailable)?;
+    let () = redis.set(&key, balance).await.map_err(unavailable)?;
     Ok(format!("{balance} left\n"))
 }
 
@@ -46,7 +48,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let no_delay = TcpSettings::default().set_nodelay(true);
     let address = "redis://localhost".into_connection_info()?.set_tcp_settings(no_delay);
     let redis: Redis = Pool::builder().build(RedisConnectionManager::new(address)?).await?;
-    // With the default settings, `RedlockLayer::new(redis.clone(), account)` is enough. The locks
+    // With the default settings, `RedlockLayer::new` can take `redis.clone()` itself. The locks
     // are in the database of the pool, and the `REDLOCK_…` variables have no effect. The short
     // `max_ttl` is for development, where Redis and the service start together: a new server grants
     // no locks for that long.
@@ -54,9 +56,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Config::servers([redis.clone()]).key_prefix("bank:").max_ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.build()?);
     let account = key::path_params(|id: String| format!("account:{id}"));
+    let lock =
+        RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
-        .route_layer(RedlockLayer::new(redlock.clone(), account))
+        .route_layer(lock)
         .with_state(redis);
     let listener = TcpListener::bind("127.0.0.1:3000").await?;
     tower_redlock::serve(listener, app, redlock).await?;

@@ -102,6 +102,7 @@ pub mod client {}
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [orders]: crate::guide#in-the-repository
 /// [sessions]: crate::guide::recipes#one-request-per-session
+/// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
 
@@ -133,6 +134,7 @@ pub mod monitoring {}
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [kinds]: redlock_core::guide::sharing
 /// [routes]: crate::guide::placement#one-route-or-all
+/// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("keys.md")]
 ///
 /// ## In the API
@@ -160,6 +162,7 @@ pub mod keys {}
 pub mod interrupted_requests {}
 
 /// [without caller]: crate::guide::without_caller#adding-a-caller-later
+/// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("webhooks.md")]
 ///
 /// ## In the API

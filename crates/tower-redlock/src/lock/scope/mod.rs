@@ -332,9 +332,9 @@ impl LockScope {
             tracing::warn!(
                 name = settings.about(&[]).name(),
                 "the handler's locks ignore the tenant of an `IdempotencyLayer`, because a lock \
-                 layer around it takes them; add `RedlockLayer::scope_only(…).tenant(…)` as the \
-                 innermost layer, and deploy that as in \"Changing a key\" in \
-                 `tower_redlock::guide::keys`"
+                 layer around it takes them; add `RedlockLayer::scope_only(…).tenant(…)` with \
+                 `finish_within` as the innermost lock layer, outside of any middleware that \
+                 commits, and deploy that as in \"Changing a key\" in `tower_redlock::guide::keys`"
             );
         }
     }

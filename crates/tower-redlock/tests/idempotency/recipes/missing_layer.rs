@@ -16,6 +16,9 @@ use crate::support::{problem, send};
 const ADVICE: &str =
     "`post(handler).route_layer(RedlockLayer::scope_only(redlock).finish_within(limit)?)`";
 
+/// A route's layer is inside of the router's middleware, so the advice needs this condition.
+const CONDITION: &str = "a middleware that commits has to be inside of it";
+
 fn as_advised<T: 'static, S: Clone + Send + Sync + 'static>(
     handler: impl Handler<T, S>,
     redlock: Redlock,
@@ -42,6 +45,7 @@ async fn error_of(route: MethodRouter) -> String {
 async fn assert_advised<T: 'static>(handler: impl Handler<T, ()>) {
     let error = error_of(post(handler.clone())).await;
     assert!(error.contains(ADVICE), "{error}");
+    assert!(error.contains(CONDITION), "{error}");
     assert!(!error.contains(".layer("), "{error}");
 
     let route = as_advised(handler, Redlock::in_memory(), MINUTE).unwrap();
@@ -62,6 +66,7 @@ async fn the_error_for_a_missing_idempotency_layer_advises_a_layer_on_the_route(
     let error = error_of(post(async |_: PendingRecord| {})).await;
 
     assert!(error.contains("`post(handler).route_layer(layer)`"), "{error}");
+    assert!(error.contains(CONDITION), "{error}");
 }
 
 #[cfg(feature = "postgres")]

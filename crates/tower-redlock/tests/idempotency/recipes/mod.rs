@@ -7,6 +7,7 @@ mod charging_once;
 #[cfg(feature = "postgres")]
 mod checked_writes;
 mod client;
+mod committing_middleware;
 mod common_changes;
 #[cfg(all(feature = "postgres", feature = "serve"))]
 mod existing_application;
@@ -15,6 +16,8 @@ mod fingerprint;
 mod interrupted_commits;
 mod locks;
 mod missing_layer;
+#[cfg(feature = "bb8-redis")]
+mod pool;
 mod recovery;
 mod rendered_errors;
 #[cfg(feature = "postgres")]

@@ -1,5 +1,7 @@
 //! The recipes that lock a route, with handlers that fail, panic and hang.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::extract::{Path, Query, Request, State};
@@ -11,7 +13,7 @@ use http::{HeaderMap, Method, StatusCode, header::COOKIE, request::Parts};
 use redlock_core::{Config, Group, Key, LockError, Redlock, testing::Cluster};
 use redlock_tests::{Fleet, HANG, LONG_TTL, assert_printed, eventually, provision};
 use sha2::{Digest, Sha256};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tower::{ServiceBuilder, limit::GlobalConcurrencyLimitLayer};
 use tower_http::{catch_panic::CatchPanicLayer, timeout::TimeoutLayer, trace::TraceLayer};
 use tower_redlock::read_body::ReadBodyLayer;
@@ -172,7 +174,8 @@ async fn the_layer_of_the_main_readme_locks_only_a_parameter_that_is_named_accou
 // The recipe begins.
 fn five_at_a_time(redlock: Redlock) -> Result<RedlockLayer, LockError> {
     let layer = RedlockLayer::new(redlock, |_: &Parts| "provider:acme").permits(5)?;
-    layer.max_hold(Duration::from_secs(60)) // or five calls that hang would block all payments
+    // A call keeps its permit if its client leaves, but loses it if it hangs.
+    layer.finish_within(Duration::from_secs(60))
 }
 // The recipe ends.
 
@@ -192,6 +195,23 @@ async fn five_payments_that_fail_return_their_permits_and_are_not_repeated() {
         assert_eq!(status_of(&app, keyed("f"), "").await, Some(200), "{fault}");
         assert_eq!(status_of(&app, keyed("a"), "").await, Some(retry), "{fault}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_leave_cause_no_more_than_five_calls_at_a_time() {
+    let calls = Arc::new(AtomicUsize::new(0));
+    let call = async |State(calls): State<Arc<AtomicUsize>>| {
+        calls.fetch_add(1, Ordering::SeqCst);
+        sleep(MINUTE / 2).await;
+    };
+    let limited = post(call).layer(five_at_a_time(Redlock::in_memory()).unwrap());
+    let app = Router::new().route("/", limited).with_state(calls.clone());
+
+    for _client in 0..20 {
+        _ = timeout(Duration::from_secs(1), crate::send(&app, Request::post("/"), "")).await;
+    }
+
+    assert_eq!(calls.load(Ordering::SeqCst), 5);
 }
 
 // The recipe begins.

@@ -104,3 +104,38 @@ async fn the_retry_after_a_refused_lock_of_the_layer_or_of_the_handler_pays() {
         assert_eq!(retry.status(), 201, "{key}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_middleware_that_commits_sees_an_error_by_its_status_and_not_by_its_extension() {
+    let commit = async |response: Response| {
+        assert_eq!(response.status(), 402);
+        assert!(response.extensions().get::<ApiError>().is_none());
+        response
+    };
+    let payments = post(pay)
+        .route_layer(map_response(render_errors))
+        .route_layer(map_response(commit))
+        .route_layer(crate::once(&Store::default()));
+
+    assert_eq!(call(&Router::new().route("/payments", payments), "declined").await.status(), 402);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_commit_is_replayed_as_a_success_unless_it_is_rendered_inside_of_the_layer() {
+    for (is_rendered_inside, retry) in [(true, 500), (false, 200)] {
+        let commit = async |_: Response| ApiError {
+            status: StatusCode::INTERNAL_SERVER_ERROR,
+            code: "commit",
+        };
+        let mut payments =
+            post(pay).route_layer(map_response(render_errors)).route_layer(map_response(commit));
+        if is_rendered_inside {
+            payments = payments.route_layer(map_response(render_errors));
+        }
+        let payments = payments.route_layer(crate::once(&Store::default()));
+        let app = Router::new().route("/payments", payments).layer(map_response(render_errors));
+
+        assert_eq!(call(&app, "none").await.status(), 500);
+        assert_eq!(call(&app, "none").await.status(), retry);
+    }
+}
