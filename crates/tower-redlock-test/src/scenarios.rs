@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::faults::CALL;
 use crate::provider;
-use crate::run::{self, Actor, Click, TWO_DAYS, choose, fail};
+use crate::run::{self, Actor, Click, choose, fail};
 use crate::search::each_run;
 use crate::service::Service;
 use crate::shop::{Shop, pause};
@@ -17,6 +17,8 @@ use crate::shop::{Shop, pause};
 ///
 /// The `service` function is called before each run, to create the service under test. The
 /// [front page](crate) has an example.
+///
+/// After a 202, your [job](Service::job) runs without faults, so it may make the charge or book it.
 ///
 /// # Panics
 ///
@@ -33,7 +35,10 @@ pub fn retries<S: Service>(service: impl Fn() -> S) {
 
         click.note("That answer is lost on its way, and the buyer waits for 2 days.");
         shop.age_record(click).await;
-        shop.check(&[shop.retry(click).await?]).await
+        if shop.may_rely_on_job() {
+            shop.run_job_without_faults().await?;
+        }
+        shop.check_to_the_end(&[shop.retry(click).await?]).await
     });
 }
 
@@ -41,7 +46,7 @@ pub fn retries<S: Service>(service: impl Fn() -> S) {
 ///
 /// The second click comes either after the first click has ended, or while the service makes one of
 /// its first five calls for the first click. A late call of one click can arrive between two calls
-/// of the other.
+/// of the other. After a 202, your [job](Service::job) runs as in [`retries`].
 ///
 /// # Panics
 ///
@@ -72,7 +77,7 @@ pub fn second_clicks<S: Service>(service: impl Fn() -> S) {
                 try_join(shop.retry(first), second).await?
             }
         };
-        shop.check(&[answers.0, answers.1]).await
+        shop.check_to_the_end(&[answers.0, answers.1]).await
     });
 }
 
@@ -101,7 +106,9 @@ pub fn abandoned_payments<S: Service>(service: impl Fn() -> S) {
         // If a fault has hit the click, allow one more fault. Only a fault in the click leaves an
         // open payment for the job to finish. Without the extra fault, the job would never be
         // tested with a fault while it finishes a payment.
-        run::with(|run| run.faults_left += usize::from(run.faults_left < shop.max_faults));
+        if shop.has_had_a_fault() {
+            run::with(|run| run.faults_left += 1);
+        }
         // If there is a second click, it begins either before the job or during the job's first
         // call.
         match choose(&[None, Some(0), Some(2)]) {
@@ -125,9 +132,7 @@ pub fn abandoned_payments<S: Service>(service: impl Fn() -> S) {
         }
 
         run::with(|run| run.faults_left = 0);
-        Actor::Nobody.note("2 days pass.");
-        sleep(TWO_DAYS).await;
-        shop.run_job().await?;
+        shop.run_job_later().await?;
         shop.check(&answers).await
     });
 }
@@ -136,13 +141,13 @@ pub fn abandoned_payments<S: Service>(service: impl Fn() -> S) {
 /// or declined. Tries one fault.
 ///
 /// Meanwhile the buyer retries with the same key, and your [job](Service::job) runs if you have
-/// one. A 202 or a 5xx promises nothing to the buyer. Any other answer has to agree with the
-/// provider's later decision. The run is judged after the provider has decided, the buyer has
-/// retried, and the job has run.
+/// one. After a fault, the job may come before the first retry. A 202 or a 5xx promises nothing to
+/// the buyer. Any other answer has to agree with the provider's later decision. The run is judged
+/// after the provider has decided, the buyer has retried, and the job has run.
 ///
 /// A service with [books](Service::booked_payments) may keep answering 202, because the buyer can
-/// look the outcome up. If it also has a job, the books have to be right even if the buyer stops
-/// retrying.
+/// look the outcome up. If it also has a job, the books have to be right even if the buyer never
+/// retries.
 ///
 /// # Panics
 ///
@@ -155,7 +160,12 @@ pub fn pending_charges<S: Service>(service: impl Fn() -> S) {
         let click = first_click();
         let mut answers = vec![shop.send(click).await?];
         pause(click, "The buyer waits").await;
-        answers.push(shop.send(click).await?);
+        // A retry repairs what a fault has left behind. If the retry always came first, the job
+        // would never meet that damage.
+        let is_job_first = shop.has_had_a_fault() && choose(&[false, true]);
+        if !is_job_first {
+            answers.push(shop.send(click).await?);
+        }
         shop.run_job().await?;
 
         let has_books = shop.has_books();

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::env;
 use std::future::poll_fn;
+use std::mem;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -27,6 +28,13 @@ use crate::verdict::{Answer, judge};
 /// The buyer sends a request at most this many times in quick succession.
 const QUICK_TRIES: usize = 5;
 
+/// After a 202, the job gets this many passes to book a charge.
+const PASSES_TO_BOOK: usize = 2;
+
+/// A response that outlasts the buyer's wait by less than this time counts as expired. Its header
+/// loses a second whenever the real clock ticks, so the limit must not be near a round `keep_for`.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(25);
+
 pub(crate) struct Shop<S> {
     service: S,
     redlock: Redlock,
@@ -34,6 +42,8 @@ pub(crate) struct Shop<S> {
     ages: Ages,
     /// How long the service keeps its latest response.
     kept_for: Cell<Option<Duration>>,
+    /// Whether the service has answered any click with a 202.
+    has_accepted: Cell<bool>,
     pub(crate) max_faults: usize,
 }
 
@@ -54,6 +64,7 @@ impl<S: Service> Shop<S> {
             records,
             ages: Ages::default(),
             kept_for: Cell::new(None),
+            has_accepted: Cell::new(false),
             max_faults,
         }
     }
@@ -112,6 +123,9 @@ impl<S: Service> Shop<S> {
         {
             run::with(|run| run.may_need_other_keys = true);
         }
+        if status == StatusCode::ACCEPTED {
+            self.has_accepted.set(true);
+        }
         let is_final = status != StatusCode::LOCKED && !status.is_server_error();
         Ok((click, is_final.then_some(status)))
     }
@@ -140,7 +154,7 @@ impl<S: Service> Shop<S> {
     /// in that time.
     pub(crate) async fn age_record(&mut self, click: Click) {
         sleep(TWO_DAYS).await;
-        if self.kept_for.take().is_some_and(|time| time < TWO_DAYS) {
+        if self.kept_for.take().is_some_and(|time| time < TWO_DAYS + EXPIRY_MARGIN) {
             click.note("The stored response has expired. `keep_for` sets how long it is kept.");
             self.records = MemoryRecords::new();
         }
@@ -152,6 +166,21 @@ impl<S: Service> Shop<S> {
             return Ok(());
         }
         self.ages.show_to(&self.records, self.make_pass()).await
+    }
+
+    /// Makes one pass of the job, and keeps the remaining faults for the buyer's requests.
+    pub(crate) async fn run_job_without_faults(&self) -> Result<(), Problem> {
+        let faults_left = run::with(|run| mem::take(&mut run.faults_left));
+        self.run_job().await?;
+        run::with(|run| run.faults_left = faults_left);
+        Ok(())
+    }
+
+    /// Makes one pass without faults after two days, when the provider's search shows each charge.
+    pub(crate) async fn run_job_later(&self) -> Result<(), Problem> {
+        Actor::Nobody.note("2 days pass.");
+        sleep(TWO_DAYS).await;
+        self.run_job_without_faults().await
     }
 
     async fn make_pass(&self) -> Result<(), Problem> {
@@ -189,10 +218,41 @@ impl<S: Service> Shop<S> {
         self.service.booked_payments().is_some()
     }
 
-    /// Waits for delayed calls, and judges the run so far.
+    pub(crate) fn has_had_a_fault(&self) -> bool {
+        run::with(|run| run.faults_left) < self.max_faults
+    }
+
+    /// Returns whether a 202 may have left a charge or its booking to the job. Without books, a 202
+    /// means "paid".
+    pub(crate) fn may_rely_on_job(&self) -> bool {
+        self.has_accepted.get() && !run::with(|run| run.has_no_job) && self.has_books()
+    }
+
+    fn has_unbooked_charge(&self) -> bool {
+        provider::paid_charges() == 1 && self.service.booked_payments() == Some(0)
+    }
+
+    /// Waits for delayed calls and for a booking that was left to the job, and judges the run so
+    /// far.
     pub(crate) async fn check(&self, answers: &[Answer]) -> Result<(), Problem> {
         sleep(2 * LATE).await;
+        for _ in 0..PASSES_TO_BOOK {
+            if self.may_rely_on_job() && self.has_unbooked_charge() {
+                self.run_job_later().await?;
+            }
+        }
         judge(answers, self.service.booked_payments())
+    }
+
+    /// Judges a run whose buyer is done. Even if the books are right, the job may still charge the
+    /// card after a 202, so such a run is judged again after a pass.
+    pub(crate) async fn check_to_the_end(&self, answers: &[Answer]) -> Result<(), Problem> {
+        self.check(answers).await?;
+        if !self.may_rely_on_job() {
+            return Ok(());
+        }
+        self.run_job_later().await?;
+        self.check(answers).await
     }
 }
 

@@ -170,6 +170,27 @@ fn a_400_for_each_format_of_the_key_does_not_pass() {
     retries(|| App(0, |_, _| post(|| call("check", || StatusCode::BAD_REQUEST))));
 }
 
+fn retry_a_response_that_is_kept_for(seconds: u64) {
+    let keep_for = Duration::from_secs(seconds);
+    let route =
+        |redlock, records| post(right).route_layer(layer(redlock, records).keep_for(keep_for));
+    retries(|| App(0, route));
+}
+
+#[test]
+fn a_response_that_is_kept_for_49_hours_outlasts_the_buyers_wait() {
+    retry_a_response_that_is_kept_for(49 * 3600);
+}
+
+#[test]
+fn a_response_that_is_kept_for_48_hours_expires_whenever_the_real_clock_ticks() {
+    for seconds in [48 * 3600 - 1, 48 * 3600, 48 * 3600 + 1] {
+        let message = failure(|| retry_a_response_that_is_kept_for(seconds));
+        assert!(message.contains("What happened in run 1:"), "{message}");
+        assert!(message.contains("The stored response has expired"), "{message}");
+    }
+}
+
 mod long_runs {
     use super::*;
 

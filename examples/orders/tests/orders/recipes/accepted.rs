@@ -1,11 +1,11 @@
 //! The handler that answers each payment with a 202.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use axum::http::{Request, StatusCode, header::LOCATION};
 use axum::{BoxError, Router, response::IntoResponse, routing::post};
 use redlock_core::Redlock;
-use tower_redlock::idempotency::{MemoryRecords, PendingRecord};
+use tower_redlock::idempotency::{MemoryRecords, PendingRecord, Recovery};
 use tower_redlock_test::{Service, pending_charges, retries};
 
 use super::payments::{self, State};
@@ -75,6 +75,46 @@ fn a_202_for_a_decline_does_not_pass_without_books() {
 #[should_panic(expected = "The number of charges is 0, but the service has booked 1")]
 fn a_202_does_not_pass_if_a_decline_is_booked_as_paid() {
     retries(shop(|| Some(1), 0));
+}
+
+/// The shop with a recovery task that aborts each interrupted request.
+struct AbortsEverything(Shop);
+
+impl Service for AbortsEverything {
+    fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
+        self.0.router(redlock, records)
+    }
+
+    fn request(&self, card: &str) -> Request<String> {
+        self.0.request(card)
+    }
+
+    fn booked_payments(&self) -> Option<usize> {
+        self.0.booked_payments()
+    }
+
+    async fn job(&self, redlock: Redlock, records: MemoryRecords) -> Result<(), BoxError> {
+        let abort = |recovery: Recovery<MemoryRecords>, id| async move {
+            if let Some(request) = recovery.lock(&id).await? {
+                request.abort().await?;
+            }
+            Ok::<_, BoxError>(())
+        };
+        let recovery = layer(redlock.clone(), records.clone()).recovery();
+        let task = recovery.run(Duration::from_secs(2 * 3600), abort);
+        _ = tokio::time::timeout(Duration::from_secs(59), task).await;
+        self.0.job(redlock, records).await
+    }
+
+    fn max_faults(&self) -> Option<usize> {
+        self.0.max_faults()
+    }
+}
+
+#[test]
+#[should_panic(expected = "The buyer was charged 2 times")]
+fn a_task_that_aborts_a_request_before_its_retry_charges_again() {
+    pending_charges(|| AbortsEverything(shop(paid, 1)()));
 }
 
 mod long_runs {
