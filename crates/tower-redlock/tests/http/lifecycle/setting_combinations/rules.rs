@@ -1,5 +1,6 @@
 //! What the API docs promise about a case.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
@@ -12,13 +13,16 @@ use super::handler::{History, Seen};
 /// Covers the rounding of timers, and the clock drift by which a lease ends early.
 const TOLERANCE: Duration = Duration::from_millis(50);
 
+/// A renewed lease survives an outage of almost half of its TTL, which is 3 seconds in each case.
+const HARMLESS_OUTAGE: Duration = Duration::from_millis(1_200);
+
 /// A request, and the layers that apply to it.
 #[derive(Debug)]
 struct Request<'c> {
     call: &'c Call,
     history: &'c History,
     layers: Vec<Layer>,
-    has_outage: bool,
+    outage: Option<Range<Duration>>,
 }
 
 /// A lock under which a handler runs.
@@ -43,6 +47,10 @@ impl Layer {
         self.on_disconnect == Disconnect::Detach
     }
 
+    fn has_a_fallback(&self) -> bool {
+        self.on_unavailable != OnUnavailable::Refuse
+    }
+
     /// The time after which the layer stops a handler.
     fn limit(&self) -> Option<Duration> {
         if self.on_lost == Lost::Abort { self.max_hold } else { None }
@@ -53,7 +61,7 @@ impl<'c> Request<'c> {
     fn new(case: &Case, call: &'c Call, history: &'c History) -> Self {
         let mut layers = case.layers.clone();
         layers.retain(|layer| layer.selects(call) || !layer.records());
-        Self { call, history, layers, has_outage: case.outage.is_some() }
+        Self { call, history, layers, outage: case.outage.clone() }
     }
 
     fn locks_of_layers(&self) -> Vec<Lock<'c>> {
@@ -87,10 +95,16 @@ impl<'c> Request<'c> {
         }
     }
 
+    fn has_met_a_long_outage(&self, until: Duration) -> bool {
+        let Some(outage) = &self.outage else { return false };
+        let overlaps = outage.start <= until && self.call.arrives_at <= outage.end;
+        overlaps && outage.end - outage.start > HARMLESS_OUTAGE
+    }
+
     fn may_have_lost(&self, lock: &Lock<'_>, at: Duration) -> bool {
         let longest_hold = at - self.call.arrives_at + TOLERANCE;
         let is_at_limit = lock.layer.max_hold.is_some_and(|limit| longest_hold >= limit);
-        is_at_limit || self.has_outage || self.history.was_unlocked_by_operator
+        is_at_limit || self.has_met_a_long_outage(at) || self.history.was_unlocked_by_operator
     }
 
     fn may_be_aborted(&self, at: Duration) -> bool {
@@ -134,7 +148,9 @@ pub(super) fn check(case: &Case, histories: &[History]) {
         let ended_at = request.history.ended_at.expect("each handler has ended");
         for other in others {
             no_handler_begins_under_a_held_key(request, ended_at, other);
+            recorded_work_is_not_repeated(request, other);
         }
+        a_fallback_needs_its_setting_and_an_outage(request, ended_at);
         the_keys_of_the_layers_are_locked(request, ended_at);
         a_limited_handler_ends_in_time(request, ended_at);
         no_other_handler_is_dropped(request, ended_at);
@@ -163,10 +179,38 @@ fn no_handler_begins_under_a_held_key(holder: &Request<'_>, until: Duration, riv
             OnUnavailable::ThisProcessOnly => holder.call.instance != rival.call.instance,
             _ => false,
         };
-        let falls_back = holder.has_outage && has_fallback && fallback_allows_it;
+        let falls_back = has_fallback && fallback_allows_it;
         let is_allowed = continues || falls_back || holder.history.was_unlocked_by_operator;
         assert!(is_allowed, "two handlers run under {}: {holder:#?} {rival:#?}", held.key);
     }
+}
+
+fn recorded_work_is_not_repeated(request: &Request<'_>, other: &Request<'_>) {
+    let is_duplicate = other.call.idempotency_key == request.call.idempotency_key;
+    if !is_duplicate || !request.history.has_done_its_work {
+        return;
+    }
+    for layer in &request.layers {
+        let Kind::Idempotency { is_for_webhooks, .. } = layer.kind else { continue };
+        let is_repeated = if is_for_webhooks {
+            // An event is handled again until a delivery has succeeded.
+            let has_succeeded = request.history.seen == Seen::Status(StatusCode::OK);
+            has_succeeded && other.history.began_at > Some(request.history.seen_at)
+        } else {
+            other.history.has_done_its_work
+        };
+        assert!(!is_repeated, "recorded work is repeated: {request:#?} {other:#?}");
+    }
+}
+
+fn a_fallback_needs_its_setting_and_an_outage(request: &Request<'_>, ended_at: Duration) {
+    if !request.history.has_fallback {
+        return;
+    }
+    let is_allowed = request.layers.iter().any(Layer::has_a_fallback);
+    assert!(is_allowed, "a fallback although all layers refuse: {request:#?}");
+    let has_begun = request.outage.as_ref().is_some_and(|outage| outage.start <= ended_at);
+    assert!(has_begun, "a fallback without an outage: {request:#?}");
 }
 
 fn a_success_follows_a_run_of_the_handler(request: &Request<'_>, others: &[&Request<'_>]) {
@@ -191,7 +235,8 @@ fn a_success_follows_a_run_of_the_handler(request: &Request<'_>, others: &[&Requ
 
 fn the_keys_of_the_layers_are_locked(request: &Request<'_>, ended_at: Duration) {
     for lock in request.locks_of_layers() {
-        if lock.layer.records() || request.may_have_lost(&lock, ended_at) {
+        let falls_back = request.history.has_fallback && lock.layer.has_a_fallback();
+        if lock.layer.records() || falls_back || request.may_have_lost(&lock, ended_at) {
             continue;
         }
         let is_locked = request.history.keys_on_the_server.contains(&Key::hashed(lock.key));
@@ -235,7 +280,7 @@ fn a_waiting_client_learns_the_outcome(request: &Request<'_>) {
     }
     let innermost = request.locks_of_layers().pop();
     let aborts = innermost.is_some_and(|lock| lock.layer.on_lost == Lost::Abort);
-    let is_surely_lost = request.history.was_unlocked_by_operator && !request.has_outage;
+    let is_surely_lost = request.history.was_unlocked_by_operator && request.outage.is_none();
     let is_aborted = is_surely_lost && aborts;
 
     if was_dropped || is_aborted {
