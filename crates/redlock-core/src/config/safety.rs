@@ -44,6 +44,9 @@ pub enum ServerCheck {
     /// To detect a name with several servers, the check compares the run ids of connections to that
     /// address, which needs the permission to run `INFO`. It does not detect a load balancer that
     /// always sends one process to the same server.
+    ///
+    /// A server can move from one name to another. It votes under the new name once the old name has
+    /// reached another server, and the old name's connections to it have ended.
     Identity,
     /// The server is not in cluster mode, unless its URL names a
     /// [Redis Cluster](crate::Server#redis-cluster). The nodes of a cluster are not independent,

@@ -4,6 +4,7 @@ mod certificates;
 mod hidden;
 mod load_balancer;
 mod login;
+mod moved_addresses;
 mod not_redis;
 mod refused_commands;
 mod required_rights;

@@ -1,31 +1,134 @@
 //! Checks that the configured servers are different ones.
+//!
+//! Two addresses with the same run id would count the vote of one server twice. So a server belongs
+//! to the first address that registers it, until both of these are true:
+//!
+//! - **The address has reached another server,** even if it is refused there. Otherwise two
+//!   addresses that swap their servers would refuse each other for good.
+//! - **None of its connections to the server is left.** A proxy keeps old connections when it is
+//!   moved, and the standby or another lane may still vote on such a connection.
+//!
+//! Another address can then *take the server over*. The server may already have voted on commands
+//! that still wait in the lanes of that address, so each lane has to refuse its waiting commands
+//! first ([`Takeovers`]).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-/// The run id of each server of a `Redlock`. Two addresses with the same run id would count the
-/// vote of one server twice.
+/// How many servers are remembered after their address has left them, so that a takeover can be
+/// told from a new server. Each restart adds one.
+const MAX_LEFT: usize = 256;
+
+/// The address to which each server of a `Redlock` belongs.
 #[derive(Debug, Default)]
-pub(crate) struct Identities {
-    /// The address and the run id of each server. Addresses are compared by pointer: behind
-    /// Sentinels the address is the primary's name, and two sets of Sentinels can use the same
-    /// name.
-    run_ids: Mutex<Vec<(Arc<str>, Arc<str>)>>,
+pub(crate) struct Identities(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    servers: Vec<Server>,
+    takeovers: u64,
+}
+
+#[derive(Debug)]
+struct Server {
+    run_id: Arc<str>,
+    /// Addresses are compared by pointer: behind Sentinels the address is the primary's name, and
+    /// two sets of Sentinels can use the same name.
+    address: Arc<str>,
+    /// Whether this is the server that the address has reached last.
+    is_current: bool,
+    /// Each connection of the address to this server has a clone.
+    registration: Arc<Registration>,
+}
+
+/// Keeps other addresses away from a server. A connection holds it for as long as it may vote.
+#[derive(Debug)]
+pub(super) struct Registration {
+    /// The number of the takeover, from 1, if the server has belonged to another address before.
+    takeover: Option<u64>,
+}
+
+impl Server {
+    fn is_left(&self) -> bool {
+        !self.is_current && Arc::strong_count(&self.registration) == 1
+    }
 }
 
 impl Identities {
-    /// Records the run id of a server, and returns an error if another server has it.
-    pub(crate) fn register(&self, address: &Arc<str>, run_id: &Arc<str>) -> Result<(), String> {
-        let mut run_ids = self.run_ids.lock();
-        if let Some((other, _)) =
-            run_ids.iter().find(|(other, id)| !Arc::ptr_eq(other, address) && id == run_id)
-        {
-            return Err(format!("it is the same server as {other}, name independent servers"));
+    /// Records that an address leads to this server, whether or not the server passes its checks.
+    pub(super) fn reached(&self, address: &Arc<str>, run_id: &Arc<str>) {
+        self.0.lock().reached(address, run_id);
+    }
+
+    /// Registers a connection to a server. Fails if the server belongs to another address.
+    pub(super) fn register(
+        &self,
+        address: &Arc<str>,
+        run_id: &Arc<str>,
+    ) -> Result<Arc<Registration>, String> {
+        let mut state = self.0.lock();
+        state.reached(address, run_id);
+        let mut takeover = None;
+        if let Some(known) = state.servers.iter().find(|server| server.run_id == *run_id) {
+            if Arc::ptr_eq(&known.address, address) {
+                return Ok(Arc::clone(&known.registration));
+            }
+            if !known.is_left() {
+                let other = &known.address;
+                return Err(format!("it is the same server as {other}, name independent servers"));
+            }
+            state.servers.retain(|server| server.run_id != *run_id);
+            state.takeovers += 1;
+            takeover = Some(state.takeovers);
         }
-        run_ids.retain(|(other, _)| !Arc::ptr_eq(other, address));
-        run_ids.push((Arc::clone(address), Arc::clone(run_id)));
-        Ok(())
+        let registration = Arc::new(Registration { takeover });
+        state.servers.push(Server {
+            run_id: Arc::clone(run_id),
+            address: Arc::clone(address),
+            is_current: true,
+            registration: Arc::clone(&registration),
+        });
+        state.forget_old_servers();
+        Ok(registration)
+    }
+}
+
+impl State {
+    fn reached(&mut self, address: &Arc<str>, run_id: &Arc<str>) {
+        // The sort is stable, so it keeps the servers that were left longest ago at the front.
+        self.servers.sort_by_cached_key(|server| !server.is_left());
+        for server in &mut self.servers {
+            if Arc::ptr_eq(&server.address, address) {
+                server.is_current = server.run_id == *run_id;
+            }
+        }
+    }
+
+    fn forget_old_servers(&mut self) {
+        let left = self.servers.iter().filter(|server| server.is_left()).count();
+        if left > MAX_LEFT
+            && let Some(oldest) = self.servers.iter().position(Server::is_left)
+        {
+            self.servers.remove(oldest);
+        }
+    }
+}
+
+/// The last takeover for which a lane has refused its waiting commands.
+#[derive(Debug, Default)]
+pub(super) struct Takeovers(AtomicU64);
+
+impl Takeovers {
+    /// Fails for the first connection of the lane after a takeover. As after any failure to
+    /// connect, the lane then refuses its waiting commands, and connects again.
+    pub(super) fn admit(&self, registration: &Registration) -> Result<(), &'static str> {
+        let Some(takeover) = registration.takeover else { return Ok(()) };
+        if self.0.swap(takeover, Ordering::Relaxed) == takeover {
+            return Ok(());
+        }
+        Err("it has voted under another address before, and votes again on the next connection")
     }
 }
 
@@ -49,5 +152,43 @@ mod tests {
         let other = Arc::from(&*a);
         let refused = identities.register(&other, &"run-2".into()).unwrap_err();
         assert!(refused.contains("same server as a:1"), "{refused}");
+    }
+
+    #[test]
+    fn a_takeover_waits_for_the_last_connection_and_then_fails_once_in_each_lane() {
+        let identities = Identities::default();
+        let a: Arc<str> = "a:1".into();
+        let b: Arc<str> = "b:1".into();
+        let server = "run-1".into();
+        let connections = [(); 2].map(|()| identities.register(&a, &server).unwrap());
+        identities.reached(&a, &"run-2".into());
+
+        for connection in connections {
+            assert!(identities.register(&b, &server).is_err());
+            drop(connection);
+        }
+
+        for lane in [Takeovers::default(), Takeovers::default()] {
+            assert!(lane.admit(&identities.register(&b, &server).unwrap()).is_err());
+            assert!(lane.admit(&identities.register(&b, &server).unwrap()).is_ok());
+        }
+    }
+
+    #[test]
+    fn restarts_are_no_takeovers_and_push_out_only_the_servers_that_were_left_first() {
+        let identities = Identities::default();
+        let a: Arc<str> = "a:1".into();
+        let b: Arc<str> = "b:1".into();
+        let lane = Takeovers::default();
+        identities.register(&a, &"steady".into()).unwrap();
+
+        for restart in 0..2 * MAX_LEFT {
+            let registration = identities.register(&b, &restart.to_string().into()).unwrap();
+            assert!(lane.admit(&registration).is_ok());
+        }
+        identities.register(&a, &"another".into()).unwrap();
+
+        assert_eq!(identities.0.lock().servers.len(), MAX_LEFT + 2);
+        assert!(lane.admit(&identities.register(&b, &"steady".into()).unwrap()).is_err());
     }
 }
