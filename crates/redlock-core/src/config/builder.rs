@@ -379,15 +379,21 @@ impl ConfigBuilder {
     /// that are still held. With this setting, such a jump does no harm, unless a majority of the
     /// clocks are wrong at the same time.
     ///
-    /// Four times this setting is subtracted from every lease. The time that a command takes to
-    /// reach the server counts as part of the difference between the clocks. `50ms` suits servers
-    /// in one region that run NTP.
+    /// Four times this setting is subtracted from every lease.
     ///
     /// A server whose clock differs may have expired keys too soon. It is therefore put into
     /// quarantine for one [`max_ttl`](Self::max_ttl), provided that a majority of the servers agree
     /// with the clock of this process. A process whose own clock is wrong can't acquire locks. A
-    /// wrong clock goes unnoticed if it is corrected before this process sends its next batch of
-    /// commands to that server.
+    /// wrong clock can go without a quarantine if it is corrected before the server has answered an
+    /// attempt to lock that is still undecided.
+    ///
+    /// **A stall that is longer than this setting can cause a quarantine too.** The time until the
+    /// server has run a command counts as part of the difference, because a late command looks the
+    /// same as a clock that is ahead. With `50ms`, one stall of 100 ms can take a server out for one
+    /// `max_ttl`. If a second of three servers stalls or restarts in that time, no lock is granted
+    /// until one of them votes again. So choose a value above the longest usual stall of your
+    /// servers and your network, plus the error of your clocks. For example, `500ms` tolerates stalls
+    /// of almost half a second with NTP, and takes 2 s from each lease.
     ///
     /// Default: off.
     pub fn max_clock_skew(mut self, skew: Duration) -> Self {

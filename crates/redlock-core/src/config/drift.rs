@@ -21,6 +21,23 @@
 //! B, but the key of A has expired too early. So a process that sees a wrong clock puts that server
 //! into quarantine, until every lock that the server may have dropped has expired. The process does
 //! this only if a majority of the servers agree with its own clock.
+//!
+//! # Why a slow reply does not excuse a difference
+//!
+//! A batch compares the server's time with the moment at which it was sent, so a stall can cause a
+//! needless quarantine. But these two servers give the same reply at the same moment:
+//!
+//! - The clock is right, and the batch runs 800 ms after it was sent.
+//! - The clock is 400 ms ahead, and the batch and its reply take 400 ms each.
+//!
+//! The second server drops keys 400 ms too early. With a *d* of 50 ms and a TTL of 10 s, a lease
+//! ends only 302 ms before its key. Once that clock is corrected, only the quarantine keeps the
+//! server from voting for B while A is still valid. Asking again does not tell the two servers
+//! apart, because the correction may come first.
+//!
+//! This strict rule applies to the answers that an attempt has when it is decided. After any other
+//! sign of a wrong clock, the opener reads the time again, and begins a quarantine only for a
+//! difference that the round trip of that read does not explain.
 
 use std::time::Duration;
 

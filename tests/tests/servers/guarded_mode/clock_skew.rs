@@ -1,12 +1,18 @@
 //! With `max_clock_skew`, servers with a wrong wall clock do not vote, because they expire keys too
 //! early or too late.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use redlock_core::testing::Cluster;
 use redlock_core::{
     Clock, Config, ConfigBuilder, Guard, Moment, Redlock, ServerAnswer, SystemClock,
 };
-use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, RedisServer, eventually, provision};
+use redlock_tests::{
+    FakeServer, Fleet, HANG, LONG_TTL, Proxy, RedisServer, Reply, all_vote, eventually, provision,
+};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::settings;
 
@@ -204,4 +210,98 @@ async fn a_client_with_a_wrong_clock_gets_no_lock_and_does_not_affect_other_clie
     .await;
 
     eventually(HANG, "a lock", async || right.try_lock("order").await).await.release().await;
+}
+
+/// The clock is right again when the state of the server is next read.
+#[tokio::test]
+async fn a_clock_that_is_ahead_for_one_batch_causes_a_quarantine() {
+    let fleet = Fleet::start(3).await;
+    let is_ahead = Arc::new(AtomicBool::new(false));
+    let shared = Arc::clone(&is_ahead);
+    let first = FakeServer::in_front_of(&fleet[0], move |command| {
+        let jumps = command.name() == "TIME" && shared.swap(false, Ordering::SeqCst);
+        let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 60;
+        let time = [seconds, 0].map(|part| Reply::Bulk(part.to_string()));
+        jumps.then(|| Reply::Array(time.into()))
+    });
+    let urls = [first.url(), fleet[1].url(), fleet[2].url()];
+    let config = settings(&urls, LONG_TTL).server_deadline(HANG);
+    let redlock = Redlock::new(config.max_clock_skew(Duration::from_secs(50)).build().unwrap());
+    provision(&redlock).await;
+    all_vote(&redlock).await;
+    // The other two servers disagree, so the attempt waits for all three answers.
+    fleet[1].set_foreign("order", "another process", LONG_TTL).await;
+
+    is_ahead.store(true, Ordering::SeqCst);
+    redlock.try_lock("order").await.unwrap_err();
+
+    eventually(HANG, "the quarantine to begin", async || {
+        let why: Option<String> = fleet[0].try_run("HGET {redlock}:node why").await.unwrap();
+        why.as_deref() == Some("clock")
+    })
+    .await;
+}
+
+fn simulated_process(cluster: &Cluster, skew: Duration) -> Redlock {
+    let set = |config: ConfigBuilder| {
+        let config = config.ttl(Duration::from_secs(10)).server_deadline(Duration::from_secs(1));
+        config.max_clock_skew(skew)
+    };
+    cluster.redlock_with(set).unwrap()
+}
+
+/// A lock that the third server lacks, so that the first server decides the attempt of a rival.
+async fn lock_on_two_servers(cluster: &Cluster, holder: &Redlock) -> Guard {
+    cluster.server(2).lose_requests(true);
+    let guard = holder.try_lock("order").renew(false).await.unwrap();
+    sleep(Duration::from_millis(1)).await;
+    cluster.server(2).lose_requests(false);
+    guard
+}
+
+/// The replies are the same as those of a server with the right time that stalls for 800 ms.
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_is_ahead_by_less_than_the_round_trip_causes_a_quarantine() {
+    let cluster = Cluster::new(3);
+    let server = cluster.server(0);
+    let holder = simulated_process(&cluster, Duration::from_millis(50));
+    let rival = simulated_process(&cluster, Duration::from_millis(50));
+    all_vote(&holder).await;
+    let began = Instant::now();
+    let guard = lock_on_two_servers(&cluster, &holder).await;
+    all_vote(&rival).await;
+
+    sleep(Duration::from_secs(5)).await;
+    server.delay(Duration::from_millis(400));
+    server.step_clock(400_000);
+    rival.try_lock("order").await.unwrap_err();
+    sleep_until(began + Duration::from_millis(9_610)).await;
+    assert_eq!(server.holder("order"), None);
+    server.step_clock(-400_000);
+    server.heal();
+
+    assert!(!guard.is_lost());
+    assert!(!server.votes(), "it has dropped the key of a valid lease");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_causes_a_quarantine_only_if_it_is_longer_than_max_clock_skew() {
+    for (skew, votes) in [(50, false), (500, true)] {
+        let cluster = Cluster::new(3);
+        let holder = simulated_process(&cluster, Duration::from_millis(skew));
+        let rival = simulated_process(&cluster, Duration::from_millis(skew));
+        all_vote(&holder).await;
+        let _guard = lock_on_two_servers(&cluster, &holder).await;
+        all_vote(&rival).await;
+
+        cluster.server(0).pause();
+        let stall = async {
+            sleep(Duration::from_millis(200)).await;
+            cluster.server(0).resume();
+        };
+        let (denied, ()) = tokio::join!(rival.try_lock("order").into_future(), stall);
+        sleep(Duration::from_secs(1)).await;
+
+        assert_eq!(cluster.server(0).votes(), votes, "with {skew} ms: {denied:?}");
+    }
 }
