@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::Redlock;
 use crate::lease::LeaseState;
 use crate::node::lane::shutdown::SHUTDOWN_GRACE;
+use crate::panic::caught_now;
 
 /// The result of closing a [`Redlock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,11 +122,14 @@ impl Redlock {
         drop(context.renewer.end_all());
         let left_to_expire = context.renewer.kept_keys.take_count();
         if left_to_expire > 0 {
-            tracing::warn!(
-                keys = left_to_expire,
-                "the lock service closes while work under its locks may still run; these keys are left to expire after \
-                 their guards are dropped"
-            );
+            // A panic of the application's subscriber must not end the wait for the releases.
+            let _logged = caught_now("the log", || {
+                tracing::warn!(
+                    keys = left_to_expire,
+                    "the lock service closes while work under its locks may still run; these keys \
+                     are left to expire after their guards are dropped"
+                );
+            });
         }
         let mut unreleased = 0;
         for node in context.groups.iter().flat_map(|group| group.nodes()) {
@@ -203,7 +207,10 @@ impl Redlock {
             let mut jobs = context.renewer.locks();
             jobs.retain(|lock| !has_ended(lock.state()) && lock.validity.lock().has_min_hold());
             if !jobs.is_empty() {
-                tracing::info!(locks = jobs.len(), "waiting for jobs with min_hold to finish");
+                // A panic of the application's subscriber must not end the wait for the jobs.
+                let _logged = caught_now("the log", || {
+                    tracing::info!(locks = jobs.len(), "waiting for jobs with min_hold to finish");
+                });
             }
             for job in jobs {
                 job.wait_for(|state| has_ended(state).then_some(())).await;

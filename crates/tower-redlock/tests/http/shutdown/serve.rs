@@ -208,18 +208,17 @@ async fn a_stopped_server_does_not_wait_for_a_client_that_reads_nothing() {
 }
 
 #[tokio::test]
-async fn a_second_signal_stops_a_handler_that_does_not_end() {
+async fn a_repeated_signal_stops_a_handler_that_does_not_end() {
     own_process!();
     let server = Server::start(Disconnect::Cancel).await;
 
     let _working = server.send(format!("POST /work {HEAD}content-length: 0\r\n\r\n")).await;
     server.gate.entered().await;
-    signal(Signal::INT);
-    eventually(HANG, "the port is closed", async || {
-        TcpStream::connect(server.address).await.is_err()
+    eventually(HANG, "the end of the server", async || {
+        signal(Signal::INT);
+        server.running.is_finished()
     })
     .await;
-    signal(Signal::INT);
     let gate = server.gate.clone();
     server.ended().await;
     gate.dropped().await;

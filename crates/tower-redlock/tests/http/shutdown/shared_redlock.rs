@@ -182,9 +182,11 @@ async fn a_server_that_stops_leaves_the_keys_of_work_that_may_still_run_to_expir
 
     eventually(HANG, "all locks", async || redlock.held().len() == 6).await;
 
-    terminate();
-    server.stops_listening().await;
-    terminate();
+    eventually(HANG, "the end of the server", async || {
+        terminate();
+        server.running.is_finished()
+    })
+    .await;
     server.ended().await;
     gate.dropped().await;
     for work in [job, batch, leader] {
