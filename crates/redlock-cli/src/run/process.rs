@@ -35,6 +35,10 @@ const SILENT_WAIT: Duration = Duration::from_secs(1);
 /// started can leave the session and become a daemon.
 const DETACH_WAIT: Duration = Duration::from_millis(500);
 
+/// A TERM or INT that is repeated within this time is passed on only once. `timeout` signals both
+/// its child and its process group, and many programs abandon their work at a second signal.
+const DUPLICATE_WINDOW: Duration = Duration::from_millis(250);
+
 /// The most processes that a report names.
 const MAX_NAMED: usize = 5;
 
@@ -63,6 +67,8 @@ pub(crate) struct Process {
     /// Whether the processes have already got TERM. If so, they get no second TERM when the command
     /// ends, because many programs abandon their work at a second TERM.
     got_term: bool,
+    /// Each TERM and INT that was passed on recently, and when.
+    recent_stops: Vec<(Signal, Instant)>,
     /// The [`names`] of the processes that got TERM, except for the command.
     stopped: String,
     /// The moment at which the command ended, if a signal killed it or had asked it to end.
@@ -121,6 +127,7 @@ impl Process {
             was_asked_to_end: false,
             ends_all: false,
             got_term: false,
+            recent_stops: Vec::new(),
             stopped: String::new(),
             interrupted_at: None,
             has_reported: false,
@@ -252,11 +259,19 @@ impl Process {
         }
     }
 
-    /// Passes a signal on to the command.
+    /// Passes a signal on to the command, unless it repeats a stop within [`DUPLICATE_WINDOW`].
     pub(crate) fn forward(&mut self, signal: Signal) {
+        self.recent_stops.retain(|(_, sent_at)| sent_at.elapsed() < DUPLICATE_WINDOW);
+        if self.recent_stops.iter().any(|(stop, _)| *stop == signal) {
+            return;
+        }
         self.was_asked_to_end |= !matches!(signal, Signal::USR1 | Signal::USR2);
         self.ends_all |= signal == Signal::TERM;
         self.send(signal);
+        // The window begins only now, because listing the processes of a busy machine takes time.
+        if matches!(signal, Signal::TERM | Signal::INT) {
+            self.recent_stops.push((signal, Instant::now()));
+        }
     }
 
     fn send(&mut self, signal: Signal) {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, SlowClock, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -32,6 +32,61 @@ async fn signals_are_passed_on_and_the_command_decides_about_its_end() {
     }
     assert_eq!(running.ended().await.code, Some(7));
     eventually_released(&fleet).await;
+}
+
+/// Prints the signals that it gets, and ends only at USR2 or after 15 minutes.
+const SURVIVES_SIGNALS: &str = "for name in INT TERM HUP USR1; do trap \"echo $name\" $name; done; \
+                                trap exit USR2; echo ready; i=0; \
+                                while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done 2>/dev/null";
+
+#[tokio::test]
+async fn a_stop_that_arrives_twice_is_passed_on_once_and_other_signals_each_time() {
+    let fleet = Fleet::start(1).await;
+    let clock = SlowClock::build();
+    let slow = clock.command("env");
+    let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", SURVIVES_SIGNALS];
+    let mut command = redlock(&fleet, &arguments);
+    command.envs(slow.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let mut running = Running::start(command);
+    assert_eq!(running.line().await, "ready");
+
+    for (signal, name) in [(Signal::HUP, "HUP"), (Signal::USR1, "USR1")].repeat(2) {
+        running.send(signal);
+        assert_eq!(running.line().await, name);
+    }
+    for (signal, name) in [(Signal::TERM, "TERM"), (Signal::INT, "INT")] {
+        running.send(signal);
+        assert_eq!(running.line().await, name);
+        running.send(signal);
+        // Two answers show that the command would have printed the duplicate by now.
+        for _ in 0..2 {
+            running.send(Signal::USR1);
+            assert_eq!(running.line().await, "USR1");
+        }
+    }
+
+    running.send(Signal::USR2);
+    assert_eq!(running.ended().await.stdout, "");
+}
+
+#[tokio::test]
+async fn a_stop_that_is_repeated_for_longer_is_passed_on_again() {
+    let fleet = Fleet::start(1).await;
+    let script = "trap 'trap \"exit 7\" INT TERM' INT TERM; echo ready; \
+                  i=0; while [ $((i+=1)) -lt 18000 ]; do sleep 0.05; done";
+    for signal in [Signal::TERM, Signal::INT] {
+        let arguments = ["run", "--wait", WAIT, "job", "--", "sh", "-c", script];
+        let mut running = Running::start(redlock(&fleet, &arguments));
+        assert_eq!(running.line().await, "ready");
+
+        eventually(HANG, "the end of the command", async || {
+            running.send(signal);
+            running.child.try_wait().unwrap()
+        })
+        .await;
+
+        assert_eq!(running.ended().await.code, Some(7), "{signal:?}");
+    }
 }
 
 /// A script whose program outlives it. The program prints the ids of the script and of `redlock`,
