@@ -32,7 +32,7 @@ mod telemetry;
 
 use std::error::Error;
 use std::future::pending;
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ enum Command {
 #[tokio::main]
 async fn main() -> ExitCode {
     if let Err(error) = run(Cli::parse()).await {
-        eprintln!("error: {error}");
+        let _printed = writeln!(io::stderr(), "error: {error}");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
@@ -125,11 +125,16 @@ fn start_log() {
         .init();
 }
 
+/// Unlike `println`, this does not panic if the output can't be written.
+fn print_line(line: &str) {
+    let _printed = writeln!(io::stdout(), "{line}");
+}
+
 async fn serve_provider(address: SocketAddr, behavior: Behavior) -> Result<(), Box<dyn Error>> {
     let listener = TcpListener::bind(address).await.map_err(|error| {
         format!("can't listen on `{address}`: {error}. Pass a free address with --address")
     })?;
-    println!("provider: http://{}", listener.local_addr()?);
+    print_line(&format!("provider: http://{}", listener.local_addr()?));
     Ok(simulation::serve(listener, behavior, stop_signal()?).await?)
 }
 
@@ -169,13 +174,15 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
         format!("can't listen on `{address}`: {error}. Set PAYMENTS_ADDR to a free address")
     })?;
     let url = format!("http://{}", listener.local_addr()?);
-    println!("payments: {url}");
+    print_line(&format!("payments: {url}"));
     match &locks {
-        Locks::Own(servers) if servers.len() == 1 => println!("locks: on 1 new Redis server"),
-        Locks::Own(servers) => println!("locks: on {} new Redis servers", servers.len()),
-        Locks::Servers => println!("locks: on the servers of REDLOCK_SERVERS"),
+        Locks::Own(servers) if servers.len() == 1 => print_line("locks: on 1 new Redis server"),
+        Locks::Own(servers) => {
+            print_line(&format!("locks: on {} new Redis servers", servers.len()))
+        }
+        Locks::Servers => print_line("locks: on the servers of REDLOCK_SERVERS"),
         Locks::Memory => {
-            println!("locks: in memory, for this process only (REDLOCK_SERVERS is not set)");
+            print_line("locks: in memory, for this process only (REDLOCK_SERVERS is not set)");
         }
     }
 
