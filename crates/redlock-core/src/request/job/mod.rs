@@ -19,6 +19,7 @@ use crate::error::{ErrorKind, LockError};
 use crate::guard::Guard;
 use crate::key::Key;
 use crate::lock::attempt::AcquireParams;
+use crate::panic::caught_now;
 use crate::quarantine::state::State;
 use crate::report::{ServerAnswer, ServerReport};
 use crate::telemetry::{note_attempt, shown};
@@ -89,10 +90,15 @@ impl<'r> Job<'r> {
     /// skip is also logged, because callers usually ignore this error, and there may be no other
     /// instance to run the job.
     fn leave_to_others(&self) -> LockError {
-        tracing::info!(
-            name = shown(self.request.options.name),
-            "this process is stopping, so it skips a scheduled job; check that another instance runs it"
-        );
+        // A panic of the application's subscriber must not end this task, which may also run the
+        // shutdown.
+        let _logged = caught_now("the log", || {
+            tracing::info!(
+                name = shown(self.request.options.name),
+                "this process is stopping, so it skips a scheduled job; check that another \
+                 instance runs it"
+            );
+        });
         LockError::stopping()
     }
 

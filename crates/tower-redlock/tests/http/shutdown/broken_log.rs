@@ -107,3 +107,15 @@ async fn close_completes_although_the_log_panics() {
     assert_eq!(closed.left_to_expire, 1);
     assert_eq!(closed.unreleased, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stopping_process_skips_a_scheduled_job_although_the_log_panics() {
+    own_process!();
+    let redlock = Redlock::in_memory();
+    redlock.finish_jobs().await;
+    let _log = break_the_log(Level::INFO);
+
+    let skipped = redlock.lock("job").min_hold(SECOND).server_wait(HANG).await;
+
+    assert!(skipped.unwrap_err().is_closed());
+}
