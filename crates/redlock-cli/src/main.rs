@@ -99,9 +99,9 @@ enum Command {
     /// or --min-hold. On Linux, write `-- setpriv --pdeathsig KILL COMMAND` to kill the command
     /// together with `redlock`.
     ///
-    /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. Ctrl-Z
-    /// suspends neither `redlock` nor the command, because a suspended process can't renew a lock.
-    /// `nohup` works only on Linux.
+    /// `redlock` forwards the signals INT, TERM, HUP, QUIT, USR1 and USR2 to the command. A TERM or
+    /// INT that is repeated within 250 ms is forwarded only once. Ctrl-Z suspends neither `redlock`
+    /// nor the command, because a suspended process can't renew a lock. `nohup` works only on Linux.
     ///
     /// A program that a shell script started can outlive the shell. So if the command ends by a
     /// signal, or after INT, TERM, HUP or QUIT, its remaining processes get SIGTERM, and SIGKILL

@@ -36,7 +36,7 @@ impl Redlock {
     /// Locks `key`. If the key is held, the request is retried for less than a second by default.
     ///
     /// The lock ends after its [`ttl`](LockRequest::ttl), 10 seconds by default. For longer work,
-    /// add [`.renew(true)`](LockRequest::renew).
+    /// add [`.renew(true)`](LockRequest::renew) and a [`max_hold`](LockRequest::max_hold).
     ///
     /// [`LockRequest`] has the options, errors and cancel safety. [`Guard`](crate::Guard) describes
     /// how the lock ends.

@@ -136,7 +136,7 @@ impl Rejection {
         let detail = "this handler takes `Locked<_>` or `LockScope`, but its route has no \
                       `tower_redlock::RedlockLayer`; add one to this route, as in \
                       `post(handler).route_layer(RedlockLayer::scope_only(redlock).finish_within(limit)?)`; \
-                      a middleware that commits has to be inside of it";
+                      if a middleware commits, add the layer outside of that middleware instead";
         Self::new(RejectionKind::MissingLayer, StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
 
@@ -144,8 +144,8 @@ impl Rejection {
     pub(crate) fn not_recorded() -> Self {
         let detail = "this handler takes `PendingRecord`, but no `IdempotencyLayer` records this \
                       request; add one to this route, as in `post(handler).route_layer(layer)` \
-                      (if the key is optional, take `Option<PendingRecord>`); a middleware that \
-                      commits has to be inside of it";
+                      (if the key is optional, take `Option<PendingRecord>`); \
+                      if a middleware commits, add the layer outside of that middleware instead";
         Self::new(RejectionKind::MissingLayer, StatusCode::INTERNAL_SERVER_ERROR, detail)
     }
 

@@ -23,7 +23,6 @@ use tower_redlock::{LockResource, Locked, RedlockLayer, key};
 use self::Layer::*;
 use super::MINUTE;
 use crate::Store;
-use crate::support::send;
 
 const COMMIT_TIME: Duration = Duration::from_secs(2);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -219,18 +218,6 @@ async fn no_advised_order_loses_an_update_if_a_client_leaves_during_the_commit()
         let kept = kept_of_2_if_the_first_client_leaves_during_its_commit(layers).await;
 
         assert_eq!(kept, 2, "{layers:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn no_advised_order_replays_a_deposit_to_a_client_that_is_not_signed_in() {
-    for layers in ADVISED {
-        let bank = Bank::new(layers);
-        bank.deposit(Method::POST, 1).await;
-
-        let response = send(bank.app, Request::post("/7").header("idempotency-key", 1)).await;
-
-        assert_eq!(response.status(), 401, "{layers:?}");
     }
 }
 

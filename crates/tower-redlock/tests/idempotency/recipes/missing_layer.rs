@@ -17,7 +17,7 @@ const ADVICE: &str =
     "`post(handler).route_layer(RedlockLayer::scope_only(redlock).finish_within(limit)?)`";
 
 /// A route's layer is inside of the router's middleware, so the advice needs this condition.
-const CONDITION: &str = "a middleware that commits has to be inside of it";
+const CONDITION: &str = "if a middleware commits, add the layer outside of that middleware instead";
 
 fn as_advised<T: 'static, S: Clone + Send + Sync + 'static>(
     handler: impl Handler<T, S>,
