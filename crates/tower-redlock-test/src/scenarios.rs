@@ -35,7 +35,8 @@ pub fn retries<S: Service>(service: impl Fn() -> S) {
 
         click.note("That answer is lost on its way, and the buyer waits for 2 days.");
         shop.age_record(click).await;
-        if shop.may_rely_on_job() {
+        // Either the job or the late retry may be the first to find an open payment.
+        if shop.may_rely_on_job() && choose(&[false, true]) {
             shop.run_job_without_faults().await?;
         }
         shop.check_to_the_end(&[shop.retry(click).await?]).await
