@@ -103,14 +103,13 @@ async fn count_losses(
 
     let lost = guards.iter().filter(|guard| guard.is_lost()).count();
     let kept = count - lost;
-    section.add(
-        "guarded",
-        format!("{count}: {fault}"),
-        [("kept", kept as f64), ("lost", lost as f64)],
-    );
+    let keys = fewest_keys(fleet).await;
+    let figures = [("kept", kept as f64), ("lost", lost as f64), ("fewest keys", keys as f64)];
+    section.add("guarded", format!("{count}: {fault}"), figures);
     // A single server in quarantine can renew only a limited number of locks.
     if fault != Fault::RestartOnly {
         section.expect_exactly("lost", AtMost(0.0));
+        section.expect("fewest keys", AtLeast(count as f64));
     }
     Ok(())
 }
@@ -168,6 +167,12 @@ impl<'g> Watched<'g> {
     fn is_settled(&self) -> bool {
         self.renewals >= RENEWALS || self.guard.is_lost()
     }
+}
+
+/// Returns the number of locked keys on the server that has the fewest.
+async fn fewest_keys(fleet: &Fleet) -> usize {
+    let keys = join_all(fleet.iter().map(|server| server.keys())).await;
+    keys.iter().map(Vec::len).min().unwrap_or_default()
 }
 
 /// Returns the memory of all servers together.
