@@ -47,11 +47,10 @@ struct Lock {
 impl List {
     /// Lists the locks. All commands to the servers are read-only.
     pub(crate) async fn report(&self, config: &Config) -> Result<Report, Failure> {
-        let prefix = config.key_prefix();
         // The timeout is capped, because adding a huge duration to an `Instant` would panic.
         let deadline = Instant::now() + self.timeout.min(Duration::from_secs(u32::MAX.into()));
         let groups = KeyReader::connect(config).await.into_iter();
-        let groups = groups.map(|servers| self.locks_of(servers, prefix, deadline));
+        let groups = groups.map(|servers| self.locks_of(servers, config, deadline));
         let mut locks = Vec::new();
         let mut is_complete = true;
         for found in join_all(groups).await {
@@ -73,9 +72,10 @@ impl List {
     async fn locks_of(
         &self,
         connected: Vec<Result<KeyReader, ServerReport>>,
-        prefix: &[u8],
+        config: &Config,
         deadline: Instant,
     ) -> Result<(Vec<Lock>, bool), Failure> {
+        let prefix = config.key_prefix();
         let pattern = [&escaped(prefix), self.pattern.as_bytes()].concat();
         let mut patterns = vec![pattern];
         // Also search for the slots of the matching keys, but not with `--json`. The JSON output
@@ -115,7 +115,9 @@ impl List {
             && let Some(error) = errors.first()
         {
             let answered = answers.len();
-            let message = format!("{answered} of {all} servers returned their keys: {error}");
+            let group = of_group(&error.server, config);
+            let message =
+                format!("{answered} of {all} servers{group} returned their keys: {error}");
             return Err(Failure::new(UNAVAILABLE, message));
         }
         let lock = |(index, name): (usize, &Vec<u8>)| {
@@ -172,6 +174,15 @@ pub(crate) async fn held_keys(config: &Config) -> (Vec<Vec<u8>>, bool) {
     let is_complete =
         searches.iter().all(|search| search.as_ref().is_ok_and(|one| one.is_complete));
     (searches.into_iter().flatten().flat_map(|search| search.names).collect(), is_complete)
+}
+
+/// The words that name the group of a server in an error. Empty if there is only one group.
+fn of_group(server: &str, config: &Config) -> String {
+    let groups: Vec<_> = config.groups().chain(config.previous()).collect();
+    match groups.iter().find(|(_, servers)| servers.contains(&server)) {
+        Some((name, _)) if groups.len() > 1 => format!(" of group {name}"),
+        _ => String::new(),
+    }
 }
 
 /// Returns the holder's label and the remaining time, if the answer is about a lock of this

@@ -15,6 +15,8 @@ use crate::report::{print_message, printable};
 
 const DEADLINE_VARIABLE: &str = "REDLOCK_SERVER_DEADLINE";
 
+const FILE_HINT: &str = "; to read the settings from a file, pass --config FILE";
+
 /// The lower and upper limit of the default server deadline. A new process has no connections yet,
 /// so its first commands take longer than the commands of a running service.
 const DEFAULT_SERVER_DEADLINES: [Duration; 2] =
@@ -192,7 +194,15 @@ impl Servers {
             Some(option_of(variable) + position)
         });
         let field = named.as_deref().unwrap_or_else(|| error.field());
-        Failure::new(USAGE, format!("{field} = {}: {}", error.value(), error.fix()))
+        let hint = if self.may_want_file(error) { FILE_HINT } else { "" };
+        Failure::new(USAGE, format!("{field} = {}: {}{hint}", error.value(), error.fix()))
+    }
+
+    /// Whether the user has given no servers, or has guessed a variable for the configuration file.
+    fn may_want_file(&self, error: &ConfigError) -> bool {
+        let has_variable = env::var_os("REDLOCK_SERVERS").is_some_and(|list| !list.is_empty());
+        let has_servers = has_variable || self.servers.is_some() || self.file.is_some();
+        !has_servers || error.field().starts_with("REDLOCK_CONF")
     }
 }
 

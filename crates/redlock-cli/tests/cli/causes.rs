@@ -335,3 +335,20 @@ async fn control_characters_of_servers_and_settings_do_not_reach_the_terminal() 
         assert!(!text.contains('\u{1b}'), "{text:?}");
     }
 }
+
+#[tokio::test]
+async fn the_error_of_a_system_without_root_certificates_has_no_empty_parentheses() {
+    let server = RedisServer::start().await;
+    let url = format!("rediss://127.0.0.1:{}", server.port());
+    let empty = tempfile::NamedTempFile::new().unwrap();
+
+    let error = eventually(HANG, "the error about the certificates", async || {
+        let mut command = redlock(&url, "", &["ls"]);
+        command.env("SSL_CERT_FILE", empty.path()).env_remove("SSL_CERT_DIR");
+        let error = ended(command).await.stderr;
+        if error.contains("trusts no certificate authority") { Ok(error) } else { Err(error) }
+    })
+    .await;
+
+    assert!(!error.contains("()"), "{error}");
+}

@@ -264,6 +264,12 @@ async fn a_mistake_in_the_file_is_refused_with_its_line_and_its_fix() {
         (format!("{file}[previous.north]\n{servers}"), "[[previous]]"),
         (format!("{file}epoch = 1"), "move it to the start of the file"),
         (format!("{file}checks.mode = 'warn'"), "move it to the start of the file"),
+        (format!("[locks]\n{servers}"), "at the top level of the file"),
+        (format!("[app.redlock]\n{servers}"), "at the top level of the file"),
+        (file.replace("[[cluster]]", "[[locks.cluster]]"), "at the top level of the file"),
+        (format!("{servers}\n[options]\nttl = '5s'"), "at the top level of the file"),
+        (format!("[clusters.north]\n{servers}"), "did you mean cluster?"),
+        (format!("[redis]\npassword = '{SECRET}'"), "belong in the URLs of servers"),
         (servers.replace(']', ""), "not valid TOML"),
     ] {
         let folder = Folder::new(&text);
@@ -274,6 +280,46 @@ async fn a_mistake_in_the_file_is_refused_with_its_line_and_its_fix() {
         let has_line =
             [" of locks.toml)", "locks.toml, line "].map(|at| refused.stderr.contains(at));
         assert!(has_line.contains(&true), "{refused:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_variable_that_may_stand_for_a_password_leads_to_password_file() {
+    for server in [
+        "'redis://:${REDIS_PASSWORD}@a'",
+        "'redis+cluster://locker:$(REDIS_PASSWORD)@a,b'",
+        "'redis+sentinel://a,b,c/main?sentinel_password=${PASSWORD}'",
+        "'redis+unix:///a?pass=${REDIS_PASSWORD}'",
+        "'${REDIS_URL}'",
+        "{ host = 'a', auth = '${REDIS_PASSWORD}' }",
+    ] {
+        let folder = Folder::new(&format!("servers = [{server}]"));
+
+        assert_refused(&ended(folder.configured("ring job")).await, "password_file");
+    }
+}
+
+#[tokio::test]
+async fn missing_servers_or_a_variable_for_the_file_lead_to_the_option() {
+    let folder = Folder::new(printed("toml"));
+    let servers = ("REDLOCK_SERVERS", "redis://a");
+
+    for (variables, names_option) in [
+        (vec![], true),
+        (vec![("REDLOCK_SERVERS", "")], true),
+        (vec![("REDLOCK_CONFIG", "locks.toml")], true),
+        (vec![("REDLOCK_FILE", "locks.toml")], true),
+        (vec![servers, ("REDLOCK_CONFIG", "locks.toml")], true),
+        (vec![servers, ("REDLOCK_CONFIG_FILE", "locks.toml")], true),
+        (vec![servers, ("REDLOCK_TTL", "5")], false),
+    ] {
+        let mut command = folder.redlock("ring job");
+        command.envs(variables);
+
+        let refused = ended(command).await;
+
+        assert_eq!(refused.code, Some(64), "{refused:?}");
+        assert_eq!(refused.stderr.contains("--config"), names_option, "{refused:?}");
     }
 }
 

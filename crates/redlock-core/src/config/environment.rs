@@ -207,7 +207,9 @@ fn belongs_to_another_program(name: &str) -> bool {
 
 fn unknown_variable(name: &str) -> ConfigError {
     let variables = SETTINGS.iter().map(|setting| variable(setting.name));
-    let error = unknown(name, variables.chain([SERVERS_VARIABLE.into(), PREVIOUS_VARIABLE.into()]));
+    let known = variables.chain([SERVERS_VARIABLE.into(), PREVIOUS_VARIABLE.into()]);
+    let hint = "the host, password and database belong in the URLs of REDLOCK_SERVERS";
+    let error = unknown(name, known, hint);
     let fix = format!("{} (a variable of your own must not begin with REDLOCK_)", error.fix());
     ConfigError::new(name, error.value(), fix)
 }

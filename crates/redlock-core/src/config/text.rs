@@ -48,6 +48,19 @@ impl Cause {
             }
         }
     }
+
+    /// The fix for a URL or a login. A variable there often stands for a password, which should not
+    /// be copied into a configuration file.
+    pub(super) fn fix_in_server(self) -> &'static str {
+        match self {
+            Variable => {
+                "this looks like a variable that was not expanded: write its value instead, but keep a password \
+                 in a file of its own, and give that file's path as password_file (for Sentinels in a URL: \
+                 sentinel_password_file)"
+            }
+            Comment | Quote | Template => self.fix(),
+        }
+    }
 }
 
 /// Returns the text without outer spaces, line ends, byte-order marks and one pair of quotes.

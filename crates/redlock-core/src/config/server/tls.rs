@@ -258,8 +258,8 @@ fn system_authorities() -> Result<RootCertStore, String> {
     let mut authorities = RootCertStore::empty();
     authorities.add_parsable_certificates(found.certs);
     if authorities.is_empty() {
-        let cause = found.errors.first().map(ToString::to_string).unwrap_or_default();
-        return Err(format!("the system trusts no certificate authority, set tls_ca ({cause})"));
+        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        return Err(format!("the system trusts no certificate authority, set tls_ca{cause}"));
     }
     Ok(authorities)
 }

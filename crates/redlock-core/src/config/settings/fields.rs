@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use super::value::Value;
-use super::{LISTS, named, shown};
+use super::{is_top_level, shown};
 use crate::config::{ConfigError, text};
 
 /// The fields of one server or group. Reading a field removes it.
@@ -51,7 +51,7 @@ impl Fields {
     pub(super) fn secret(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         let text = self.exact(name)?;
         if text.as_deref().is_some_and(text::is_variable) {
-            return Err(self.wrong(name, text::Cause::Variable.fix()));
+            return Err(self.wrong(name, text::Cause::Variable.fix_in_server()));
         }
         Ok(text.map(|text| text::secret(&text).into()))
     }
@@ -99,7 +99,7 @@ impl Fields {
 
 fn fix_for_unknown(name: &str, known: &[&str]) -> String {
     // In TOML, a line that is appended to a file belongs to the last table.
-    if named(name).is_some() || LISTS.contains(&name) {
+    if is_top_level(name) {
         return "this setting belongs to the top level: in TOML, move it to the start of the file"
             .into();
     }

@@ -10,7 +10,7 @@ use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, Vi
 use super::fields::{not_given, twice, wrong};
 use super::servers::{groups, how_to_write_groups, servers};
 use super::value::{Value, ValueVisitor};
-use super::{LISTS, SETTINGS, named, unknown};
+use super::{LISTS, SETTINGS, is_top_level, named, unknown};
 use crate::config::check::groups::Source;
 use crate::config::server::Server;
 use crate::config::{Config, ConfigBuilder, ConfigError, Group};
@@ -125,7 +125,7 @@ impl File {
                 return Err(wrong(name, "write the names of checks and their policies"));
             }
             (name, value) => {
-                let setting = named(name).ok_or_else(|| unknown_field(name))?;
+                let setting = named(name).ok_or_else(|| unknown_field(name, &value))?;
                 let value = match value {
                     Value::Text(text) => text,
                     // Refuse a number where a string is expected, because parsing may have changed
@@ -150,14 +150,25 @@ impl File {
     }
 }
 
-fn unknown_field(name: &str) -> ConfigError {
+fn unknown_field(name: &str, value: &Value) -> ConfigError {
     if GUESSES_FOR_CLUSTER.contains(&name) {
         let fix =
             format!("no setting has this name: under cluster, {}", how_to_write_groups("cluster"));
         return wrong(name, fix);
     }
     let settings = SETTINGS.iter().map(|setting| setting.name);
-    unknown(name, settings.chain(LISTS).map(str::to_owned))
+    let hint = if has_settings(value) {
+        "write the settings at the top level of the file, and not under this name"
+    } else {
+        "the host, password and database belong in the URLs of servers"
+    };
+    unknown(name, settings.chain(LISTS).map(str::to_owned), hint)
+}
+
+/// Whether the value is a table around settings, such as `[locks]` or `[app.locks]`.
+fn has_settings(value: &Value) -> bool {
+    let Value::Fields(fields) = value else { return false };
+    fields.iter().any(|(name, value)| is_top_level(name) || has_settings(value))
 }
 
 macro_rules! refuse {
@@ -197,13 +208,13 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         let Self(file, name) = self;
-        if !LISTS.contains(&name) && named(name).is_none() {
-            return Err(D::Error::custom(file.refuse(unknown_field(name), true)));
-        }
         deserializer.deserialize_any(ValueVisitor(|value: Value| {
             // Report no line number for an error in a list or a table, because the deserializer has
             // already reached the end of the value, which may be on a later line than the error.
             let has_line = !matches!(value, Value::List(_) | Value::Fields(_));
+            if !is_top_level(name) {
+                return Err(file.refuse(unknown_field(name, &value), has_line));
+            }
             file.set(name, value).map_err(|error| file.refuse(error, has_line))
         }))
     }

@@ -116,6 +116,12 @@ fn named(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name)
 }
 
+/// Whether a file may have this field at its top level.
+#[cfg(feature = "serde")]
+fn is_top_level(name: &str) -> bool {
+    LISTS.contains(&name) || named(name).is_some()
+}
+
 fn ring(builder: ConfigBuilder, scheme: &str) -> Option<ConfigBuilder> {
     match scheme {
         "xxh3" => Some(builder.ring(RingScheme::Xxh3)),
@@ -213,10 +219,10 @@ pub(super) fn shown(value: &str) -> String {
     }
 }
 
-/// The error for an unknown setting, with a suggestion. It hides the value, which may be a
-/// password. It also hides a name that looks like a URL, which a misplaced colon in a file can
-/// produce.
-pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>) -> ConfigError {
+/// The error for an unknown setting, with a similar name or else with `hint`. It hides the value,
+/// which may be a password. It also hides a name that looks like a URL, which a misplaced colon in
+/// a file can produce.
+pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>, hint: &str) -> ConfigError {
     let name = shown(name);
     let known: Vec<String> = known.collect();
     let own = name.strip_prefix("REDLOCK_").unwrap_or(&name);
@@ -226,14 +232,9 @@ pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>) -> Config
     let longer = known.iter().find(|known| own.len() > 3 && known.ends_with(own));
     let nearest = known.iter().min_by_key(distance);
     let nearest = nearest.filter(|nearest| 2 * distance(nearest) <= own.chars().count());
-    let servers =
-        known.iter().find(|known| ["servers", "REDLOCK_SERVERS"].contains(&known.as_str()));
-    let fix = match (longer.or(nearest), servers) {
-        (Some(meant), _) => format!("no setting has this name: did you mean {meant}?"),
-        (None, Some(servers)) => format!(
-            "no setting has this name: the host, password and database belong in the URLs of {servers}"
-        ),
-        (None, None) => "no setting has this name".into(),
+    let fix = match longer.or(nearest) {
+        Some(meant) => format!("no setting has this name: did you mean {meant}?"),
+        None => format!("no setting has this name: {hint}"),
     };
     ConfigError::new(&name, "***", fix)
 }
