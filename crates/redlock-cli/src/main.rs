@@ -206,10 +206,11 @@ enum Command {
     /// Finish moving keys to other groups of servers, or from one server to three
     ///
     /// First deploy every service with the new servers in REDLOCK_SERVERS, the old servers in
-    /// REDLOCK_PREVIOUS, and a higher REDLOCK_EPOCH. `redlock doctor` checks these settings before
-    /// you deploy them. Then run this command once, with the same settings. It takes one --max-ttl,
-    /// plus about 2 seconds for each server. Finally, wait until the longest --min-hold of the old
-    /// processes has passed, and deploy the services without REDLOCK_PREVIOUS.
+    /// REDLOCK_PREVIOUS, and a higher REDLOCK_EPOCH. The guide `resharding` of redlock-core says
+    /// how to prepare the servers before you deploy. Then run this command once, with the same
+    /// settings. It takes one --max-ttl, plus about 2 seconds for each server. Finally, wait until
+    /// the longest --min-hold of the old processes has passed, and deploy the services without
+    /// REDLOCK_PREVIOUS.
     ///
     /// With --config, pass the new file. It differs from the old one only in `servers` or `cluster`,
     /// `previous` and `epoch`.

@@ -24,7 +24,7 @@ use self::advice::{
 };
 use self::memory::advice_on_eviction;
 use self::records::Unfinished;
-use self::resharding::refuse_unprepared;
+use self::resharding::{keep_in_quarantine, refuse_unprepared};
 use self::store::NamedStore;
 pub(crate) use self::store::examine_store;
 use crate::failure::{Failure, UNAVAILABLE};
@@ -167,6 +167,7 @@ pub(crate) async fn examine(redlock: &Redlock) -> Result<Examination, Failure> {
             _ => {}
         }
     }
+    keep_in_quarantine(&mut groups, &seen, config);
     Ok(Examination { groups, seen })
 }
 

@@ -1,4 +1,4 @@
-//! Checks that the servers are prepared before keys move to other groups.
+//! Checks the servers before and while keys move to other groups.
 //!
 //! A server learns of a resharding from the first process that has `REDLOCK_PREVIOUS` and write
 //! access. Until then, the server also accepts a process that has the new groups but lacks
@@ -10,8 +10,9 @@
 //! only diagnoses must not risk storing wrong settings.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
-use redlock_core::{Config, GroupHealth, Safety, ServerAnswer};
+use redlock_core::{Config, GroupHealth, Safety, ServerAnswer, ServerReport};
 
 use super::{Seen, votes};
 
@@ -26,7 +27,8 @@ pub(super) struct Danger {
 const UNPREPARED: Danger = Danger {
     reason: "it has no record of this resharding, and would accept a process that lacks \
              `previous` (REDLOCK_PREVIOUS)",
-    advice: "Before you deploy these settings, run `redlock run first-contact -- true` with them.",
+    advice: "Before you deploy these settings, run `redlock run first-contact -- true` with them, and then \
+             `redlock doctor --wait`.",
 };
 
 /// A process without `REDLOCK_PREVIOUS` has reached the server first.
@@ -34,7 +36,8 @@ const BYPASSED: Danger = Danger {
     reason: "a process that lacks `previous` (REDLOCK_PREVIOUS) has used it, and can hold the same lock as a \
              process with the old settings",
     advice: "Stop all processes that use these servers without `previous` (REDLOCK_PREVIOUS). Then raise the \
-             epoch, and run `redlock run first-contact -- true` with the new epoch.",
+             epoch, and run `redlock run first-contact -- true` with the new epoch, followed by \
+             `redlock doctor --wait`.",
 };
 
 /// The conclusion of the report if [`refuse_unprepared`] has found unprepared servers.
@@ -96,4 +99,34 @@ pub(super) fn refuse_unprepared(
         }
     }
     dangers
+}
+
+/// Takes back the votes of servers whose quarantine no process with these settings can end.
+///
+/// A read-only health check counts a quarantine that is due as a vote, because the first process
+/// ends it. But if a server has lost its data during a move, a process without `previous` can open
+/// it only beside a majority that votes. See `caller_is_outsider` in `quarantine.lua`.
+pub(super) fn keep_in_quarantine(
+    groups: &mut [GroupHealth],
+    seen: &HashMap<String, Seen>,
+    config: &Config,
+) {
+    if config.previous().next().is_some() || config.safety() != Safety::Guarded {
+        return;
+    }
+    let needs_previous = |server: &ServerReport| {
+        let facts = seen.get(&server.server).and_then(|seen| seen.facts.as_ref());
+        facts.is_some_and(|facts| facts.is_quarantined && facts.resharding == facts.epoch)
+    };
+    for group in groups {
+        let waiting = group.servers.iter().filter(|server| needs_previous(server)).count();
+        if waiting <= group.servers.len() / 2 {
+            continue;
+        }
+        for server in &mut group.servers {
+            if votes(&server.answer) && needs_previous(server) {
+                server.answer = ServerAnswer::Quarantined { ready_in: Duration::ZERO };
+            }
+        }
+    }
 }

@@ -16,6 +16,7 @@ mod logins;
 mod long_holds;
 mod lost_data;
 mod memory;
+mod moves;
 mod prefixes;
 mod printed_jobs;
 #[cfg(feature = "sql")]

@@ -100,7 +100,8 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) unless all servers vote. Call it again then;
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) unless all servers vote. The old settings may
+    /// be refused by then, so repair the server and call it again;
     /// [`Invalid`](crate::ErrorKind::Invalid) if the configuration has no `previous` groups;
     /// [`Closed`](crate::ErrorKind::Closed).
     ///
