@@ -111,6 +111,7 @@ pub mod testing {}
 /// [cluster]: crate::guide::failovers#redis-cluster-and-valkey-cluster
 /// [groups]: crate::Config::cluster
 /// [quarantine]: crate::guide::default_mode
+/// [changes]: crate::guide::servers#changing-the-servers
 #[doc = include_str!("migration.md")]
 ///
 /// ## In the API
