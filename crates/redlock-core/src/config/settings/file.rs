@@ -208,15 +208,21 @@ impl<'de> DeserializeSeed<'de> for Field<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
         let Self(file, name) = self;
-        deserializer.deserialize_any(ValueVisitor(|value: Value| {
+        let is_known = is_top_level(name);
+        let read = deserializer.deserialize_any(ValueVisitor(|value: Value| {
             // Report no line number for an error in a list or a table, because the deserializer has
             // already reached the end of the value, which may be on a later line than the error.
             let has_line = !matches!(value, Value::List(_) | Value::Fields(_));
-            if !is_top_level(name) {
+            if !is_known {
                 return Err(file.refuse(unknown_field(name, &value), has_line));
             }
             file.set(name, value).map_err(|error| file.refuse(error, has_line))
-        }))
+        }));
+        if !is_known && file.refused.is_none() {
+            // The value is malformed, and the parser's error may quote a password.
+            file.refuse(unknown_field(name, &Value::Missing), true);
+        }
+        read
     }
 }
 
@@ -294,7 +300,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_refused_before_its_value_is_read() {
+    fn an_unknown_field_is_refused_even_if_its_value_is_malformed() {
         let refused = read("{\n\"tll\": no JSON").unwrap_err();
         assert!(refused.starts_with("tll = ***: no setting has this name"), "{refused}");
         assert!(refused.contains("(line 2)"), "{refused}");
