@@ -144,6 +144,7 @@ pub mod monitoring {}
 /// [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
 pub mod keys {}
 
+/// [410]: crate::guide::client#with-reqwest-or-hyper
 /// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
