@@ -24,6 +24,8 @@ mod rendered_errors;
 #[cfg(feature = "postgres")]
 mod schemas;
 mod shop;
+#[cfg(feature = "serve")]
+mod slow_webhooks;
 mod streams;
 mod tenants;
 #[cfg(feature = "sqlite")]
