@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{HeaderMap, Response, StatusCode, response};
 use redlock_core::{Guard, Lease};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::identity::record_id::RecordId;
 use super::pending::PendingRecord;
@@ -25,7 +25,8 @@ use crate::lock::{self, Access};
 use crate::store_call::{in_time, within};
 
 /// The pause between two passes of [`Recovery::run`]. It is also the timeout for listing the
-/// unfinished requests, and for recovering a single request.
+/// unfinished requests, and for recovering a single request, and the shortest time between two
+/// warnings in the middle of a pass.
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// The limit of the first query for unfinished requests in each pass of [`Recovery::run`]. If the
@@ -92,6 +93,7 @@ const FIRST_LIMIT: usize = 10_000;
 ///     // The store may also have requests of other routes and services.
 ///     let Some(cents) = payments::cents(reference).await? else { return Ok(()) };
 ///     let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+///     let openings = payments::openings(reference).await?; // before `abort` lets a retry in
 ///
 ///     let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
 ///     // A pending charge is an error, so its request stays unfinished.
@@ -104,7 +106,7 @@ const FIRST_LIMIT: usize = 10_000;
 ///         };
 ///         request.complete_with(response).await?;
 ///     } else if request.abort().await? == WriteResult::Stored {
-///         payments::fail(reference).await?;
+///         payments::fail(reference, openings).await?;
 ///     }
 ///     Ok(())
 /// }
@@ -118,7 +120,8 @@ const FIRST_LIMIT: usize = 10_000;
 /// # mod payments {
 /// #     pub async fn cents(_: &str) -> std::io::Result<Option<u64>> { Ok(None) }
 /// #     pub async fn book(_: &str, _: &super::Decision) -> std::io::Result<()> { Ok(()) }
-/// #     pub async fn fail(_: &str) -> std::io::Result<()> { Ok(()) }
+/// #     pub async fn openings(_: &str) -> std::io::Result<i64> { Ok(1) }
+/// #     pub async fn fail(_: &str, _: i64) -> std::io::Result<()> { Ok(()) }
 /// # }
 /// # use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 /// # #[tokio::main(flavor = "current_thread")]
@@ -134,15 +137,22 @@ const FIRST_LIMIT: usize = 10_000;
 /// repeat:
 ///
 /// - `open` inserts an open payment with this reference. If the payment exists and has failed or
-///   was declined, `open` sets it to open and replaces its amount. It leaves an open or a paid
-///   payment unchanged, because the provider may have charged that amount. Put this condition into
-///   the SQL statement that writes the payment. In each case, `open` returns the amount that the
-///   payment has afterwards.
-/// - `cents` returns the amount of the payment, whatever its state.
+///   was declined, `open` sets it to open and replaces its amount. It keeps the state and the
+///   amount of an open or a paid payment, because the provider may have charged that amount. Put
+///   this condition into the SQL statement that writes the payment. In each case, `open` returns
+///   the amount that the payment has afterwards.
+///
+///   If that is the amount of the request, the same statement adds one to the payment's column
+///   `openings BIGINT NOT NULL DEFAULT 0`, **even if the payment was open already.** A request with
+///   another amount is refused and charges nothing, so it does not count.
+/// - `cents` returns the amount of the payment and `openings` returns its count, whatever its
+///   state.
 /// - `book` sets the payment to paid or declined, unless it is paid already. Only the change to paid
 ///   credits an account or ships an order, in the same transaction.
-/// - `fail` sets the payment to failed only if it is still open, because a retry may have paid
-///   since the abort.
+/// - `fail` sets the payment to failed only if it is still open and still has the given count:
+///   `WHERE reference = $1 AND state = 'open' AND openings = $2`. `abort` releases the lock, so a
+///   retry may have begun a charge since then. A buyer who saw that charge as failed would pay
+///   again.
 ///
 /// Only *paid* is final. If a record was aborted, has expired or is lost, the same key begins a new
 /// request with the same reference. That request may have another amount, so the handler compares
@@ -150,8 +160,10 @@ const FIRST_LIMIT: usize = 10_000;
 /// keep the records forever.
 ///
 /// `settle --not-done` leaves the payment open, so another amount then needs a call of `fail` or a
-/// new key. If a request is interrupted before its 422, the task completes it with the outcome of
-/// the first payment, so name the amount in the task's response.
+/// new key. Read the count for that call before you settle the request.
+///
+/// If a request is interrupted before its 422, the task completes it with the outcome of the first
+/// payment, so name the amount in the task's response.
 ///
 /// Never abort a declined request. Its retry would make a new charge with the same reference, and a
 /// later search for that charge could find the old decline instead.
@@ -217,10 +229,12 @@ impl<T: RecordStore> Recovery<T> {
     ///
     /// The calls come one after the other, the oldest request first. The request is not locked yet,
     /// so that `recover` can skip the requests of other services. If a call fails, panics or takes
-    /// more than a minute, the next pass repeats it, and the other requests are still recovered. A
-    /// pass with failures logs one warning. A pass also logs a warning if it finds damaged records
-    /// in `SqlRecords` or `RedisRecords`. It leaves those records to an operator, and recovers the
-    /// other requests.
+    /// more than a minute, the next pass repeats it, and the other requests are still recovered.
+    ///
+    /// A pass with failures logs a warning at its end. A long pass also warns between its calls, at
+    /// most once a minute. Each warning counts the failures since the previous one, and names the
+    /// first of them. A pass also logs a warning if it finds damaged records in `SqlRecords` or
+    /// `RedisRecords`. It leaves those records to an operator, and recovers the other requests.
     ///
     /// `recover` has to stay within your provider's rate limit, for example by sleeping before each
     /// search. Every pass begins with the oldest requests. Without such a pause, the searches for
@@ -249,8 +263,7 @@ impl<T: RecordStore> Recovery<T> {
                      minute"
                 );
             });
-            let mut failures = 0;
-            let mut first_failure = None;
+            let mut failures = Failures::new();
             for (id, attempt) in listed.unwrap_or_default() {
                 if !self.is_old_enough(attempt.started_at) {
                     continue;
@@ -261,19 +274,14 @@ impl<T: RecordStore> Recovery<T> {
                 let call = call
                     .map(|called| called.unwrap_or_else(|_| Err("the call has panicked".into())));
                 if let Err(error) = within(MINUTE, call).await {
-                    failures += 1;
-                    first_failure.get_or_insert((id, error));
+                    failures.add(id, error);
+                }
+                // If its calls hang, a pass can take many hours.
+                if failures.since.elapsed() >= MINUTE {
+                    failures.report();
                 }
             }
-            if let Some((id, error)) = first_failure {
-                tracing::warn!(
-                    failures,
-                    %id,
-                    error = %Escaped(root_cause(&error)),
-                    "the recovery of interrupted requests has failed, and is tried again in a \
-                     minute"
-                );
-            }
+            failures.report();
             sleep(MINUTE).await;
         }
     }
@@ -398,6 +406,37 @@ impl<T: RecordStore> Recovery<T> {
             settings: Arc::clone(&self.settings),
         };
         Ok(Some(LockedAttempt { record, may_abort, guard, store: Arc::clone(&self.store) }))
+    }
+}
+
+/// The failed calls of a pass that no warning has reported yet.
+struct Failures {
+    count: usize,
+    first: Option<(RecordId, BoxError)>,
+    /// The time of the last warning of this pass, or else the start of its calls.
+    since: Instant,
+}
+
+impl Failures {
+    fn new() -> Self {
+        Self { count: 0, first: None, since: Instant::now() }
+    }
+
+    fn add(&mut self, id: RecordId, error: BoxError) {
+        self.count += 1;
+        self.first.get_or_insert((id, error));
+    }
+
+    /// If a call has failed, logs a warning and begins a new count.
+    fn report(&mut self) {
+        let Some((id, error)) = self.first.take() else { return };
+        tracing::warn!(
+            failures = self.count,
+            %id,
+            error = %Escaped(root_cause(&error)),
+            "the recovery of interrupted requests has failed, and is tried again in the next pass"
+        );
+        *self = Self::new();
     }
 }
 
@@ -563,27 +602,33 @@ impl<T: RecordStore> LockedAttempt<T> {
     /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the
     /// record. Within [`Recovery::run`], it also returns `Superseded`, and changes nothing, if the
     /// latest attempt is younger than `min_age`. A later pass comes back to the request. So mark
-    /// the work as failed in your own data only after [`WriteResult::Stored`].
+    /// the work as failed in your own data only after [`WriteResult::Stored`], and only if no retry
+    /// has begun it again.
     ///
     /// Outside of [`Recovery::run`], check the age of the latest attempt yourself. **Read the
     /// attempt again under this lock,** because a retry may have charged since
-    /// [`Recovery::unfinished`] listed it. Here, `records` is the store of the layer:
+    /// [`Recovery::unfinished`] listed it. Here, `records` is the store of the layer, and
+    /// `payments` is the table that [`Recovery`] describes:
     ///
     /// ```
     /// # use std::time::{Duration, Instant};
     /// # use tokio::time::timeout;
     /// # use tower_redlock::idempotency::{Entry, RecordId, RecordStore, Recovery, WriteResult};
-    /// # mod payments { pub async fn fail(_: &str) -> std::io::Result<()> { Ok(()) } }
+    /// # mod payments {
+    /// #     pub async fn openings(_: &str) -> std::io::Result<i64> { Ok(1) }
+    /// #     pub async fn fail(_: &str, _: i64) -> std::io::Result<()> { Ok(()) }
+    /// # }
     /// # async fn abort<T: RecordStore>(
     /// #     recovery: Recovery<T>, records: T, id: RecordId, reference: &str, search_began: Instant, lag: Duration,
     /// # ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// let openings = payments::openings(reference).await?; // before `abort` lets a retry in
     /// // The search has found no charge. It shows a charge at most `lag` after the start of its attempt.
     /// if let Some(request) = recovery.lock(&id).await?
     ///     && let Some(Entry::Unfinished(attempt)) = timeout(Duration::from_secs(5), records.find(&id)).await??
     ///     && attempt.idle_for() > search_began.elapsed() + lag
     ///     && request.abort().await? == WriteResult::Stored
     /// {
-    ///     payments::fail(reference).await?;
+    ///     payments::fail(reference, openings).await?;
     /// }
     /// # Ok(()) }
     /// ```

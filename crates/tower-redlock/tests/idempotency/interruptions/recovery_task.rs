@@ -142,6 +142,56 @@ async fn a_pass_with_failures_logs_one_warning() {
     assert!(warnings.len() == 1 && warnings[0].contains("failures=2"), "{warnings:?}");
 }
 
+/// Runs the task on 100 requests for five and a half minutes, and returns the number of failures in
+/// each warning. Each call takes `call_time`, and the first `failing` calls then fail.
+async fn reported_failures(call_time: Duration, failing: usize) -> Vec<usize> {
+    let log = Log::listen(tracing::Level::WARN);
+    let store = Store::default();
+    for number in 0..100 {
+        let id = format!("{number:064x}").parse().unwrap();
+        let attempt = Attempt::new(Fingerprint::from_bytes([0; 32]), number, u64::MAX);
+        store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
+    }
+    let mut calls = 0;
+    let task = once(&store).recovery().run(Duration::ZERO, |_, _| {
+        calls += 1;
+        async move {
+            sleep(call_time).await;
+            if calls <= failing { Err("no provider".into()) } else { Ok(()) }
+        }
+    });
+
+    timeout(MINUTE * 11 / 2, task).await.unwrap_err();
+
+    let warnings = log.lines("the recovery of interrupted requests has failed");
+    let words = warnings.iter().flat_map(|warning| warning.split_whitespace());
+    words.filter_map(|word| word.strip_prefix("failures=")?.parse().ok()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pass_whose_calls_hang_warns_each_minute() {
+    own_process!();
+    assert_eq!(reported_failures(60 * MINUTE, 0).await, [1; 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_pass_counts_the_failures_of_a_minute_in_one_warning() {
+    own_process!();
+    assert_eq!(reported_failures(MINUTE / 12, 100).await, [12; 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_pass_reports_an_early_failure_once_while_its_other_calls_succeed() {
+    own_process!();
+    assert_eq!(reported_failures(MINUTE / 12, 1).await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_pass_reports_its_remaining_failures_at_its_end() {
+    own_process!();
+    assert_eq!(reported_failures(MINUTE / 30, 100).await, [30, 30, 30, 10]);
+}
+
 /// An alias that is aborted would let a retry with a refreshed token charge again.
 #[tokio::test(start_paused = true)]
 async fn the_recovery_neither_visits_nor_locks_the_alias_of_an_interrupted_request() {

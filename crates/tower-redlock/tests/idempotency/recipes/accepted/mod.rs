@@ -151,7 +151,7 @@ async fn a_new_request_reopens_the_payment_of_an_aborted_one_with_its_own_amount
         if is_declined {
             payments::book(reference, &Decision::Declined).await.unwrap();
         } else {
-            payments::fail(reference).await.unwrap();
+            payments::fail(reference, 1).await.unwrap();
             // This leaves it to the retry to reopen the payment.
             FAILING.set("open");
             assert_eq!(send(&app, keyed("a"), PENDING).await.status(), 503);

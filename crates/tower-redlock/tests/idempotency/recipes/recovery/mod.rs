@@ -1,5 +1,7 @@
 //! The handler of "Charging once" with the examples of `Recovery` and `LockedAttempt::abort`.
 
+mod late_fail;
+
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::response::{IntoResponse, Response};
@@ -92,13 +94,14 @@ async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Resu
     let lag = 15 * MINUTE;
     let reference = &id.to_string()[..32];
     // The recipe begins.
+    let openings = payments::openings(reference).await?; // before `abort` lets a retry in
     // The search has found no charge. It shows a charge at most `lag` after the start of its attempt.
     if let Some(request) = recovery.lock(&id).await?
         && let Some(Entry::Unfinished(attempt)) = timeout(Duration::from_secs(5), records.find(&id)).await??
         && attempt.idle_for() > search_began.elapsed() + lag
         && request.abort().await? == WriteResult::Stored
     {
-        payments::fail(reference).await?;
+        payments::fail(reference, openings).await?;
     }
     // The recipe ends.
     Ok(())
@@ -214,7 +217,7 @@ async fn the_recovery_books_a_charge_of_the_guide_and_leaves_other_routes_alone(
 
 #[tokio::test(start_paused = true)]
 async fn a_recovery_whose_step_fails_is_repeated_until_the_charge_is_booked() {
-    for failing in ["cents", "search", "book", "confirmation of the booking"] {
+    for failing in ["cents", "openings", "search", "book", "confirmation of the booking"] {
         let shop = Shop::new();
 
         assert_eq!(shop.pay(PAID, "open").await, 503);
@@ -305,12 +308,14 @@ async fn a_payment_that_was_settled_as_not_done_takes_another_amount_only_after_
         let shop = Shop::new();
         assert_eq!(shop.pay("90000", "call").await, 502);
         let (id, _) = shop.store.unfinished(1).await.unwrap()[0];
+        let reference = &id.to_string()[..32];
+        let openings = payments::openings(reference).await.unwrap();
         let request = shop.once.recovery().lock(&id).await.unwrap().unwrap();
         assert_eq!(request.abort().await.unwrap(), WriteResult::Stored);
 
         assert_eq!(shop.pay(PAID, "").await, 422);
         if is_failed {
-            payments::fail(&id.to_string()[..32]).await.unwrap();
+            payments::fail(reference, openings).await.unwrap();
         }
 
         assert_eq!(shop.pay(cents, "").await, 201);

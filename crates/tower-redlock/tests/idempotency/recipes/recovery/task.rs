@@ -6,6 +6,7 @@ async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(
     // The store may also have requests of other routes and services.
     let Some(cents) = payments::cents(reference).await? else { return Ok(()) };
     let Some(request) = recovery.lock(&id).await? else { return Ok(()) };
+    let openings = payments::openings(reference).await?; // before `abort` lets a retry in
 
     let since = request.record().unfinished_since().unwrap_or(SystemTime::UNIX_EPOCH);
     // A pending charge is an error, so its request stays unfinished.
@@ -18,7 +19,7 @@ async fn recover(recovery: Recovery<impl RecordStore>, id: RecordId) -> Result<(
         };
         request.complete_with(response).await?;
     } else if request.abort().await? == WriteResult::Stored {
-        payments::fail(reference).await?;
+        payments::fail(reference, openings).await?;
     }
     Ok(())
 }
