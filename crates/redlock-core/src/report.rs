@@ -44,6 +44,14 @@ impl ServerReport {
         }
     }
 
+    /// The holder and the remaining time, if the server has shown a lock of this library.
+    pub(crate) fn lock(&self) -> Option<(&Arc<str>, Duration)> {
+        match &self.answer {
+            ServerAnswer::Held { label, remaining } => label.as_ref().zip(*remaining),
+            _ => None,
+        }
+    }
+
     /// Whether another program keeps data of another type under the key.
     pub(crate) fn is_occupied(&self) -> bool {
         self.cause == Some(CauseKind::WrongType)
@@ -122,6 +130,50 @@ impl Holding {
         let quorum = majority(servers.len());
         let free_in = free_in.get(quorum - 1).copied().filter(|free_in| *free_in < Duration::MAX);
         Self { label: longest.1, free_in }
+    }
+
+    /// Whether one holder has the key on a majority of the servers.
+    pub(crate) fn has_majority(servers: &[ServerReport]) -> bool {
+        let holders = servers.iter().filter_map(|server| match &server.answer {
+            ServerAnswer::Held { label, .. } => Some(label),
+            _ => None,
+        });
+        let servers_of = |holder| holders.clone().filter(|other| *other == holder).count();
+        holders.clone().any(|holder| servers_of(holder) >= majority(servers.len()))
+    }
+}
+
+/// A split vote: the servers have denied a key, or each of its slots, and show no holder on a
+/// majority. Either nobody has the lock, or its majority includes a server that did not vote.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Split {
+    pub(crate) has_failed_server: bool,
+    /// The longest remaining time of a lock on any of the servers.
+    pub(crate) longest_lock: Duration,
+}
+
+impl Split {
+    /// Returns `None` if the answers to a denied request show a holder, or no server was asked.
+    pub(crate) fn of(servers: &[ServerReport]) -> Option<Self> {
+        if servers.is_empty() || Holding::has_majority(servers) {
+            return None;
+        }
+        let has_failed = |report: &ServerReport| {
+            !report.answer.is_vote() && report.answer != ServerAnswer::NoAnswer
+        };
+        let times = servers.iter().filter_map(ServerReport::lock).map(|(_, remaining)| remaining);
+        Some(Self {
+            has_failed_server: servers.iter().any(has_failed),
+            longest_lock: times.max().unwrap_or_default(),
+        })
+    }
+
+    /// Combines the votes on two slots.
+    pub(crate) fn and(self, other: Self) -> Self {
+        Self {
+            has_failed_server: self.has_failed_server || other.has_failed_server,
+            longest_lock: self.longest_lock.max(other.longest_lock),
+        }
     }
 }
 

@@ -30,7 +30,7 @@ impl Run {
             failed_before = failed_on() => (locked.await, failed_before),
         };
         let error = match locked {
-            Err(error) if error.is_contended() => error,
+            Err(error) if error.is_contended() || error.is_skipped_after_split() => error,
             locked => return Ok(locked?),
         };
         let key = printable(&self.key);
@@ -137,6 +137,7 @@ fn is_conflict(error: &LockError) -> bool {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use redlock_core::Safety;
     use redlock_core::testing::Cluster;
     use tokio::time::{Instant, sleep};
 
@@ -339,6 +340,37 @@ mod tests {
                 });
                 assert_eq!(code, Err(0), "{servers} servers, {options:?}, {late_from} ms");
             }
+        }
+    }
+
+    /// Two servers have the keys of different machines, and the third is silent.
+    #[tokio::test(start_paused = true)]
+    async fn a_vote_that_stays_split_is_no_success_unless_it_is_on_a_permit_without_a_hold() {
+        for (options, code) in [
+            (&JOB[..], LOCKED),
+            (&["-E", "0"], LOCKED),
+            (&["-E", "0", "--permits", "1", "--min-hold", "30s"], LOCKED),
+            (&["-E", "0", "--permits", "1"], 0),
+        ] {
+            let cluster = Cluster::new(3);
+            let mut guards = Vec::new();
+            // The servers vote once there is a client in the default mode.
+            assert_eq!(run(&cluster, &[]).await, Ok(()));
+            sleep(Duration::from_secs(1)).await;
+            for (label, missed) in [("one", 1), ("other", 2)] {
+                let rival = cluster.redlock_with(|builder| builder.safety(Safety::Plain)).unwrap();
+                let request = rival.lock("report").label(label).ttl(Duration::from_secs(30));
+                let request =
+                    if options.contains(&"--permits") { request.permits(1) } else { request };
+                cluster.server(missed).lose_requests(true);
+                guards.push(request.await.unwrap());
+                sleep(Duration::from_secs(2)).await;
+                cluster.server(missed).lose_requests(false);
+                cluster.server(0).flush();
+            }
+            cluster.server(0).pause();
+
+            assert_eq!(run(&cluster, options).await, Err(code), "{options:?}");
         }
     }
 

@@ -84,7 +84,8 @@ pub(crate) struct Run {
     ///
     /// Use the same number in every command for this key. A command without --permits takes a
     /// separate lock, and is neither counted nor blocked by the permits. If all permits are taken,
-    /// `redlock` retries for 2 seconds, and then exits with 75.
+    /// `redlock` retries for 2 seconds, and then exits with 75. It retries for up to 10 seconds
+    /// while no permit has a holder on a majority of the servers.
     #[arg(long, value_name = "NUMBER")]
     permits: Option<u32>,
     /// Exit code to use if the key is locked, as in `flock`
@@ -96,6 +97,10 @@ pub(crate) struct Run {
     /// If the command has failed within --min-hold, the exit code is 75 regardless of -E, so that a
     /// retry does not count as a success. This works only if the servers were granting locks when
     /// the command failed, because the failure is recorded as a lock.
+    ///
+    /// The exit code is also 75 if no holder is seen on a majority of the servers, because it may
+    /// be that no machine runs the command. With --permits, that applies only with --min-hold, and
+    /// while a server has failed.
     #[arg(short = 'E', long, value_name = "NUMBER", default_value_t = LOCKED)]
     conflict_exit_code: u8,
     /// Print no message if the key is locked, while waiting for the lock servers, or about

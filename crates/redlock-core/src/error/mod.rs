@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use self::unavailable::{are_occupied, are_quarantined};
 use crate::protocol::validity::LostReason;
-use crate::report::{Holding, ServerAnswer, ServerReport};
+use crate::report::{Holding, ServerAnswer, ServerReport, Split};
 
 /// The kind of a [`LockError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -65,6 +65,8 @@ struct Inner {
     was_held: bool,
     asked_at: Option<Instant>,
     has_unread_holder: bool,
+    /// The split vote behind an error that lists no servers.
+    split: Option<Split>,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -176,14 +178,25 @@ impl LockError {
     #[must_use]
     pub fn has_holder(&self) -> bool {
         let servers = self.servers();
-        let holders = servers.iter().filter_map(|server| match &server.answer {
-            ServerAnswer::Held { label, .. } => Some(label),
-            _ => None,
-        });
-        let servers_of = |holder| holders.clone().filter(|other| *other == holder).count();
         let is_held_in_this_process = servers.is_empty() && self.holder().is_some();
-        is_held_in_this_process
-            || holders.clone().any(|holder| servers_of(holder) > servers.len() / 2)
+        is_held_in_this_process || Holding::has_majority(servers)
+    }
+
+    /// Whether a scheduled job was skipped because the votes stayed split. `redlock run` does not
+    /// give this error the exit code of an outage.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_skipped_after_split(&self) -> bool {
+        self.is_unavailable() && self.0.split.is_some()
+    }
+
+    /// Returns the split vote behind a denial, if there was one.
+    pub(crate) fn split(&self) -> Option<Split> {
+        self.0.split.or_else(|| Split::of(self.servers()))
+    }
+
+    pub(crate) fn with_split(self, split: Option<Split>) -> Self {
+        self.with(|inner| inner.split = split)
     }
 
     /// Returns when the caller began to await the refused lock. `tower-redlock` uses this time to
@@ -209,6 +222,7 @@ impl LockError {
             was_held: false,
             asked_at: None,
             has_unread_holder: false,
+            split: None,
             source: None,
         }))
     }
@@ -288,6 +302,12 @@ impl LockError {
         let reason =
             format!("{cause}, so the job was skipped; check whether another machine has run it");
         Self::new(ErrorKind::Unavailable, reason)
+    }
+
+    /// The error for a scheduled job whose last `denial` was still a split vote.
+    pub(crate) fn skipped_after_split(denial: &Self) -> Self {
+        let cause = format!("{denial}, but no holder was seen on a majority of the lock servers");
+        Self::skipped(cause).with_split(denial.split())
     }
 
     pub(crate) fn no_randomness(error: getrandom::Error) -> Self {

@@ -355,7 +355,8 @@ impl LockRequest {
     ///
     /// [`wait`](Self::wait) then only limits the wait for another holder, and is zero by default.
     /// Attempts that the servers have not decided, such as those with split votes, are repeated for
-    /// 2 seconds.
+    /// 2 seconds. With a hold or with permits, split votes are
+    /// [retried for longer](crate::guide::scheduled_jobs#guarantees).
     ///
     /// The request also waits during failures that an operator can repair, such as a rejected login
     /// or a missing permission, and logs their cause at once. The request fails without waiting if

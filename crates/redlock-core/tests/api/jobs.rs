@@ -249,3 +249,21 @@ async fn an_eviction_during_another_quarantine_skips_a_job_only_if_the_server_ha
         assert_eq!(run(&one).await, expected);
     }
 }
+
+/// In one of these runs, the key expires between the denial and the read of its holder.
+#[tokio::test(start_paused = true)]
+async fn a_hold_that_ends_during_an_attempt_on_healthy_servers_causes_no_error() {
+    for servers in [1, 3] {
+        for late in (1_950..2_000).step_by(5) {
+            let (cluster, [one, other]) = service(servers).await;
+            let short_job = |redlock| job(redlock).ttl(2 * SECOND).min_hold(2 * SECOND);
+            drop(short_job(&one).await.unwrap());
+            sleep(Duration::from_millis(late)).await;
+            cluster.servers().for_each(|server| server.delay(Duration::from_millis(10)));
+
+            let next = short_job(&other).await;
+
+            assert!(next.is_ok(), "{servers} servers, {late} ms late: {next:?}");
+        }
+    }
+}

@@ -12,6 +12,7 @@ mod long_holds;
 mod overlapping_extensions;
 mod provision;
 mod slots;
+mod split_votes;
 mod testing;
 mod yielding;
 

@@ -2,6 +2,8 @@
 //! lock servers (`server_wait`), and for another holder of the key (`wait`).
 
 mod delay;
+mod doubt;
+mod seen_keys;
 mod sightings;
 
 use std::mem::replace;
@@ -10,6 +12,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use self::delay::{Delay, Obstacle};
+use self::doubt::Doubt;
+use self::seen_keys::{Read, SeenKeys};
 use self::sightings::Sightings;
 use super::acquisition::or_closed;
 use super::{LockRequest, ReportOutage};
@@ -32,6 +36,10 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// The pause between attempts during an outage, which can end at any time.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 
+/// The most slots that a scheduled job reads before an attempt, so that a key with many permits
+/// stays cheap. Such a job is meant to run many times, and may take a further slot that expires.
+const MAX_READ_SLOTS: usize = 8;
+
 /// The result of one or more attempts. After an error in the inner `Result`, the job may try again.
 /// An error in the outer `Result` ends all waiting, for example because another machine may have
 /// run the job.
@@ -44,11 +52,19 @@ pub(super) struct Job<'r> {
     params: AcquireParams,
     delay: Delay,
     sightings: Sightings,
+    doubt: Option<Doubt>,
 }
 
 impl<'r> Job<'r> {
     pub(super) fn new(request: &'r LockRequest, key: &'r Key, params: AcquireParams) -> Self {
-        Self { request, key, params, delay: Delay::begin(), sightings: Sightings::default() }
+        Self {
+            request,
+            key,
+            params,
+            delay: Delay::begin(),
+            sightings: Sightings::default(),
+            doubt: None,
+        }
     }
 
     /// Locks the key and begins `min_hold`, unless the job is left to other machines.
@@ -107,6 +123,18 @@ impl<'r> Job<'r> {
         !self.request.options.min_hold.is_zero()
     }
 
+    fn has_slots(&self) -> bool {
+        self.request.slots(self.key).is_some()
+    }
+
+    /// The key of the job, or the keys of its first slots.
+    fn keys(&self, max_slots: usize) -> Vec<Key> {
+        match self.request.slots(self.key) {
+            Some(slots) => slots.keys_in_order().take(max_slots).collect(),
+            None => vec![self.key.clone()],
+        }
+    }
+
     async fn wait_for_both(&mut self, mut left: Duration, report: ReportOutage) -> Attempted {
         loop {
             let error = match self.wait_for_holders(&mut left).await? {
@@ -161,6 +189,7 @@ impl<'r> Job<'r> {
     /// Repeats attempts for up to `RETRY_PERIOD`, until one succeeds or has a definite error. If
     /// the key is held but the servers were too slow to name its holder, the attempts continue
     /// after `RETRY_PERIOD`. This extra time is subtracted from `left`, the rest of `server_wait`.
+    /// A [`Doubt`] has its own time for retries.
     async fn decide(&mut self, left: &mut Duration) -> Attempted {
         let began = Instant::now();
         let mut was_denied = false;
@@ -169,6 +198,13 @@ impl<'r> Job<'r> {
                 Ok(guard) => return Ok(Ok(guard)),
                 Err(error) => error,
             };
+            let doubt = if error.is_contended() { self.doubt.as_ref() } else { None };
+            if let Some(doubt) = doubt
+                && let Some(pause) = doubt.next_pause()?
+            {
+                self.pause(pause).await?;
+                continue;
+            }
             let overtime = began.elapsed().checked_sub(RETRY_PERIOD);
             let is_final = match error.kind() {
                 _ if error.has_unread_holder() => overtime >= Some(*left),
@@ -181,6 +217,9 @@ impl<'r> Job<'r> {
                 _ => !is_outage(&error) || needs_operator(&error),
             };
             if is_final {
+                if let Some(doubt) = doubt.filter(|doubt| doubt.is_serious) {
+                    return Err(doubt.error());
+                }
                 *left = left.saturating_sub(overtime.unwrap_or_default());
                 return Ok(Err(error));
             }
@@ -198,21 +237,24 @@ impl<'r> Job<'r> {
     async fn attempt(&mut self, wait: Duration) -> Attempted {
         let request = self.request;
         self.delay.count();
+        let began = Instant::now();
+        let reads = self.post_reads()?;
         let result = request.acquire(self.key, self.params.clone(), Some(wait)).await;
         // The result may come from the wait queue, without an attempt on the servers.
         note_attempt(result.as_ref().err());
+        self.update_doubt(result.as_ref().err(), began, &reads);
+        if let (Ok(_), Some(doubt)) = (&result, &self.doubt) {
+            doubt.check_grant()?;
+        }
         if let Err(error) = &result
             && self.is_scheduled()
         {
-            let slots = request.slots(self.key);
-            let waits_for_slot = error.is_contended() && slots.is_some();
+            let is_in_doubt = self.doubt.as_ref().is_some_and(|doubt| doubt.is_serious);
+            let waits_for_slot = error.is_contended() && self.has_slots() && !is_in_doubt;
             let is_delayed = !waits_for_slot && !prevents_all_locks(error);
             self.delay.obstacle = is_delayed.then(|| Obstacle::of(error));
             if error.is_quarantined() {
-                let keys = match slots {
-                    Some(slots) => slots.keys().into_iter().map(|(_, key)| key).collect(),
-                    None => vec![self.key.clone()],
-                };
+                let keys = self.keys(usize::MAX);
                 if let Some(sighting) = self.sightings.look(&keys, error, &request.context).await {
                     return Err(sighting.into_error());
                 }
@@ -224,6 +266,51 @@ impl<'r> Job<'r> {
             }
         }
         Ok(result)
+    }
+
+    fn post_reads(&self) -> Result<Vec<Read<'r>>, LockError> {
+        if !self.is_scheduled() {
+            return Ok(Vec::new());
+        }
+        let context = &self.request.context;
+        context.prepare()?;
+        Ok(self.keys(MAX_READ_SLOTS).iter().map(|key| Read::post(key, context)).collect())
+    }
+
+    /// Only a denial begins or ends a doubt, so the keys that were seen still count after an outage.
+    fn update_doubt(&mut self, error: Option<&LockError>, began: Instant, reads: &[Read<'_>]) {
+        if let Some(denial) = error.filter(|error| error.is_contended()) {
+            self.doubt = self.doubt_after(denial, began);
+            // A key that ends on healthy servers has hidden no winner, so the next attempt may lock it.
+            let is_healthy = denial.split().is_some_and(|split| !split.has_failed_server);
+            if is_healthy && denial.retry_after() == Some(Duration::ZERO) {
+                return;
+            }
+        }
+        if let Some(doubt) = &mut self.doubt {
+            doubt.keys.record(reads);
+        }
+    }
+
+    fn doubt_after(&mut self, denial: &LockError, began: Instant) -> Option<Doubt> {
+        let LockRequest { context, options, .. } = self.request;
+        // Without a hold, a late retry could repeat a short job. Only permits allow that.
+        if !self.is_scheduled() && !self.has_slots() {
+            return None;
+        }
+        let split = denial.split()?;
+        // Only a winner stores a long hold, so one server is enough to show it.
+        if context.config.is_long_hold(split.longest_lock) {
+            return None;
+        }
+        let mut doubt = self.doubt.take().unwrap_or_else(|| {
+            let keys = SeenKeys::new(self.params.ttl, &context.config);
+            Doubt::new(denial, began, options.min_hold, keys)
+        });
+        let is_changing_hands = self.has_slots() && !split.has_failed_server;
+        doubt.is_serious |= self.is_scheduled() && !is_changing_hands;
+        doubt.last_denial = denial.shared();
+        Some(doubt)
     }
 
     /// Whether a server may have evicted the key after another machine ran the job. No trace of

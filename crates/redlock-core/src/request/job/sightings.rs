@@ -78,11 +78,9 @@ impl Sightings {
         servers: &[ServerReport],
         attempt: &LockError,
     ) -> Option<Sighting> {
-        let held = servers.iter().filter_map(|report| match &report.answer {
-            ServerAnswer::Held { label: Some(holder), remaining: Some(remaining) } => {
-                Some((&report.server, holder, *remaining))
-            }
-            _ => None,
+        let held = servers.iter().filter_map(|report| {
+            let (holder, remaining) = report.lock()?;
+            Some((&report.server, holder, remaining))
         });
         let locks = held.clone().filter_map(|(server, holder, remaining)| {
             let sighting = (key.clone(), server.clone(), Arc::clone(holder));

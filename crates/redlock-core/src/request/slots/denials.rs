@@ -11,7 +11,7 @@ use crate::group::Group;
 use crate::node::round::Round;
 use crate::protocol::op::Op;
 use crate::protocol::votes::{Majority, ServerAnswer, Tally};
-use crate::report::Holding;
+use crate::report::{Holding, ServerReport, Split};
 use crate::request::acquisition::Acquisition;
 use crate::token::Token;
 
@@ -42,8 +42,8 @@ impl Acquisition<'_> {
                     free.insert(0, slot);
                 }
                 Majority::Yes => {
-                    denials.voted = true;
-                    denials.held.push(Holding::of(&group.report(&round)).free_in);
+                    let servers = group.report(&round);
+                    denials.add_held(&servers, Holding::of(&servers).free_in);
                 }
             }
         }
@@ -79,6 +79,10 @@ pub(super) struct Denials {
     /// slot that this process holds does not count, because it is denied without asking the
     /// servers.
     voted: bool,
+    /// Whether any slot has a holder on a majority of the servers, or in this process.
+    has_holder: bool,
+    /// The votes on the held slots that have no such holder.
+    split: Split,
     /// Whether the holder of a slot is unknown, because servers did not answer the read in time.
     has_unread_holder: bool,
     /// The last error other than contention, such as an outage.
@@ -92,12 +96,20 @@ pub(super) struct Denials {
 impl Denials {
     pub(super) fn add(&mut self, error: LockError, groups: usize) {
         if error.is_contended() {
-            self.voted |= !error.servers().is_empty();
             self.has_unread_holder |= error.has_unread_holder();
-            self.held.push(error.retry_after());
+            self.add_held(error.servers(), error.retry_after());
         } else {
             self.is_outage = groups == 1 && !error.servers().iter().any(|one| one.is_occupied());
             self.failure = Some(error);
+        }
+    }
+
+    fn add_held(&mut self, servers: &[ServerReport], free_in: Option<Duration>) {
+        self.voted |= !servers.is_empty();
+        self.held.push(free_in);
+        match Split::of(servers) {
+            Some(split) => self.split = self.split.and(split),
+            None => self.has_holder = true,
         }
     }
 
@@ -120,6 +132,7 @@ impl Denials {
                 let first = self.held.iter().copied().flatten().min();
                 LockError::slots_held(self.held.len(), slots.count as usize, first)
                     .with_unread_holder(self.has_unread_holder && first.is_none())
+                    .with_split((!self.has_holder).then_some(self.split))
             }
         }
     }

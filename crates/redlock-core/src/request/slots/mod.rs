@@ -62,6 +62,11 @@ impl Slots {
         self.in_random_order().map(|number| (number, self.key(number))).collect()
     }
 
+    /// The keys of the slots, in the order of their numbers.
+    pub(super) fn keys_in_order(&self) -> impl Iterator<Item = Key> {
+        (0..self.count).map(|number| self.key(number))
+    }
+
     /// The numbers of all slots, from a random start and with a random step, so that concurrent
     /// requests try different slots.
     fn in_random_order(&self) -> impl Iterator<Item = u32> + use<> {
