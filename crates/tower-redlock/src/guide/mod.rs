@@ -22,7 +22,7 @@
 //!   once.
 //! - [Retrying calls to a service](crate::guide::client): how a client repeats a request safely.
 //! - [Testing handlers](crate::guide::testing): a 423, a replay and an outage without Redis.
-//! - [gRPC](crate::guide::grpc): the statuses that a tonic client gets.
+//! - [gRPC](crate::guide::grpc): the layers in a tonic service, and the statuses that clients get.
 //! - [Recipes](crate::guide::recipes): OpenAPI with utoipa or aide, one request per session, and
 //!   processes that Lambda or Cloud Run freeze.
 //!
@@ -105,11 +105,16 @@ pub mod client {}
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
 
+/// [bodies]: crate::guide::placement#slow-request-bodies
+/// [example]: crate::guide#in-the-repository
+/// [once]: crate::guide::charging_once
+/// [store]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("grpc.md")]
 ///
 /// ## In the API
 ///
 /// [`LockScope`](crate::LockScope), [`Rejection`](crate::Rejection),
+/// [`IdempotencyLayer::fingerprint`](crate::IdempotencyLayer::fingerprint),
 /// [the error responses](crate#error-responses).
 pub mod grpc {}
 

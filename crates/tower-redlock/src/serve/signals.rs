@@ -17,13 +17,23 @@ use crate::BoxFuture;
 /// and a shutdown.
 ///
 /// After this call, these signals no longer end the process. [`serve`](crate::serve()) listens for
-/// them itself, so you need this function only for other servers:
+/// them itself, so you need this function only for other servers.
+///
+/// Such a server does not wait for a handler whose client has left, so the end of `main` would stop
+/// that handler halfway. After the server has stopped, wait for the
+/// [detached handlers](crate::layer::Detached) of each layer, and then shut the `Redlock` down.
+/// With [tonic](crate::guide::grpc):
 ///
 /// ```no_run
-/// # async fn run(health: tonic_health::pb::health_server::HealthServer<impl tonic_health::pb::health_server::Health>)
+/// # use std::time::Duration;
+/// # use tonic::transport::server::{Router, TcpIncoming};
+/// # use tower_redlock::{RedlockLayer, redlock_core::Redlock, stop_signal};
+/// # async fn run(server: Router, incoming: TcpIncoming, layer: RedlockLayer, redlock: Redlock)
 /// #     -> Result<(), Box<dyn std::error::Error>> {
-/// let server = tonic::transport::Server::builder().add_service(health);
-/// server.serve_with_shutdown("127.0.0.1:50051".parse()?, tower_redlock::stop_signal()?).await?;
+/// server.serve_with_incoming_shutdown(incoming, stop_signal()?).await?;
+/// // tonic does not wait for a call that has outlasted its client's deadline.
+/// layer.detached().finished().await;
+/// redlock.shutdown(Duration::from_secs(5)).await;
 /// # Ok(()) }
 /// ```
 ///

@@ -3,5 +3,6 @@
 mod connections;
 mod end_to_end;
 mod grpc;
+mod grpc_example;
 mod hostile_clients;
 mod nginx;
