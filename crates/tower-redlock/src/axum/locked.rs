@@ -182,7 +182,8 @@ impl<R: LockResource, A: LockAccess> Locked<R, A> {
         }
     }
 
-    /// Returns the extracted value, which stays locked until the response is ready.
+    /// Returns the extracted value, which stays locked until the response is ready. Use this
+    /// instead of a pattern such as `Locked(Json(value))`, because the fields are private.
     #[must_use]
     pub fn into_inner(self) -> R {
         self.resource

@@ -53,7 +53,8 @@ impl Drop for Running<'_> {
                 key = about.keys(),
                 %method,
                 "a detached handler was stopped halfway, because the runtime is shutting down; \
-                 run the server with `tower_redlock::serve`, which waits for such handlers"
+                 await `tower_redlock::serve` to its end, outside of any `select!` (after another \
+                 server, await `layer.detached().finished()`)"
             ),
             None if !method.is_safe() => warn_if_due!(
                 settings.state.last_stopped,

@@ -87,6 +87,8 @@ fn a_detached_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
 
     let warning = log.lines("stopped halfway").remove(0);
     assert!(warning.contains("payments") && warning.contains("tower_redlock::serve"), "{warning}");
+    assert!(warning.contains("to its end"), "{warning}");
+    assert!(warning.contains("detached().finished()"), "{warning}");
 }
 
 #[tokio::test(start_paused = true)]

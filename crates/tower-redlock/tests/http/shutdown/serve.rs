@@ -282,3 +282,28 @@ async fn a_stopped_server_warns_only_if_it_cuts_a_response_off() {
         assert_eq!(log.lines("raise `Serve::max_request_wait`").len(), warnings, "{path}");
     }
 }
+
+#[tokio::test]
+async fn a_server_stops_beside_spawned_work_which_can_finish_afterwards_but_gets_no_lock() {
+    own_process!();
+    let metrics = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let metrics = tokio::spawn(axum::serve(metrics, Router::new()).into_future());
+    let server = Server::start(Disconnect::Detach).await;
+    let redlock = server.redlock.clone();
+    let (stop, stopped) = tokio::sync::oneshot::channel();
+    let worker = tokio::spawn(async move {
+        stopped.await.unwrap();
+        redlock.lock("outbox").await
+    });
+    let paying = server.send(format!("POST /work {HEAD}content-length: 0\r\n\r\n")).await;
+    server.gate.entered().await;
+
+    signal(Signal::TERM);
+    server.gate.open();
+    server.ended().await;
+    stop.send(()).unwrap();
+
+    assert!(answer(paying).await.starts_with("HTTP/1.1 200"));
+    assert!(worker.await.unwrap().unwrap_err().is_closed());
+    assert!(!metrics.is_finished());
+}
