@@ -138,21 +138,34 @@ const FIRST_LIMIT: usize = 10_000;
 ///
 /// - `open` inserts an open payment with this reference. If the payment exists and has failed or
 ///   was declined, `open` sets it to open and replaces its amount. It keeps the state and the
-///   amount of an open or a paid payment, because the provider may have charged that amount. Put
-///   this condition into the SQL statement that writes the payment. In each case, `open` returns
-///   the amount that the payment has afterwards.
+///   amount of an open or a paid payment, because the provider may have charged that amount. In
+///   each case, `open` returns the amount that the payment has afterwards.
 ///
-///   If that is the amount of the request, the same statement adds one to the payment's column
-///   `openings BIGINT NOT NULL DEFAULT 0`, **even if the payment was open already.** A request with
-///   another amount is refused and charges nothing, so it does not count.
+///   Each retry adds one to the payment's column `openings BIGINT NOT NULL DEFAULT 0`, **even if
+///   the payment was open already.** A request that is refused for its amount charges nothing, so
+///   it does not count.
 /// - `cents` returns the amount of the payment and `openings` returns its count, whatever its
 ///   state.
 /// - `book` sets the payment to paid or declined, unless it is paid already. Only the change to paid
 ///   credits an account or ships an order, in the same transaction.
-/// - `fail` sets the payment to failed only if it is still open and still has the given count:
-///   `WHERE reference = $1 AND state = 'open' AND openings = $2`. `abort` releases the lock, so a
-///   retry may have begun a charge since then. A buyer who saw that charge as failed would pay
-///   again.
+/// - `fail` sets the payment to failed only if it is still open and still has the given count.
+///   `abort` releases the lock, so a retry may have begun a charge since then. A buyer who saw that
+///   charge as failed would pay again.
+///
+/// Put these conditions into the statements that write the payment. In PostgreSQL and SQLite:
+///
+/// ```sql
+/// -- open
+/// INSERT INTO payments AS p (reference, cents, state) VALUES ($1, $2, 'open')
+/// ON CONFLICT (reference) DO UPDATE SET
+///     state = CASE WHEN p.state IN ('failed', 'declined') THEN 'open' ELSE p.state END,
+///     cents = CASE WHEN p.state IN ('failed', 'declined') THEN $2 ELSE p.cents END,
+///     openings = p.openings + CASE WHEN p.state IN ('failed', 'declined') OR p.cents = $2 THEN 1 ELSE 0 END
+/// RETURNING cents;
+///
+/// -- fail
+/// UPDATE payments SET state = 'failed' WHERE reference = $1 AND state = 'open' AND openings = $2;
+/// ```
 ///
 /// Only *paid* is final. If a record was aborted, has expired or is lost, the same key begins a new
 /// request with the same reference. That request may have another amount, so the handler compares

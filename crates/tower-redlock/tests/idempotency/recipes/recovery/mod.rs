@@ -1,6 +1,7 @@
 //! The handler of "Charging once" with the examples of `Recovery` and `LockedAttempt::abort`.
 
 mod late_fail;
+mod statements;
 
 use std::time::{Duration, Instant, SystemTime};
 
