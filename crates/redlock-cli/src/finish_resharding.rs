@@ -10,7 +10,8 @@ use crate::retry::{is_decided, retry_until};
 /// Even a run that has changed nothing gives this advice, because an earlier run may have changed
 /// servers.
 const AFTER_FAILURE: &str = ". The servers may already refuse the old settings, so repair the fault and repeat this \
-                             command instead of going back";
+                             command. Go back only if `redlock doctor` with the old settings says that keys can be \
+                             locked";
 
 pub(crate) async fn report(redlock: &Redlock) -> Result<Report, Failure> {
     if redlock.config().previous().next().is_none() {

@@ -85,7 +85,7 @@ pub(crate) struct Run {
     /// Use the same number in every command for this key. A command without --permits takes a
     /// separate lock, and is neither counted nor blocked by the permits. If all permits are taken,
     /// `redlock` retries for 2 seconds, and then exits with 75. It retries for up to 10 seconds
-    /// while no permit has a holder on a majority of the servers.
+    /// while no permit has a holder on a majority of the servers. --wait begins after that.
     #[arg(long, value_name = "NUMBER")]
     permits: Option<u32>,
     /// Exit code to use if the key is locked, as in `flock`
@@ -99,8 +99,8 @@ pub(crate) struct Run {
     /// the command failed, because the failure is recorded as a lock.
     ///
     /// The exit code is also 75 if no holder is seen on a majority of the servers, because it may
-    /// be that no machine runs the command. With --permits, that applies only with --min-hold, and
-    /// while a server has failed.
+    /// be that no machine runs the command. With --permits, that applies only with --min-hold, if
+    /// a server has failed, and no permit has been held for longer than an attempt takes.
     #[arg(short = 'E', long, value_name = "NUMBER", default_value_t = LOCKED)]
     conflict_exit_code: u8,
     /// Print no message if the key is locked, while waiting for the lock servers, or about

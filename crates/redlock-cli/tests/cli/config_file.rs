@@ -265,6 +265,7 @@ async fn a_mistake_in_the_file_is_refused_with_its_line_and_its_fix() {
         (format!("{file}epoch = 1"), "move it to the start of the file"),
         (format!("{file}checks.mode = 'warn'"), "move it to the start of the file"),
         (format!("[locks]\n{servers}"), "at the top level of the file"),
+        (format!("[[locks]]\n{servers}"), "at the top level of the file"),
         (format!("[app.redlock]\n{servers}"), "at the top level of the file"),
         (file.replace("[[cluster]]", "[[locks.cluster]]"), "at the top level of the file"),
         (format!("{servers}\n[options]\nttl = '5s'"), "at the top level of the file"),

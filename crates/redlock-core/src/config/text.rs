@@ -54,9 +54,8 @@ impl Cause {
     pub(super) fn fix_in_server(self) -> &'static str {
         match self {
             Variable => {
-                "this looks like a variable that was not expanded: write its value instead, but keep a password \
-                 in a file of its own, and give that file's path as password_file (for Sentinels in a URL: \
-                 sentinel_password_file)"
+                "this looks like a variable that was not expanded: for a password, set password_file to a file \
+                 that holds it (for Sentinels in a URL: sentinel_password_file); for anything else, write the value"
             }
             Comment | Quote | Template => self.fix(),
         }

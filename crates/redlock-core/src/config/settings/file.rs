@@ -167,8 +167,13 @@ fn unknown_field(name: &str, value: &Value) -> ConfigError {
 
 /// Whether the value is a table around settings, such as `[locks]` or `[app.locks]`.
 fn has_settings(value: &Value) -> bool {
-    let Value::Fields(fields) = value else { return false };
-    fields.iter().any(|(name, value)| is_top_level(name) || has_settings(value))
+    match value {
+        Value::Fields(fields) => {
+            fields.iter().any(|(name, value)| is_top_level(name) || has_settings(value))
+        }
+        Value::List(values) => values.iter().any(has_settings),
+        _ => false,
+    }
 }
 
 macro_rules! refuse {

@@ -19,8 +19,9 @@ const MAX_PERIOD: Duration = Duration::from_secs(10);
 /// The longest pause between two attempts.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// No pause begins this close to the expiry of a key, because the next attempt would come too late.
-const EXPIRY_MARGIN: Duration = Duration::from_millis(250);
+/// No pause begins this close to the end of the period or to the expiry of a key, because the next
+/// attempt would come too late.
+const MARGIN: Duration = Duration::from_millis(250);
 
 /// A series of denials that show neither a holder on a majority nor a long hold.
 #[derive(Debug)]
@@ -51,11 +52,11 @@ impl Doubt {
     /// if a key is about to expire.
     pub(super) fn next_pause(&self) -> Result<Option<Duration>, LockError> {
         let until_expiry = self.until_expiry();
-        if until_expiry <= EXPIRY_MARGIN {
+        if until_expiry <= MARGIN {
             return Err(self.error());
         }
         let elapsed = self.began.elapsed();
-        let Some(left) = self.period.checked_sub(elapsed) else { return Ok(None) };
+        let Some(left) = self.period.checked_sub(elapsed + MARGIN) else { return Ok(None) };
         // An attempt keeps its votes while it waits for a slow server. So the pauses grow with the
         // time that the attempts have taken, until they separate the machines.
         let longest = elapsed.min(MAX_PAUSE).min(left / 2).min(until_expiry / 2);

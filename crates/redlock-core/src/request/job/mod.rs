@@ -274,7 +274,7 @@ impl<'r> Job<'r> {
         }
         let context = &self.request.context;
         context.prepare()?;
-        Ok(self.keys(MAX_READ_SLOTS).iter().map(|key| Read::post(key, context)).collect())
+        Ok(self.keys(MAX_READ_SLOTS).iter().filter_map(|key| Read::post(key, context)).collect())
     }
 
     /// Only a denial begins or ends a doubt, so the keys that were seen still count after an outage.

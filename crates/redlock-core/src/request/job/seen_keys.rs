@@ -34,11 +34,15 @@ pub(super) struct Read<'c> {
 }
 
 impl<'c> Read<'c> {
-    pub(super) fn post(key: &Key, context: &'c Context) -> Self {
+    /// Returns `None` for a key on a single server, which can't hide a winner.
+    pub(super) fn post(key: &Key, context: &'c Context) -> Option<Self> {
         let (group, full_key) = context.locate(key);
+        if group.nodes().len() == 1 {
+            return None;
+        }
         let posted_at = Instant::now();
         let round = group.post(Op::Inspect, &full_key, &Token::none());
-        Self { group, round, posted_at }
+        Some(Self { group, round, posted_at })
     }
 }
 

@@ -50,6 +50,7 @@ async fn a_loser_skips_the_job_quietly_at_any_second_of_the_hold() {
     }
 }
 
+/// A later loser may get the permit, because one request for a permit makes several attempts.
 #[tokio::test(start_paused = true)]
 async fn a_loser_of_the_only_permit_skips_the_job_quietly() {
     for late in 0..=24 {
@@ -129,7 +130,8 @@ async fn a_doubt_that_remains_is_reported_after_half_of_the_hold_or_ten_seconds(
 
             assert!(error.is_unavailable(), "{error}");
             assert_eq!(error.retry_after(), None);
-            assert_eq!(began.elapsed().as_secs(), limit, "it does not wait for the servers");
+            let waited = began.elapsed();
+            assert!(waited > (limit - 1) * SECOND && waited <= limit * SECOND, "{waited:?}");
         }
     }
 }
