@@ -44,14 +44,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     run(incoming, shop, redlock).await
 }
 
-/// Serves until SIGTERM or ctrl-c, and then lets running calls finish. tonic also waits for open
-/// streams, such as a `Watch` of the health service.
+/// Serves until SIGTERM or ctrl-c, and then lets running calls finish.
 pub(crate) async fn run(
     incoming: TcpIncoming,
     shop: impl Orders,
     redlock: Redlock,
 ) -> Result<(), Box<dyn Error>> {
-    let (_reporter, health) = tonic_health::server::health_reporter();
+    let (mut reporter, health) = tonic_health::server::health_reporter();
 
     let layer = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
     // A call passes `sign_in`, then the layer. Health checks pass neither.
@@ -59,7 +58,13 @@ pub(crate) async fn run(
     let orders = InterceptedService::new(orders, sign_in);
     let server = Server::builder().add_service(health).add_service(orders);
 
-    server.serve_with_incoming_shutdown(incoming, stop_signal()?).await?;
+    let signal = stop_signal()?;
+    let stop = async {
+        signal.await;
+        // tonic waits for open streams. Clear each status that you have set, to end its `Watch`.
+        reporter.clear_service_status("").await;
+    };
+    server.serve_with_incoming_shutdown(incoming, stop).await?;
     // tonic does not wait for a call that has outlasted its client's deadline.
     layer.detached().finished().await;
     redlock.shutdown(Duration::from_secs(5)).await;
@@ -92,7 +97,7 @@ impl Orders for Shop {
         let extensions = request.extensions();
         let User(user) = extensions.get().ok_or_else(|| Status::internal("no interceptor"))?;
         let order = request.get_ref().order;
-        // Check here that the order is this user's, or any user can lock it.
+        // Check here that the order is this user's, or any user can lock and pay it.
 
         let scope: &LockScope = extensions.get().ok_or_else(|| Status::internal("no layer"))?;
         let key = Key::hashed(format!("order:{order}"));
@@ -103,10 +108,10 @@ impl Orders for Shop {
             return Err(Status::already_exists("the order is paid"));
         }
         tokio::time::sleep(self.charge_time).await;
+        // After a crash here, a retry charges again, unless you make the call idempotent.
         self.paid.lock().await.insert(order);
 
         let text = format!("{user} has paid order {order}");
-        println!("{text}");
         Ok(Response::new(Receipt { text }))
     }
 }

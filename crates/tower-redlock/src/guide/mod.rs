@@ -69,7 +69,6 @@
 /// [redis-records]: crate::guide::redis_records
 /// [reference]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-/// [shutdown]: crate::guide::existing_application#your-own-shutdown
 /// [tenants]: crate::guide::without_caller#tenants-and-stored-responses
 /// [tutorial]: crate::guide#in-the-repository
 /// [webhooks]: crate::guide::webhooks
@@ -107,6 +106,8 @@ pub mod existing_application {}
 
 /// [bodies]: crate::guide::placement#slow-request-bodies
 /// [example]: crate::guide#in-the-repository
+/// [fingerprint]: crate::IdempotencyLayer::fingerprint
+/// [interrupted]: crate::guide::interrupted_requests
 /// [once]: crate::guide::charging_once
 /// [store]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("grpc.md")]
@@ -137,7 +138,6 @@ pub mod monitoring {}
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [kinds]: redlock_core::guide::sharing
-/// [routes]: crate::guide::placement#one-route-or-all
 /// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("keys.md")]
 ///

@@ -27,7 +27,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_prost::ProstCodec;
-use tower_redlock::idempotency::MemoryRecords;
+use tower_redlock::idempotency::{MemoryRecords, PendingRecord, Unfinished};
 use tower_redlock::{IdempotencyLayer, stop_signal};
 
 use self::example::proto::{Orders, OrdersServer, Payment, Receipt};
@@ -39,11 +39,11 @@ const EXPIRED_TOKEN: (&str, &str) = ("authorization", "Bearer expired");
 const KEY: (&str, &str) = ("idempotency-key", "first");
 const OTHER_KEY: (&str, &str) = ("idempotency-key", "second");
 
-/// The example's handler, whose payments wait at a gate while they still have their locks.
-struct GatedShop(Shop, Gate);
+/// A handler whose payments wait at a gate while they still have their locks.
+struct GatedShop<S>(S, Gate);
 
 #[tonic::async_trait]
-impl Orders for GatedShop {
+impl<S: Orders> Orders for GatedShop<S> {
     async fn pay(&self, request: Request<Payment>) -> Result<Response<Receipt>, Status> {
         let receipt = self.0.pay(request).await?;
         self.1.pass().await;
@@ -69,7 +69,7 @@ async fn run_idempotent(
     redlock: Redlock,
     change: Change,
 ) -> Result<(), Box<dyn Error>> {
-    let (_reporter, health) = tonic_health::server::health_reporter();
+    let (mut reporter, health) = tonic_health::server::health_reporter();
     let records = MemoryRecords::new();
 
     // The recipe begins.
@@ -88,7 +88,13 @@ async fn run_idempotent(
     let orders = InterceptedService::new(orders, sign_in);
     let server = Server::builder().add_service(health).add_service(orders);
 
-    server.serve_with_incoming_shutdown(incoming, stop_signal()?).await?;
+    let signal = stop_signal()?;
+    let stop = async {
+        signal.await;
+        // tonic waits for open streams. Clear each status that you have set, to end its `Watch`.
+        reporter.clear_service_status("").await;
+    };
+    server.serve_with_incoming_shutdown(incoming, stop).await?;
     // tonic does not wait for a call that has outlasted its client's deadline.
     layer.detached().finished().await;
     redlock.shutdown(Duration::from_secs(5)).await;
@@ -104,12 +110,16 @@ struct Instance {
 }
 
 impl Instance {
-    /// Starts a server, which takes over the signals of the process.
     fn start(variant: Variant) -> Self {
+        Self::with_shop(variant, Shop::default())
+    }
+
+    /// Starts a server, which takes over the signals of the process.
+    fn with_shop(variant: Variant, shop: impl Orders) -> Self {
         let config = Config::memory().max_ttl(LONG_TTL).ttl(LONG_TTL);
         let redlock = Redlock::new(config.build().unwrap());
         let gate = Gate::default();
-        let shop = GatedShop(Shop::default(), gate.clone());
+        let shop = GatedShop(shop, gate.clone());
         let incoming = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = incoming.local_addr().unwrap();
         let locks = redlock.clone();
@@ -156,6 +166,13 @@ impl Instance {
     }
 }
 
+/// Sends SIGTERM to this process, and waits until it has arrived.
+async fn terminate() {
+    let arrived = stop_signal().unwrap();
+    kill_process(getpid(), Signal::TERM).unwrap();
+    timeout(HANG, arrived).await.expect("the signal arrives");
+}
+
 #[test]
 fn the_docs_print_the_code_of_the_example() {
     let guide = include_str!("../../../src/guide/grpc.md");
@@ -167,7 +184,7 @@ fn the_docs_print_the_code_of_the_example() {
 
     assert_printed(guide, part("let layer =", "Ok(())"));
     assert_printed(guide, include_str!("grpc_example.rs"));
-    assert_printed(include_str!("../../../src/serve/signals.rs"), part("server.serve", "Ok(())"));
+    assert_printed(include_str!("../../../src/serve/signals.rs"), part("let signal", "Ok(())"));
 }
 
 #[tokio::test]
@@ -233,8 +250,10 @@ async fn a_stop_waits_for_a_call_that_has_outlasted_its_deadline() {
         time::pause();
         assert_eq!(call.await.unwrap().unwrap_err().code(), Code::Cancelled);
 
-        kill_process(getpid(), Signal::TERM).unwrap();
-        // Virtual time passes in small steps, between which the runtime polls sockets and signals.
+        time::resume();
+        terminate().await;
+        time::pause();
+        // Virtual time passes in small steps, between which the runtime polls sockets.
         for _ in 0..1_000 {
             time::sleep(Duration::from_millis(1)).await;
         }
@@ -246,6 +265,22 @@ async fn a_stop_waits_for_a_call_that_has_outlasted_its_deadline() {
         timeout(HANG, instance.running).await.expect("the server ends").unwrap();
         assert_eq!(instance.gate.finished(), 1);
         assert!(instance.redlock.lock("order:7").await.unwrap_err().is_closed());
+    }
+}
+
+#[tokio::test]
+async fn a_stop_ends_an_open_health_watch() {
+    own_process!();
+    for variant in [Variant::Example, IDEMPOTENT] {
+        let instance = Instance::start(variant);
+        let mut client = HealthClient::new(instance.channel());
+        let mut watch = client.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
+        assert_eq!(watch.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
+
+        terminate().await;
+
+        timeout(HANG, instance.running).await.expect("the server ends").unwrap();
+        assert_eq!(watch.message().await.unwrap(), None);
     }
 }
 
@@ -294,6 +329,75 @@ async fn the_status_of_an_unknown_method_is_stored() {
 
     assert_eq!(retry.code(), Code::Unimplemented);
     assert!(retry.metadata().contains_key("idempotent-replayed"));
+}
+
+/// Fails unless it continues an interrupted call.
+struct FailingShop {
+    begins_work: bool,
+}
+
+#[tonic::async_trait]
+impl Orders for FailingShop {
+    async fn pay(&self, request: Request<Payment>) -> Result<Response<Receipt>, Status> {
+        let record: &PendingRecord = request.extensions().get().unwrap();
+        let work = self.begins_work.then(|| record.begin_work());
+        if record.unfinished_since().is_none() {
+            return Err(Status::unavailable("the provider does not answer"));
+        }
+        work.unwrap().finish(Ok(Response::new(Receipt::default())))
+    }
+}
+
+const CONTINUES: Variant =
+    Variant::Idempotent(|layer| layer.on_unfinished(Unfinished::PassToHandler));
+
+#[tokio::test]
+async fn the_error_of_a_handler_is_stored() {
+    own_process!();
+    let instance = Instance::with_shop(IDEMPOTENT, FailingShop { begins_work: false });
+
+    instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
+    let retry = instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
+
+    assert_eq!(retry.code(), Code::Unavailable);
+    assert!(retry.metadata().contains_key("idempotent-replayed"));
+}
+
+#[tokio::test]
+async fn a_retry_finishes_a_call_that_has_failed_after_begin_work() {
+    own_process!();
+    let instance = Instance::with_shop(CONTINUES, FailingShop { begins_work: true });
+    instance.gate.open();
+
+    instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
+    instance.pay(7, &[TOKEN, KEY]).await.unwrap();
+    let replay = instance.pay(7, &[TOKEN, KEY]).await.unwrap();
+
+    assert!(replay.metadata().contains_key("idempotent-replayed"));
+    assert_eq!(instance.gate.finished(), 1);
+}
+
+struct DiscardingShop;
+
+#[tonic::async_trait]
+impl Orders for DiscardingShop {
+    async fn pay(&self, request: Request<Payment>) -> Result<Response<Receipt>, Status> {
+        let record: &PendingRecord = request.extensions().get().unwrap();
+        let response = record.discard(Status::unavailable("no database").into_http::<()>());
+        Err(Status::from_header_map(response.headers()).unwrap())
+    }
+}
+
+#[tokio::test]
+async fn a_discarded_status_lets_the_retry_run() {
+    own_process!();
+    let instance = Instance::with_shop(IDEMPOTENT, DiscardingShop);
+
+    instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
+    let retry = instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
+
+    assert_eq!(retry.message(), "no database");
+    assert!(!retry.metadata().contains_key("idempotent-replayed"));
 }
 
 /// A message with a `map`, whose entries are sorted.

@@ -97,6 +97,7 @@ mod with_wrapper {
 
     // The recipe begins.
     tower_redlock::delegate_lock_resource!(AppJson<T>);
+    // The recipe ends.
 
     async fn transfer(
         State(state): State<AppState>,
@@ -107,7 +108,6 @@ mod with_wrapper {
         let receipt = state.transfer(&user, &transfer).await?;
         Ok(Json(receipt))
     }
-    // The recipe ends.
 
     pub(super) fn route(state: &AppState, redlock: &Redlock, records: SqlRecords) -> RouteResult {
         transfers(transfer, state, redlock, records)
