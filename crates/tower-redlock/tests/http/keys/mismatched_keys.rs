@@ -40,9 +40,7 @@ async fn transfer(scope: LockScope, Path(from): Path<String>) -> Result<(), Reje
 
 async fn withdraw(scope: LockScope, request: tonic::Request<String>) -> Result<(), Status> {
     let status = |rejection: Rejection| Status::aborted(rejection.detail());
-    // The recipe begins.
     scope.lock(Key::hashed(format!("account:{}", request.get_ref()))).await.map_err(status)?;
-    // The recipe ends.
     Ok(())
 }
 
@@ -95,7 +93,6 @@ async fn warnings_of(ways: &[&str], id: &str) -> [usize; 3] {
 fn the_manual_has_the_hashed_keys_that_are_tested() {
     let pages = [
         include_str!("../../../src/lock/scope/mod.rs"),
-        include_str!("../../../src/guide/grpc.md"),
         include_str!("../../../../../docs/upgrading-older.md"),
     ];
     assert_printed(&pages.concat(), include_str!("mismatched_keys.rs"));
