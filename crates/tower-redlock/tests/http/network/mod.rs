@@ -4,5 +4,6 @@ mod connections;
 mod end_to_end;
 mod grpc;
 mod grpc_example;
+mod grpc_streams;
 mod hostile_clients;
 mod nginx;
