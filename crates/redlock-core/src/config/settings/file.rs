@@ -10,7 +10,7 @@ use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, Vi
 use super::fields::{not_given, twice, wrong};
 use super::servers::{groups, how_to_write_groups, servers};
 use super::value::{Value, ValueVisitor};
-use super::{LISTS, SETTINGS, is_top_level, named, unknown};
+use super::{LISTS, SETTINGS, is_top_level, named, shown, similar, unknown};
 use crate::config::check::groups::Source;
 use crate::config::server::Server;
 use crate::config::{Config, ConfigBuilder, ConfigError, Group};
@@ -157,12 +157,19 @@ fn unknown_field(name: &str, value: &Value) -> ConfigError {
         return wrong(name, fix);
     }
     let settings = SETTINGS.iter().map(|setting| setting.name);
-    let hint = if has_settings(value) {
-        "write the settings at the top level of the file, and not under this name"
-    } else {
-        "the host, password and database belong in the URLs of servers"
+    let known = settings.chain(LISTS).map(str::to_owned);
+    if !has_settings(value) {
+        let hint = "the host, password and database belong in the URLs of servers";
+        return unknown(name, known, hint);
+    }
+    let name = shown(name);
+    let hint = "write the settings at the top level of the file, and not under this name";
+    // A similar name may be a typo, as in `[[clusters]]`, or chance, as in `[service]`.
+    let fix = match similar(&name, known) {
+        Some(meant) => format!("no setting has this name: did you mean {meant}? If not, {hint}"),
+        None => format!("no setting has this name: {hint}"),
     };
-    unknown(name, settings.chain(LISTS).map(str::to_owned), hint)
+    wrong(&name, fix)
 }
 
 /// Whether the value is a table around settings, such as `[locks]` or `[app.locks]`.

@@ -224,17 +224,21 @@ pub(super) fn shown(value: &str) -> String {
 /// a file can produce.
 pub(super) fn unknown(name: &str, known: impl Iterator<Item = String>, hint: &str) -> ConfigError {
     let name = shown(name);
-    let known: Vec<String> = known.collect();
-    let own = name.strip_prefix("REDLOCK_").unwrap_or(&name);
-    let distance = |known: &&String| strsim::damerau_levenshtein(&name, known);
-    // Suggest a name with the same ending, such as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`.
-    // Otherwise suggest the nearest name, if at most half of the characters differ.
-    let longer = known.iter().find(|known| own.len() > 3 && known.ends_with(own));
-    let nearest = known.iter().min_by_key(distance);
-    let nearest = nearest.filter(|nearest| 2 * distance(nearest) <= own.chars().count());
-    let fix = match longer.or(nearest) {
+    let fix = match similar(&name, known) {
         Some(meant) => format!("no setting has this name: did you mean {meant}?"),
         None => format!("no setting has this name: {hint}"),
     };
     ConfigError::new(&name, "***", fix)
+}
+
+/// Finds a name with the same ending, such as `REDLOCK_KEY_PREFIX` for `REDLOCK_PREFIX`. Otherwise
+/// finds the nearest name, if at most half of the characters differ.
+fn similar(name: &str, known: impl Iterator<Item = String>) -> Option<String> {
+    let known: Vec<String> = known.collect();
+    let own = name.strip_prefix("REDLOCK_").unwrap_or(name);
+    let distance = |known: &&String| strsim::damerau_levenshtein(name, known);
+    let longer = known.iter().find(|known| own.len() > 3 && known.ends_with(own));
+    let nearest = known.iter().min_by_key(distance);
+    let nearest = nearest.filter(|nearest| 2 * distance(nearest) <= own.chars().count());
+    longer.or(nearest).cloned()
 }
