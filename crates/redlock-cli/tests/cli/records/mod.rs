@@ -496,6 +496,7 @@ async fn a_wrong_store_is_an_error_and_is_not_created() {
         (&*missing, 69, "can't read the records in SQLite"),
         (&format!("{missing}?mode=rwc"), 69, "can't read the records in SQLite"),
         (&format!("mysql://app:{SECRET}@127.0.0.1/shop"), 64, "has to begin with"),
+        (&format!("postgresql+asyncpg://app:{SECRET}@db.test/shop"), 64, "begin with postgres://"),
         ("", 64, "several lock servers"),
         (&fleet[1].url(), 0, "0 unfinished requests in Redis at 127.0.0.1:"),
     ] {

@@ -23,6 +23,30 @@ async fn a_store_connects_with_the_drivers_that_the_application_has_installed() 
     assert!(error.contains("no driver") && error.contains("install_drivers"), "{error}");
 }
 
+#[tokio::test]
+async fn a_url_with_another_scheme_is_told_the_schemes_that_work() {
+    // None of these URLs has a driver, so they end in the parser.
+    for url in [
+        "postgresql+asyncpg://app:s3cret@db.test/shop",
+        "postgres+psycopg2://app:s3cret@db.test/shop",
+        "jdbc:postgresql://db.test/shop?password=s3cret",
+        "sqlite+aiosqlite:///records.db",
+        "sqlite3://records.db",
+        "redis://:s3cret@db.test",
+        "s3cret:@db.test/shop",
+        "host=db.test password=s3cret",
+        "records.db",
+        "",
+    ] {
+        let error = SqlRecords::connect(url).await.unwrap_err();
+
+        assert!(matches!(error, sqlx::Error::Configuration(_)), "{url}: {error}");
+        let text = format!("{error} {error:?}");
+        assert!(text.contains("postgres://") && text.contains("sqlite://"), "{url}: {text}");
+        assert!(!text.contains("feature") && !text.contains("s3cret"), "{url}: {text}");
+    }
+}
+
 /// Programs for version 0.2.0 may rely on both.
 #[tokio::test]
 async fn a_store_installs_the_default_drivers_and_the_application_may_install_them_again() {

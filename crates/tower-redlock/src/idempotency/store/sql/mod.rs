@@ -23,7 +23,9 @@ use self::row::now;
 use self::run::State;
 pub(crate) use self::run::is_refused;
 use self::statement::{SqlFuture, Statement, StatementResult};
-use self::url::{created_if_missing, is_postgres, is_sqlite_in_memory, without_password};
+use self::url::{
+    check_scheme, created_if_missing, is_postgres, is_sqlite_in_memory, without_password,
+};
 use super::admission::Admission;
 use super::readable::Listing;
 use super::record::Record;
@@ -212,6 +214,7 @@ impl SqlRecords {
     ///   the server's message may quote the password. The error is then an `Error::Configuration`
     ///   that names only the reason.
     /// - A timeout, if PostgreSQL accepts no connection for 30 seconds. The log has the reason.
+    /// - A URL whose scheme is not `postgres`, `postgresql` or `sqlite`.
     /// - A missing driver, if the `sqlite` or `postgres` feature is not enabled, or the application
     ///   has installed other drivers.
     /// - A pooler that refuses a parameter of the connection. The error names the setting of the
@@ -230,6 +233,7 @@ impl SqlRecords {
     }
 
     async fn open(url: &str) -> Result<Self, sqlx::Error> {
+        check_scheme(url)?;
         connecting::install_drivers();
         // SQLx closes a connection if its caller is dropped during the pool's ping, and that would
         // destroy a database in memory.

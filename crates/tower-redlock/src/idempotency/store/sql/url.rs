@@ -9,6 +9,18 @@ pub(super) fn is_postgres(url: &str) -> bool {
     url.starts_with("postgres")
 }
 
+/// Fails unless the scheme is that of PostgreSQL or SQLite. SQLx would report another scheme as a
+/// missing driver, although no feature can add one that the store works with.
+pub(super) fn check_scheme(url: &str) -> Result<(), sqlx::Error> {
+    let (scheme, _) = url.trim_start().split_once(':').unwrap_or_default();
+    if matches!(&*scheme.to_ascii_lowercase(), "postgres" | "postgresql" | "sqlite") {
+        return Ok(());
+    }
+    // The error does not quote the scheme, which may be a part of the login in a mistyped URL.
+    let fix = "the URL of `SqlRecords` has to begin with postgres://, postgresql:// or sqlite://";
+    Err(sqlx::Error::Configuration(fix.into()))
+}
+
 pub(super) fn is_sqlite_in_memory(url: &str) -> bool {
     url.strip_prefix("sqlite:").is_some_and(|database| {
         let (path, parameters) = database.split_once('?').unwrap_or((database, ""));
