@@ -54,6 +54,10 @@ async fn the_scenarios_detect_mistakes_in_the_script() {
         (" or not record_is_foreign() then", " then"),
         ("return is_same_config(request.config, next_config)", "return true"),
         ("  accept_harmless_role_changes()\n", "\n"),
+        (
+            "  accept_harmless_role_changes()\n",
+            "  if request.command ~= 'reclaim' then accept_harmless_role_changes() end\n",
+        ),
         ("return may_write and call(...)", "return call(...)"),
         ("has_evicted() and not outlasts_all_locks()", "has_evicted()"),
         ("count ~= nil or evictions > 0", "evictions > 0"),
