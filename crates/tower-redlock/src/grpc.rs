@@ -7,8 +7,40 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// trailers.
 pub(crate) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
+/// The text that explains the [`STATUS`].
+pub(crate) const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+
+/// The structured details of the [`STATUS`].
+const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
+
 /// Returns the content type of a request that was sent by gRPC or gRPC-Web, in any encoding.
 pub(crate) fn content_type(headers: &HeaderMap) -> Option<HeaderValue> {
     let content_type = headers.get(CONTENT_TYPE)?;
     content_type.as_bytes().starts_with(b"application/grpc").then(|| content_type.clone())
+}
+
+/// Returns whether a response with these headers has to end with trailers if it has a message.
+/// `request` is the [`content_type`] of its request. gRPC-Web has its status in the body instead.
+pub(crate) fn needs_trailers(request: Option<&HeaderValue>, response: &HeaderMap) -> bool {
+    let response = content_type(response);
+    let content_types = [request, response.as_ref()];
+    let is_grpc = content_types.iter().any(Option::is_some);
+    let mut content_types = content_types.into_iter().flatten();
+    let is_web = content_types.any(|it| it.as_bytes().starts_with(b"application/grpc-web"));
+    is_grpc && !is_web
+}
+
+/// Removes the status with its text and its details, and returns them. Returns `None`, and removes
+/// nothing, if there is no status.
+pub(crate) fn take_status(fields: &mut HeaderMap) -> Option<HeaderMap> {
+    if !fields.contains_key(STATUS) {
+        return None;
+    }
+    let mut status = HeaderMap::new();
+    for name in [STATUS, MESSAGE, DETAILS] {
+        if let Some(value) = fields.remove(&name) {
+            status.insert(name, value);
+        }
+    }
+    Some(status)
 }

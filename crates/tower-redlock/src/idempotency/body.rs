@@ -12,10 +12,9 @@ use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
 use super::framing;
-use crate::BoxError;
-use crate::lock;
 use crate::rejection::RejectionBody;
 use crate::work::Mark;
+use crate::{BoxError, grpc, lock};
 
 pin_project! {
     /// The body of a response of an [`IdempotencyService`](super::IdempotencyService).
@@ -126,6 +125,15 @@ impl<B> BufferedBody<B> {
     /// Makes this body and the `headers` of its response agree on a length or on chunks.
     pub(super) fn settle_framing(&mut self, headers: &mut HeaderMap) {
         self.is_chunked = framing::settle(headers, self.is_whole() && self.trailers.is_none());
+    }
+
+    /// Moves the gRPC status from the `headers` of the response into the trailers, if this body is
+    /// in memory, and has a message but no trailers. Most clients refuse a status before a message.
+    pub(super) fn end_with_grpc_status(&mut self, headers: &mut HeaderMap) {
+        let is_only_data = self.is_whole() && self.trailers.is_none();
+        if is_only_data && !self.read.is_empty() {
+            self.trailers = grpc::take_status(headers);
+        }
     }
 
     fn is_whole(&self) -> bool {

@@ -509,7 +509,9 @@ impl<T: RecordStore> LockedAttempt<T> {
     }
 
     /// Stores the response of the request, and releases the lock. The client gets this response
-    /// when it retries. For a response of axum, use `complete_with`.
+    /// when it retries. For a response of axum, use `complete_with`. For a gRPC call, put the
+    /// status into the headers, as [the guide](crate::guide::grpc#interrupted-calls) shows. A replay
+    /// sends that status after the message.
     ///
     /// Returns [`WriteResult::Superseded`] if the lock was lost and another request has changed the
     /// record.

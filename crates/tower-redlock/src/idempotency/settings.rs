@@ -1,7 +1,6 @@
 //! The settings of the layer, and the decisions that depend on them.
 
 use std::fmt;
-use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use super::identity::record_id::RecordId;
 use super::outcome::Outcome;
 use super::store::record::{Record, unix_seconds};
 use super::warnings::Warnings;
+use crate::grpc;
 use crate::key::idempotency_key::{HEADER, Named};
 use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
 use crate::work::verdict::{Answer, Excluded};
@@ -288,10 +288,20 @@ impl Settings {
             ));
         }
         let trailers = self.without_credentials(record.trailers.clone());
-        let mut response = record.response()?.map(|bytes| BufferedBody::whole(bytes, trailers));
-        let headers = self.without_credentials(mem::take(response.headers_mut()));
-        *response.headers_mut() = headers;
-        Some(response)
+        let (mut parts, bytes) = record.response()?.into_parts();
+        parts.headers = self.without_credentials(parts.headers);
+        let mut body = BufferedBody::whole(bytes, trailers);
+        // `LockedAttempt::complete` and `save_in` store no trailers, so their records have the
+        // status in the headers.
+        if self.needs_grpc_trailers(&parts.headers) {
+            body.end_with_grpc_status(&mut parts.headers);
+        }
+        Some(Response::from_parts(parts, body))
+    }
+
+    /// Returns whether a response with these headers has to send a gRPC status after its message.
+    pub(super) fn needs_grpc_trailers(&self, response: &HeaderMap) -> bool {
+        grpc::needs_trailers(self.responder.grpc(), response)
     }
 
     fn without_credentials(&self, mut headers: HeaderMap) -> HeaderMap {

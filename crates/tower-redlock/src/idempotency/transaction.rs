@@ -14,8 +14,8 @@ use super::pending::PendingRecord;
 use super::store::sql::statement::RunStatement;
 use super::store::sql::{row, write_result};
 use super::store::{Entry, Existing, WriteResult};
-use crate::BoxError;
 use crate::work::Mark;
+use crate::{BoxError, grpc};
 
 impl PendingRecord {
     /// Saves the response in a transaction of the handler, so that the work and its record are
@@ -39,7 +39,7 @@ impl PendingRecord {
     /// The body is stored if its length is known and at most
     /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise the response is
     /// stored without its body, and duplicates get a 410, or its status if they are HTTP webhooks.
-    /// A stored body loses its trailers.
+    /// A stored body loses its trailers, except for a gRPC status.
     ///
     /// The response is stored as the handler passes it here. So if layers between the
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.
@@ -128,6 +128,14 @@ impl PendingRecord {
         let max = self.settings.max_response_body as u64;
         if framing::known_length(&body).is_some_and(|length| length <= max) {
             let read = body.collect().await.map_err(|error| SaveError::Body(error.into()))?;
+            // A gRPC call fails without its status. The status waits in the headers, from which the
+            // layer moves it back into the trailers.
+            if self.settings.needs_grpc_trailers(&parts.headers)
+                && let Some(mut trailers) = read.trailers().cloned()
+                && let Some(status) = grpc::take_status(&mut trailers)
+            {
+                parts.headers.extend(status);
+            }
             let bytes = read.to_bytes();
             body = bytes.clone().into();
             // If the response stays chunked, the layer hides the size of this body.

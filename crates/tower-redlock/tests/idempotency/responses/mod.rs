@@ -1,6 +1,7 @@
 //! Which responses are stored, and what a retry gets.
 
 mod framing;
+mod grpc_frames;
 mod refused_locks;
 mod rewritten_errors;
 mod stored_bodies;
