@@ -5,9 +5,11 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::Rejection;
-use crate::grpc::STATUS;
+use crate::grpc::{MESSAGE, STATUS};
 
-const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+/// The name of the problem, because several problems and the handler's own errors share one code.
+/// Clients match on this header, so it must not change.
+const PROBLEM: HeaderName = HeaderName::from_static("problem-type");
 
 /// The time until a retry in milliseconds, as a signed 32-bit number (gRFC A6).
 const PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");
@@ -21,6 +23,7 @@ pub(super) fn response(rejection: &Rejection, content_type: &HeaderValue) -> Res
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, content_type.clone());
     headers.insert(STATUS, (code(rejection) as u16).into());
+    headers.insert(PROBLEM, HeaderValue::from_static(rejection.code()));
     let message = utf8_percent_encode(&rejection.detail, NOT_IN_MESSAGE).to_string();
     if let Ok(message) = message.try_into() {
         headers.insert(MESSAGE, message);

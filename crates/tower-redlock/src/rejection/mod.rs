@@ -154,7 +154,8 @@ impl Rejection {
     }
 
     /// Returns the reason as a stable string for clients, such as `locked` or `lock-lost`. It is
-    /// the last part of the `type` in the [table](crate::layer#problem-types).
+    /// the last part of the `type` in the [table](crate::layer#problem-types), and the
+    /// `problem-type` in the metadata of a [gRPC status](crate::guide::grpc#statuses).
     #[must_use]
     pub fn code(&self) -> &'static str {
         self.kind.fragment()

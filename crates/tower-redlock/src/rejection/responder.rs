@@ -103,7 +103,7 @@ impl Responder {
         self.grpc.is_some()
     }
 
-    pub(super) fn grpc(&self) -> Option<&HeaderValue> {
+    pub(crate) fn grpc(&self) -> Option<&HeaderValue> {
         self.grpc.as_deref()
     }
 

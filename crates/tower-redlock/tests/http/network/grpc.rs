@@ -82,6 +82,20 @@ async fn a_grpc_request_without_a_permit_gets_resource_exhausted() {
 }
 
 #[tokio::test]
+async fn a_grpc_rejection_has_the_bare_name_of_its_problem() {
+    let redlock = Redlock::in_memory();
+    let mut client = client(per_order(&redlock).problems("https://shop.example/problems/")).await;
+    let _held = redlock.lock("header:x-order:7").await.unwrap();
+
+    for (order, name) in [(Some("7"), "locked"), (None, "bad-lock-key")] {
+        let rejected = client.check(request(order)).await.unwrap_err();
+
+        let names: Vec<_> = rejected.metadata().get_all("problem-type").iter().collect();
+        assert_eq!(names, [name]);
+    }
+}
+
+#[tokio::test]
 async fn on_rejection_can_return_a_status_of_tonic() {
     let redlock = Redlock::in_memory();
     let layer = per_order(&redlock).on_rejection(|rejection| {
