@@ -1,60 +1,95 @@
-//! A gRPC service that handles one call per order at a time, with authentication, a health service
-//! and a graceful shutdown. The guide *gRPC* (`src/guide/grpc.md`) makes its call idempotent.
+//! A gRPC service whose methods read, lock, stream and charge, with authentication, a health
+//! service and a graceful shutdown. The guide *gRPC* (`src/guide/grpc.md`) explains its rules.
 //!
 //! Run `cargo run -p tower-redlock --example tonic`. From another terminal, pay order 7:
 //!
 //! ```sh
 //! printf '\0\0\0\0\2\10\7' | curl -si --http2-prior-knowledge --data-binary @- \
 //!     -H 'content-type: application/grpc' -H 'authorization: Bearer demo' \
-//!     127.0.0.1:50051/shop.Orders/Pay | cat -v
+//!     -H 'idempotency-key: first' 127.0.0.1:50051/shop.Orders/Pay | cat -v
 //! ```
 //!
-//! The payment takes three seconds. Meanwhile, a second call for the order gets `ABORTED` (10).
+//! The payment takes three seconds. A retry gets the same receipt, and a call with another key gets
+//! `ALREADY_EXISTS` (6).
 //!
 //! A copy of this file needs `tower-redlock`, and these crates:
 //!
 //! ```sh
-//! cargo add prost tokio tonic tonic-health tonic-prost tracing-subscriber --features tokio/full
+//! cargo add futures-util prost tokio tokio-util tonic tonic-health tonic-prost tracing \
+//!     tracing-subscriber --features tokio/full,tokio-util/rt
 //! ```
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use futures_util::{StreamExt, stream};
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::service::LayerExt;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status};
-use tower_redlock::redlock_core::{Key, Redlock};
-use tower_redlock::{LockScope, RedlockLayer, Rejection, stop_signal};
+use tonic::{Code, Request, Response, Status};
+use tower_redlock::idempotency::{MemoryRecords, PendingRecord, RecordStore};
+use tower_redlock::redlock_core::{Guard, Key, LockError, Redlock};
+use tower_redlock::{IdempotencyLayer, LockScope, RedlockLayer, Rejection, key, stop_signal};
 
-use self::proto::{Orders, OrdersServer, Payment, Receipt};
+use self::proto::{Order, OrderId, OrderStream, Orders, OrdersServer, Receipt};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().log_internal_errors(false).init(); // the log says why locks fail
     // In production: Redlock::new(Config::from_env()?.build()?)
     let redlock = Redlock::in_memory();
-    let shop = Shop { paid: Mutex::default(), charge_time: Duration::from_secs(3) };
+    // In production: a store that all instances share, and that outlasts a restart.
+    let records = MemoryRecords::new();
+    let layers = layers(&redlock, records)?;
+    let streams = Streams::default();
+    let shop = Shop {
+        redlock: redlock.clone(),
+        streams: streams.clone(),
+        database: Database::default(),
+        stream_wait: Duration::from_secs(10),
+        work_time: Duration::from_secs(3),
+    };
 
     let incoming = TcpIncoming::bind("127.0.0.1:50051".parse()?)?.with_nodelay(Some(true));
     println!("grpc://{}", incoming.local_addr()?);
-    run(incoming, shop, redlock).await
+    run(incoming, shop, layers, streams, redlock).await
+}
+
+pub(crate) fn layers<T: RecordStore>(
+    redlock: &Redlock,
+    records: T,
+) -> Result<(IdempotencyLayer<T>, RedlockLayer), LockError> {
+    let once = IdempotencyLayer::new(redlock.clone(), records)
+        .caller(key::extension(|user: &User| user.0.clone()))
+        .optional()
+        .log_requests(true)
+        .keep_for(Duration::MAX)
+        .wait(Duration::from_secs(10))
+        .finish_within(Duration::from_secs(60))?;
+    let lock = RedlockLayer::scope_only(redlock.clone())
+        .wait(Duration::from_secs(10))
+        .finish_within(Duration::from_secs(60))?;
+    Ok((once, lock))
 }
 
 /// Serves until SIGTERM or ctrl-c, and then lets running calls finish.
 pub(crate) async fn run(
     incoming: TcpIncoming,
     shop: impl Orders,
+    (once, lock): (IdempotencyLayer<impl RecordStore>, RedlockLayer),
+    streams: Streams,
     redlock: Redlock,
 ) -> Result<(), Box<dyn Error>> {
     let (mut reporter, health) = tonic_health::server::health_reporter();
 
-    let layer = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
-    // A call passes `sign_in`, then the layer. Health checks pass neither.
-    let orders = layer.named_layer(OrdersServer::new(shop));
+    let orders = once.named_layer(lock.named_layer(OrdersServer::new(shop)));
     let orders = InterceptedService::new(orders, sign_in);
     let server = Server::builder().add_service(health).add_service(orders);
 
@@ -63,19 +98,32 @@ pub(crate) async fn run(
         signal.await;
         // tonic waits for open streams. Clear each status that you have set, to end its `Watch`.
         reporter.clear_service_status("").await;
+        streams.stop.cancel();
     };
     server.serve_with_incoming_shutdown(incoming, stop).await?;
     // tonic does not wait for a call that has outlasted its client's deadline.
-    layer.detached().finished().await;
+    once.detached().finished().await;
+    lock.detached().finished().await;
+    streams.tasks.close();
+    streams.tasks.wait().await;
     redlock.shutdown(Duration::from_secs(5)).await;
     Ok(())
 }
 
+/// What the shutdown needs for streams, which outlive their methods.
+#[derive(Clone, Default)]
+pub(crate) struct Streams {
+    /// Ends the endless streams.
+    stop: CancellationToken,
+    /// The tasks of the streams that write. No layer awaits a spawned task.
+    tasks: TaskTracker,
+}
+
 #[derive(Clone)]
-pub(crate) struct User(pub(crate) String);
+struct User(String);
 
 /// Stands in for your authentication. It knows one token.
-pub(crate) fn sign_in(mut request: Request<()>) -> Result<Request<()>, Status> {
+fn sign_in(mut request: Request<()>) -> Result<Request<()>, Status> {
     if request.metadata().get("authorization").is_none_or(|token| token != "Bearer demo") {
         return Err(Status::unauthenticated("sign in first"));
     }
@@ -83,53 +131,193 @@ pub(crate) fn sign_in(mut request: Request<()>) -> Result<Request<()>, Status> {
     Ok(request)
 }
 
-#[derive(Default)]
+/// In each method, check first that the order is this user's, or any user can read and lock it.
+#[derive(Clone)]
 pub(crate) struct Shop {
-    /// Stands in for the database that all of your instances share.
-    paid: Mutex<HashSet<u64>>,
-    /// How long the stand-in for your payment provider takes.
-    charge_time: Duration,
+    pub(crate) redlock: Redlock,
+    pub(crate) streams: Streams,
+    pub(crate) database: Database,
+    /// How long a stream waits for its own lock, to which the `wait` of a layer does not apply.
+    pub(crate) stream_wait: Duration,
+    /// How long the stand-ins for your payment provider and your warehouse take.
+    pub(crate) work_time: Duration,
 }
 
 #[tonic::async_trait]
 impl Orders for Shop {
-    async fn pay(&self, request: Request<Payment>) -> Result<Response<Receipt>, Status> {
+    /// Only reads.
+    async fn get(&self, request: Request<OrderId>) -> Result<Response<Order>, Status> {
+        let id = request.get_ref().id;
+        // `finish_within` limits only a call that holds a lock.
+        let loaded = timeout(Duration::from_secs(10), self.database.load(id)).await;
+        let order = loaded.map_err(|_| Status::unavailable("the database does not answer"))?;
+        Ok(Response::new(order))
+    }
+
+    /// Writes under a lock, which lasts until the method returns.
+    async fn add_item(&self, request: Request<OrderId>) -> Result<Response<Order>, Status> {
+        let id = request.get_ref().id;
+        lock_order(&request).await?;
+
+        let mut order = self.database.load(id).await;
+        order.items += 1;
+        self.database.save(id, order).await;
+        Ok(Response::new(order))
+    }
+
+    /// Charges once for each idempotency key.
+    async fn pay(&self, request: Request<OrderId>) -> Result<Response<Receipt>, Status> {
+        let id = request.get_ref().id;
         let extensions = request.extensions();
         let User(user) = extensions.get().ok_or_else(|| Status::internal("no interceptor"))?;
-        let order = request.get_ref().order;
-        // Check here that the order is this user's, or any user can lock and pay it.
+        let Some(record) = extensions.get::<PendingRecord>() else {
+            return Err(Status::invalid_argument("send an idempotency-key"));
+        };
+        lock_order(&request).await?;
 
-        let scope: &LockScope = extensions.get().ok_or_else(|| Status::internal("no layer"))?;
-        let key = Key::hashed(format!("order:{order}"));
-        scope.lock(key).await.map_err(|rejection| status(&rejection))?;
-
-        // The order is read under its lock, which lasts until the response is ready.
-        if self.paid.lock().await.contains(&order) {
+        let mut order = self.database.load(id).await;
+        if order.is_paid {
             return Err(Status::already_exists("the order is paid"));
         }
-        tokio::time::sleep(self.charge_time).await;
-        // After a crash here, a retry charges again, unless you make the call idempotent.
-        self.paid.lock().await.insert(order);
+        // From here on, an error leaves the call unfinished, because the card may be charged.
+        let work = record.begin_work();
+        // Send the provider the first 32 digits of `record.id()`, by which you find the charge.
+        sleep(self.work_time).await;
+        order.is_paid = true;
+        self.database.save(id, order).await;
 
-        let text = format!("{user} has paid order {order}");
-        Ok(Response::new(Receipt { text }))
+        let text = format!("{user} has paid order {id}");
+        work.finish(Ok(Response::new(Receipt { text })))
+    }
+
+    /// An endless stream that only reads.
+    async fn watch(&self, request: Request<OrderId>) -> Result<Response<OrderStream>, Status> {
+        let id = request.get_ref().id;
+        let orders = stream::unfold(self.database.clone(), move |database| async move {
+            sleep(Duration::from_secs(1)).await;
+            let order = database.load(id).await;
+            Some((Ok(order), database))
+        });
+        let orders = orders.take_until(self.streams.stop.clone().cancelled_owned());
+        // After `OK`, a client would not call another instance.
+        let end = stream::iter([Err(Status::unavailable("the service is closing"))]);
+        Ok(Response::new(orders.chain(end).boxed()))
+    }
+
+    /// A stream that writes. Its task owns the lock, so the lock outlasts the client's deadline.
+    async fn pack(&self, request: Request<OrderId>) -> Result<Response<OrderStream>, Status> {
+        let id = request.get_ref().id;
+        let lock = self.redlock.lock(order_key(id)).wait(self.stream_wait);
+        let lock = lock.renew(true).max_hold(Duration::from_secs(60));
+        let guard = lock.await.map_err(|error| refusal(error, request.extensions().get()))?;
+
+        // The channel has no limit, so that a client that reads slowly can't keep the order locked.
+        let (progress, mut receiver) = mpsc::unbounded_channel();
+        let shop = self.clone();
+        self.streams.tasks.spawn(async move {
+            let packed = tokio::select! {
+                packed = shop.pack_items(id, &guard, &progress) => packed,
+                reason = guard.lost() => Err(reason.to_string().into()),
+            };
+            guard.release().await;
+            if let Err(error) = packed {
+                tracing::error!(%error, id, "an order is only partly packed");
+                progress.send(Err(Status::internal("the order is only partly packed"))).ok();
+            }
+        });
+        Ok(Response::new(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()))
     }
 }
 
-/// Keeps the headers of the rejection, which tell an `IdempotencyLayer` that no work was done.
+impl Shop {
+    async fn pack_items(
+        &self,
+        id: u64,
+        guard: &Guard,
+        progress: &mpsc::UnboundedSender<Result<Order, Status>>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let mut order = self.database.load(id).await;
+        while order.packed < order.items {
+            sleep(self.work_time).await;
+            order.packed += 1;
+            guard.ensure(Duration::from_secs(1))?;
+            self.database.save(id, order).await;
+            // The work goes on even if the client has left.
+            progress.send(Ok(order)).ok();
+        }
+        Ok(())
+    }
+}
+
+fn order_key(id: u64) -> Key {
+    Key::hashed(format!("order:{id}"))
+}
+
+async fn lock_order(request: &Request<OrderId>) -> Result<(), Status> {
+    let scope = request.extensions().get::<LockScope>();
+    let scope = scope.ok_or_else(|| Status::internal("no layer"))?;
+    let key = order_key(request.get_ref().id);
+    scope.lock(key).await.map_err(|rejection| status(&rejection))?;
+    Ok(())
+}
+
+/// Keeps the headers of a layer's rejection. They name the problem, and tell an `IdempotencyLayer`
+/// that no work was done.
 fn status(rejection: &Rejection) -> Status {
     let status = Status::from_header_map(rejection.to_response().headers());
     status.unwrap_or_else(|| Status::internal(rejection.detail()))
 }
 
-/// Stands in for the code that `tonic-prost-build` and `protoc` generate from this file:
+/// Answers a call whose own lock was refused. No layer knows of that lock, so without `discard`
+/// each retry with the same idempotency key would get this status.
+fn refusal(error: LockError, record: Option<&PendingRecord>) -> Status {
+    let code = if error.is_contended() {
+        Code::Aborted
+    } else {
+        tracing::warn!(%error, "an order can't be locked");
+        Code::Unavailable
+    };
+    let rejection = Rejection::from(error);
+    let mut status = Status::new(code, rejection.detail());
+    if let Ok(name) = rejection.code().parse() {
+        status.metadata_mut().insert("problem-type", name);
+    }
+
+    let Some(record) = record else { return status };
+    let response = record.discard(status.clone().into_http::<()>());
+    Status::from_header_map(response.headers()).unwrap_or(status)
+}
+
+/// Stands in for the database that all of your instances share.
+#[derive(Clone, Default)]
+pub(crate) struct Database(pub(crate) Arc<Mutex<HashMap<u64, Order>>>);
+
+impl Database {
+    async fn load(&self, id: u64) -> Order {
+        self.0.lock().await.get(&id).copied().unwrap_or_default()
+    }
+
+    async fn save(&self, id: u64, order: Order) {
+        self.0.lock().await.insert(id, order);
+    }
+}
+
+/// Stands in for the code that `tonic-prost-build`, with `generate_default_stubs(true)`, and
+/// `protoc` generate from this file:
 ///
 /// ```proto
 /// syntax = "proto3";
 /// package shop;
 ///
-/// service Orders { rpc Pay(Payment) returns (Receipt); }
-/// message Payment { uint64 order = 1; }
+/// service Orders {
+///   rpc Get(OrderId) returns (Order);
+///   rpc AddItem(OrderId) returns (Order);
+///   rpc Pay(OrderId) returns (Receipt);
+///   rpc Watch(OrderId) returns (stream Order);
+///   rpc Pack(OrderId) returns (stream Order);
+/// }
+/// message OrderId { uint64 id = 1; }
+/// message Order { uint64 items = 1; uint64 packed = 2; bool is_paid = 3; }
 /// message Receipt { string text = 1; }
 /// ```
 pub(crate) mod proto {
@@ -137,15 +325,25 @@ pub(crate) mod proto {
     use std::sync::Arc;
     use std::task::{Context, Poll};
 
-    use tonic::codegen::{Body, BoxFuture, Service, StdError, http};
-    use tonic::server::{Grpc, NamedService, UnaryService};
+    use tonic::codegen::{Body, BoxFuture, BoxStream, Service, StdError, http};
+    use tonic::server::{Grpc, NamedService};
     use tonic::{Request, Response, Status};
     use tonic_prost::ProstCodec;
 
     #[derive(Clone, prost::Message)]
-    pub(crate) struct Payment {
+    pub(crate) struct OrderId {
         #[prost(uint64, tag = "1")]
-        pub(crate) order: u64,
+        pub(crate) id: u64,
+    }
+
+    #[derive(Clone, Copy, prost::Message)]
+    pub(crate) struct Order {
+        #[prost(uint64, tag = "1")]
+        pub(crate) items: u64,
+        #[prost(uint64, tag = "2")]
+        pub(crate) packed: u64,
+        #[prost(bool, tag = "3")]
+        pub(crate) is_paid: bool,
     }
 
     #[derive(Clone, prost::Message)]
@@ -154,9 +352,29 @@ pub(crate) mod proto {
         pub(crate) text: String,
     }
 
+    pub(crate) type OrderStream = BoxStream<Order>;
+
     #[tonic::async_trait]
     pub(crate) trait Orders: Send + Sync + 'static {
-        async fn pay(&self, request: Request<Payment>) -> Result<Response<Receipt>, Status>;
+        async fn get(&self, _: Request<OrderId>) -> Result<Response<Order>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn add_item(&self, _: Request<OrderId>) -> Result<Response<Order>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn pay(&self, _: Request<OrderId>) -> Result<Response<Receipt>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn watch(&self, _: Request<OrderId>) -> Result<Response<OrderStream>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn pack(&self, _: Request<OrderId>) -> Result<Response<OrderStream>, Status> {
+            Err(Status::unimplemented(""))
+        }
     }
 
     #[derive(Clone)]
@@ -186,25 +404,43 @@ pub(crate) mod proto {
         }
 
         fn call(&mut self, request: http::Request<B>) -> Self::Future {
-            let pay = Pay(Arc::clone(&self.0));
+            let orders = Arc::clone(&self.0);
             Box::pin(async move {
-                if request.uri().path() != "/shop.Orders/Pay" {
-                    return Ok(Status::unimplemented("").into_http());
+                macro_rules! serve {
+                    ($kind:ident, $method:ident) => {{
+                        let method = Method(|request| orders.$method(request));
+                        Grpc::new(ProstCodec::default()).$kind(method, request).await
+                    }};
                 }
-                Ok(Grpc::new(ProstCodec::default()).unary(pay, request).await)
+                Ok(match request.uri().path() {
+                    "/shop.Orders/Get" => serve!(unary, get),
+                    "/shop.Orders/AddItem" => serve!(unary, add_item),
+                    "/shop.Orders/Pay" => serve!(unary, pay),
+                    "/shop.Orders/Watch" => serve!(server_streaming, watch),
+                    "/shop.Orders/Pack" => serve!(server_streaming, pack),
+                    _ => Status::unimplemented("").into_http(),
+                })
             })
         }
     }
 
-    struct Pay(Arc<dyn Orders>);
+    struct Method<F>(F);
 
-    impl UnaryService<Payment> for Pay {
-        type Response = Receipt;
-        type Future = BoxFuture<Response<Receipt>, Status>;
+    impl<F, R, T> Service<Request<OrderId>> for Method<F>
+    where
+        F: Fn(Request<OrderId>) -> R,
+        R: Future<Output = Result<T, Status>>,
+    {
+        type Response = T;
+        type Error = Status;
+        type Future = R;
 
-        fn call(&mut self, request: Request<Payment>) -> Self::Future {
-            let orders = Arc::clone(&self.0);
-            Box::pin(async move { orders.pay(request).await })
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn call(&mut self, request: Request<OrderId>) -> R {
+            self.0(request)
         }
     }
 }

@@ -107,8 +107,10 @@ pub mod existing_application {}
 /// [bodies]: crate::guide::placement#slow-request-bodies
 /// [example]: crate::guide#in-the-repository
 /// [fingerprint]: crate::IdempotencyLayer::fingerprint
+/// [gaps]: crate::guide::keys#what-the-lock-does-not-cover
 /// [interrupted]: crate::guide::interrupted_requests
 /// [once]: crate::guide::charging_once
+/// [recover]: crate::guide::interrupted_requests#recover-interrupted-requests
 /// [store]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("grpc.md")]
 ///

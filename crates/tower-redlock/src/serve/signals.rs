@@ -25,27 +25,7 @@ use crate::BoxFuture;
 /// If the process runs scheduled jobs, await [`finish_jobs`](redlock_core::Redlock::finish_jobs)
 /// with a timeout before that shutdown, which would stop them halfway.
 ///
-/// With [tonic](crate::guide::grpc):
-///
-/// ```no_run
-/// # use std::time::Duration;
-/// # use tonic::transport::server::{Router, TcpIncoming};
-/// # use tower_redlock::{RedlockLayer, redlock_core::Redlock, stop_signal};
-/// # async fn run(server: Router, incoming: TcpIncoming, layer: RedlockLayer, redlock: Redlock)
-/// #     -> Result<(), Box<dyn std::error::Error>> {
-/// # let (mut reporter, _) = tonic_health::server::health_reporter();
-/// let signal = stop_signal()?;
-/// let stop = async {
-///     signal.await;
-///     // tonic waits for open streams. Clear each status that you have set, to end its `Watch`.
-///     reporter.clear_service_status("").await;
-/// };
-/// server.serve_with_incoming_shutdown(incoming, stop).await?;
-/// // tonic does not wait for a call that has outlasted its client's deadline.
-/// layer.detached().finished().await;
-/// redlock.shutdown(Duration::from_secs(5)).await;
-/// # Ok(()) }
-/// ```
+/// The guide [gRPC](crate::guide::grpc#one-service-for-all-methods) shows these steps with tonic.
 ///
 /// # Errors
 ///
