@@ -12,6 +12,7 @@ use redlock_tests::{Fleet, HANG, eventually};
 use tokio::task::JoinSet;
 
 mod data_loss;
+mod errors;
 mod snapshots;
 
 const KEYS: usize = 4;
