@@ -19,6 +19,11 @@ impl Settings {
             return;
         }
         let about = self.about(keys);
+        let advice = if self.max_hold.is_some() {
+            "give the calls that it makes a timeout"
+        } else {
+            "limit its run time with `.finish_within(limit)?` on the layer"
+        };
         warn_if_due!(
             self.state.last_slow_holder,
             // Log filters rely on this released target, although no module has its name.
@@ -28,8 +33,7 @@ impl Settings {
             held_ms = held_for.as_millis(),
             usual_ms = self.state.hold_times.estimate().map(|usual| usual.as_millis()),
             "a lock is held for an unusually long time, and other requests for its key are \
-             refused; if the handler hangs, limit its run time with `.finish_within(limit)?` on \
-             the layer"
+             refused; if the handler hangs, {advice}"
         );
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::response::{IntoResponse, Response};
-use axum::routing::any;
+use axum::routing::{any, get};
 use futures_util::future::join_all;
 use http::{Method, Request, StatusCode, header};
 use redlock_core::{Config, Key, Redlock, Safety};
@@ -251,6 +251,29 @@ async fn idempotent_methods_need_no_key() {
     assert_eq!(send(&puts, Request::put("/"), "").await.status(), StatusCode::BAD_REQUEST);
     assert_eq!(send(&puts, Request::post("/"), "").await.status(), StatusCode::CREATED);
     assert_eq!(work.times(), 4);
+}
+
+#[tokio::test]
+async fn only_its_own_handler_keeps_a_head_from_repeating_the_work_of_a_get() {
+    for (methods, has_own_handler, expected_runs) in [
+        (vec![Method::GET], false, 3),
+        (vec![Method::GET, Method::HEAD], false, 2),
+        (vec![Method::GET], true, 1),
+    ] {
+        let runs = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&runs);
+        let mut route = get(async move || counter.fetch_add(1, Ordering::SeqCst).to_string());
+        if has_own_handler {
+            route = route.head(async || ());
+        }
+        let app = Router::new().route("/", route).layer(once(&Store::default()).methods(methods));
+
+        for method in [Method::HEAD, Method::HEAD, Method::GET, Method::GET] {
+            assert_eq!(send(&app, keyed("k").method(method), "").await.status(), StatusCode::OK);
+        }
+
+        assert_eq!(runs.load(Ordering::SeqCst), expected_runs);
+    }
 }
 
 #[tokio::test]

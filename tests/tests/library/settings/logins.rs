@@ -80,3 +80,51 @@ async fn a_wrong_password_is_not_blamed_on_a_missing_colon() {
         assert!(!refused.contains("colon"), "{refused}");
     }
 }
+
+#[tokio::test]
+async fn a_refused_login_says_that_variables_are_not_expanded_and_shows_no_password() {
+    let server = RedisServer::options().password("$ECRET_42").start().await;
+    let port = server.port();
+    let url = |login: &str| Server::from(format!("redis://{login}@127.0.0.1:{port}"));
+
+    for server in [
+        url(":$REDIS_HUSH"),
+        url(":{{REDIS_HUSH}}"),
+        url(":%REDIS_HUSH%"),
+        url(":__REDIS_HUSH__"),
+        url(":${REDIS_HUSH:-x}"),
+        url("$USER_HUSH:$ECRET_42"),
+        Server::new("127.0.0.1").port(port).auth("$REDIS_HUSH"),
+    ] {
+        let refused = locks(server).await;
+        assert!(refused.contains("variables and templates are not expanded"), "{refused}");
+        assert!(!refused.contains("HUSH") && !refused.contains("ECRET"), "{refused}");
+    }
+
+    assert_eq!(locks(url(":$ECRET_42")).await, "Released");
+}
+
+#[test]
+fn a_url_that_asks_for_tls_in_a_parameter_is_told_the_scheme_for_tls() {
+    let refusal = |url: &str| Config::servers([url]).build().unwrap_err().to_string();
+
+    for url in [
+        "redis://:s3cret@h?ssl=True",
+        "redis://h/0?SSL=1",
+        "redis://h?tls",
+        "redis://h?useSsl=true",
+        "redis://h?secure=true",
+        "valkey://h?ssl_cert_reqs=required",
+        "redis://h?timeout=5&ssl=true",
+        "redis+cluster://a,b?tls=true",
+        "redis+sentinel://a,b,c/main?ssl=true",
+        "redis+sentinel://a,b,c/main?sentinel_ssl=true",
+    ] {
+        let error = refusal(url);
+        assert!(error.contains("write rediss://") && !error.contains("s3cret"), "{url}: {error}");
+    }
+    for url in ["rediss://h?ssl=True", "rediss+cluster://a,b?tls=true", "redis://h?name=ssl"] {
+        let error = refusal(url);
+        assert!(error.contains("the only parameters"), "{url}: {error}");
+    }
+}

@@ -125,7 +125,12 @@ impl CheckedServer {
             _ if self.has_pool() => {
                 "set the username and the password in the pool, and not on its `Server`".into()
             }
-            Password::Fixed(Some(_)) => "check username and password".into(),
+            // The hint is the same for each password, so that it reveals nothing about a real one
+            // that looks like a variable.
+            Password::Fixed(Some(_)) => {
+                "check username and password, in which variables and templates are not expanded"
+                    .into()
+            }
             // A common mistake is `redis://secret@host`, which names a user and no password.
             Password::Fixed(None) => {
                 "check username and password; in a URL, write a colon before the password".into()

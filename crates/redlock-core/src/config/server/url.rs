@@ -66,6 +66,9 @@ const TWO_PASSWORDS: &str = "it has a password and a password_file: leave out on
 const PARAMETERS_FIX: &str = "the only parameters after the database are ca, cert, key and password_file: leave out \
     others, and write ? and # in a password as %3F and %23";
 
+const TLS_FIX: &str = "only the scheme turns TLS on: for TLS, write rediss:// (or rediss+cluster:// or \
+                       rediss+sentinel://), and leave out parameters such as ssl and tls";
+
 impl From<&str> for Server {
     fn from(url: &str) -> Self {
         let url = text::bare(url);
@@ -122,6 +125,11 @@ impl Server {
         };
         let host = url.host_str().filter(|host| !host.is_empty());
         let on_host = Self::on_host(host.ok_or("it has no host: write redis://host:6379")?, tls)?;
+        // This check precedes that of other parameters, whose advice to leave them out would lead
+        // to a connection without TLS.
+        if !tls && has_tls_parameter(url) {
+            return Err(TLS_FIX.into());
+        }
         if url.fragment().is_some() {
             return Err(PARAMETERS_FIX.into());
         }
@@ -303,6 +311,13 @@ fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
         return Err(text::Cause::Variable.fix_in_server().into());
     }
     Ok(parameters)
+}
+
+/// Whether a parameter has a name with which other clients set TLS up, such as `ssl`, `useTls` or
+/// `ssl_cert_reqs`.
+fn has_tls_parameter(url: &Url) -> bool {
+    let mut names = url.query_pairs().map(|(name, _)| name.to_ascii_lowercase());
+    names.any(|name| name.contains("ssl") || name.contains("tls") || name == "secure")
 }
 
 /// Parses the path of a file. A relative path is refused, because it may be a misplaced password,

@@ -12,7 +12,7 @@ use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
-use tower_redlock::{Hold, RedlockLayer, key};
+use tower_redlock::{Disconnect, Hold, RedlockLayer, key};
 use tracing::Level;
 
 use crate::support::{Gate, problem, send, text};
@@ -72,6 +72,31 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
         assert_eq!(held.name, "orders");
         assert_eq!(held.held_for.as_secs(), loud.as_secs());
         request.abort();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_warning_of_a_long_hold_advises_a_limit_only_if_the_layer_has_none() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let layer = || lock(&Redlock::in_memory());
+
+    for (layer, advice) in [
+        (layer(), "finish_within"),
+        (layer().on_disconnect(Disconnect::Detach), "finish_within"),
+        (layer().finish_within(60 * SECOND).unwrap(), "a timeout"),
+        (layer().max_hold(60 * SECOND).unwrap(), "a timeout"),
+    ] {
+        let before = log.lines("unusually long").len();
+        let gate = Gate::default();
+        let app = app(layer, &gate, SECOND / 50).await;
+
+        let _hangs = tokio::spawn(send(app, Request::post("/hangs")));
+        sleep(11 * SECOND).await;
+
+        let warning = log.lines("unusually long").remove(before);
+        assert!(warning.contains(advice), "{warning}");
+        assert_eq!(warning.contains("finish_within"), advice == "finish_within", "{warning}");
     }
 }
 
