@@ -16,7 +16,7 @@ const MIGRATING: &str = "; the slot of the keys is migrating to another node of 
 
 impl From<io::Error> for Cause {
     fn from(error: io::Error) -> Self {
-        let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
+        let tls_error = tls_error(&error);
         if let Some((problem, fix)) = tls_error.and_then(explain) {
             let is_plain = matches!(tls_error, Some(TlsError::InvalidMessage(_)));
             let kind = if is_plain { CauseKind::WrongUrl } else { CauseKind::Certificate };
@@ -28,14 +28,22 @@ impl From<io::Error> for Cause {
                 CauseKind::Unreachable
             }
             ErrorKind::TimedOut => CauseKind::TimedOut,
-            ErrorKind::ConnectionReset
-            | ErrorKind::ConnectionAborted
-            | ErrorKind::BrokenPipe
-            | ErrorKind::UnexpectedEof => CauseKind::Closed,
+            _ if is_closed(&error) => CauseKind::Closed,
             _ => CauseKind::Other,
         };
         Self::new(kind, error.to_string())
     }
+}
+
+/// Returns the error of TLS that has caused this one.
+pub(super) fn tls_error(error: &io::Error) -> Option<&TlsError> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// Whether the peer has closed the connection.
+pub(super) fn is_closed(error: &io::Error) -> bool {
+    use ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), ConnectionReset | ConnectionAborted | BrokenPipe | UnexpectedEof)
 }
 
 impl From<Malformed> for Cause {

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -14,12 +15,14 @@ use tokio::net::TcpStream;
 use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{CertificateError, Error as TlsError};
 
+use super::error::{is_closed, tls_error};
 #[cfg(feature = "bb8-redis")]
 use super::pool_stream::PoolStream;
-use crate::config::{CheckedServer, Endpoint};
+use crate::config::{CheckedServer, Endpoint, Tls};
 
 /// The idle time after which the operating system sends TCP keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -75,17 +78,14 @@ impl Stream {
     pub(crate) async fn with_tls(self, server: &CheckedServer) -> io::Result<Self> {
         match (self, &server.endpoint, &server.tls) {
             (Self::Tcp(first), Endpoint::Tcp { host, .. }, Some(tls)) => {
-                let connector = TlsConnector::from(tls.config().await.map_err(io::Error::other)?);
-                let name =
-                    |host: &str| ServerName::try_from(host.to_owned()).map_err(io::Error::other);
                 let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
                 let peer = [first.peer_addr()?];
-                let mut stream = connector.connect(name(host)?, first).await.map(Box::new);
+                let mut stream = handshake(tls, host, first).await;
                 for seed in &*server.seeds_of_cluster {
                     let is_wrong_name = stream.as_ref().is_err_and(lacks_name);
                     if is_wrong_name && is_address(host) && !is_address(&seed.host) {
                         let next = tcp(&peer).await?;
-                        stream = connector.connect(name(&seed.host)?, next).await.map(Box::new);
+                        stream = handshake(tls, &seed.host, next).await;
                     }
                 }
                 Ok(Self::Tls(stream?))
@@ -110,11 +110,45 @@ async fn tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// Runs the TLS handshake. If the peer refuses it, repeats it once on a new connection, without
+/// offering an earlier session.
+///
+/// Some servers hand out sessions, and then refuse each handshake that offers one. Forgetting the
+/// sessions would not help, because each success stores another. They also stay useful if the
+/// refusal had another cause: a resumed handshake spares a server to which all clients reconnect.
+async fn handshake(
+    tls: &Arc<Tls>,
+    host: &str,
+    connection: TcpStream,
+) -> io::Result<Box<TlsStream<TcpStream>>> {
+    let config = tls.config().await.map_err(io::Error::other)?;
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let peer = [connection.peer_addr()?];
+
+    let connector = TlsConnector::from(Arc::clone(&config));
+    match connector.connect(name.clone(), connection).await {
+        Err(error) if tls.shares_sessions() && is_refusal(&error) => {}
+        result => return result.map(Box::new),
+    }
+
+    let mut config = Arc::unwrap_or_clone(config);
+    config.resumption = Resumption::disabled();
+    let connector = TlsConnector::from(Arc::new(config));
+    let connection = tcp(&peer).await?;
+    connector.connect(name, connection).await.map(Box::new)
+}
+
+/// Whether the peer has ended a handshake, with an alert or by closing the connection.
+fn is_refusal(error: &io::Error) -> bool {
+    let is_alert = matches!(tls_error(error), Some(TlsError::AlertReceived(_)));
+    is_alert || is_closed(error)
+}
+
 /// Whether TLS failed because the certificate of the server is for other names.
 fn lacks_name(error: &io::Error) -> bool {
     use CertificateError::{NotValidForName, NotValidForNameContext};
     matches!(
-        error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()),
+        tls_error(error),
         Some(TlsError::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }))
     )
 }

@@ -46,7 +46,7 @@ pub(crate) use self::server::LEAVING_TIME;
 #[cfg(feature = "bb8-redis")]
 pub(crate) use self::server::ServerPool;
 pub(crate) use self::server::{
-    CheckedServer, Endpoint, Login, NodeAddress, RenewalTime, hash_tag, with_hash_tag,
+    CheckedServer, Endpoint, Login, NodeAddress, RenewalTime, Tls, hash_tag, with_hash_tag,
 };
 pub use self::server::{Credentials, Server};
 #[cfg(feature = "toml")]

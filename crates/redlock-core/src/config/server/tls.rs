@@ -117,14 +117,19 @@ impl TlsSettings {
 }
 
 impl Tls {
-    /// Returns the configuration for a new connection. Connections share TLS sessions, unless the
-    /// settings are in files, which are read each time.
+    /// Returns the configuration for a new connection.
     pub(crate) async fn config(self: &Arc<Self>) -> Result<Arc<ClientConfig>, String> {
         if let Some(config) = self.config.get() {
             return Ok(config);
         }
         let tls = Arc::clone(self);
         in_background(move || tls.load()).await
+    }
+
+    /// Whether a connection may offer the TLS session of an earlier one. It never does if the
+    /// settings are in files, because each connection reads them into a configuration of its own.
+    pub(crate) fn shares_sessions(&self) -> bool {
+        !self.has_files()
     }
 
     fn has_files(&self) -> bool {

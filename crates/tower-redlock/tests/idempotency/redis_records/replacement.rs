@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::Redlock;
 use redlock_core::internals::resolve_by;
+use redlock_core::{Redlock, Server};
 use redlock_tests::{
     HANG, Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config,
 };
@@ -270,4 +270,23 @@ async fn a_call_that_waited_during_a_stall_goes_to_the_new_primary() {
     let (_late, waiting) = tokio::join!(records.find(&id), during_stall);
 
     assert!(!matches!(waiting, Ok(Some(_))), "the call was sent to the old primary");
+}
+
+#[tokio::test]
+async fn a_closed_connection_is_replaced_although_the_server_refuses_tls_sessions() {
+    let options = RedisServer::options()
+        .tls_and_plain()
+        .config("tls-protocols", "TLSv1.2")
+        .config("tls-session-caching", "no")
+        .config("tls-auth-clients", "optional");
+    let server = options.start().await;
+    let trusting = Server::from(server.tls_url()).tls_ca(server.ca_pem());
+    let redlock = Redlock::new(plain_config([trusting]).build().unwrap());
+    let records = RedisRecords::from_redlock(&redlock).unwrap();
+    let answers = async || records.find(&id(1)).await.map(drop);
+    eventually(HANG, "the first connection", answers).await;
+
+    server.run(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+
+    eventually(HANG, "a new connection", answers).await;
 }

@@ -1,6 +1,7 @@
 //! Connections by TLS, Unix socket, ACL user and database.
 
 mod pools;
+mod sessions;
 
 use std::net::Ipv4Addr;
 use std::path::Path;
