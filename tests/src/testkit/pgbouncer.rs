@@ -1,5 +1,6 @@
 //! A real PgBouncer in front of a PostgreSQL server. It ends with the process of the test.
 
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
@@ -57,6 +58,12 @@ impl PgBouncer {
     #[must_use]
     pub fn url(&self, database: &str) -> String {
         socket_url(self.directory.path(), database)
+    }
+
+    /// The Unix socket of the pooler.
+    #[must_use]
+    pub fn socket(&self) -> PathBuf {
+        self.directory.path().join(".s.PGSQL.5432")
     }
 }
 

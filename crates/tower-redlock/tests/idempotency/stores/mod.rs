@@ -3,6 +3,8 @@
 #[cfg(all(feature = "postgres", feature = "sqlite"))]
 mod connecting;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod distance;
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
 mod network;
 #[cfg(feature = "postgres")]
 mod postgresql;

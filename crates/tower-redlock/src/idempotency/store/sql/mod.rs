@@ -114,6 +114,10 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///   `pool_mode = transaction`. The store detects this, logs a warning, and works without them. It
 ///   then needs four round trips for each statement. To avoid that, update PgBouncer and set
 ///   `max_prepared_statements`, use `pool_mode = session`, or connect to PostgreSQL directly.
+/// - To detect such a pooler, the store's first statement begins a probe in the background, which
+///   takes two extra connections and about 30 round trips. Until the probe has ended, statements
+///   need four round trips too. [`create_table`](Self::create_table) and
+///   [`loses_prepared_statements`](Self::loses_prepared_statements) wait for the probe.
 #[derive(Clone, Debug)]
 pub struct SqlRecords {
     pool: Pool,
@@ -293,6 +297,8 @@ impl SqlRecords {
                        set `max_connections` to 1";
             return Err(sqlx::Error::Configuration(fix.into()));
         }
+        // The first requests need fewer round trips if the probe for a pooler has ended.
+        self.finish_probe().await?;
         if self.pool.is_postgres()
             && let [schema, current_schema] =
                 &*self.run(Statement::texts(OTHER_SCHEMA)).await?.texts
@@ -322,10 +328,8 @@ impl SqlRecords {
     ///
     /// The future may be dropped at any time.
     pub async fn loses_prepared_statements(&self) -> Result<bool, sqlx::Error> {
-        // The store probes for a pooler before its first statement, so make sure that a statement
-        // has run.
-        self.run(Statement::script("SELECT 1")).await?;
-        Ok(self.state.loses_statements())
+        self.finish_probe().await?;
+        Ok(self.state.pooler.loses_statements())
     }
 
     /// Deletes the expired records and returns their number. By default, the store also deletes
@@ -365,6 +369,20 @@ impl SqlRecords {
         Ok(listing)
     }
 
+    /// Waits for the result of the probe for a pooler, which any statement begins.
+    async fn finish_probe(&self) -> Result<(), sqlx::Error> {
+        // If the runtime of a running probe ends or stalls, the second statement begins the probe
+        // again on this runtime.
+        for _ in 0..2 {
+            self.run(Statement::script("SELECT 1")).await?;
+            self.state.pooler.end_of_probe().await;
+            if !self.pool.is_postgres() || self.state.pooler.is_probed() {
+                return Ok(());
+            }
+        }
+        Err(sqlx::Error::WorkerCrashed)
+    }
+
     async fn run(&self, statement: Statement) -> Result<StatementResult, sqlx::Error> {
         self.pool.run(&self.state, statement).await
     }
@@ -383,7 +401,7 @@ impl RecordStore for SqlRecords {
             expired::delete_sometimes(&self.pool, &self.state);
         }
         self.state.overdue.count_if_due(self);
-        let found = row::found(rows).inspect_err(|_| self.state.found_pooler())?;
+        let found = row::found(rows).inspect_err(|_| self.state.pooler.note_lost_statement())?;
         Ok(found.transpose()?.map(|(_, entry)| entry))
     }
 

@@ -5,10 +5,17 @@
 //! does not know the statements that the connection has prepared. It may even have prepared another
 //! statement under the same name, and run that other statement.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::future::try_join;
+use parking_lot::Mutex;
 use sqlx::{ConnectOptions, Connection, Database};
-use tokio::time::timeout;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::statement::{Preparation, RunStatement, Statement};
 
@@ -25,16 +32,135 @@ const PROBES: u32 = 3;
 /// behind a pooler with only one backend.
 const DEADLINE: Duration = Duration::from_secs(2);
 
+/// The time for all steps of the probe: one to connect, four in each repetition, and one to spare.
+/// A probe that takes longer is on a runtime that runs no tasks, as between two calls of `block_on`.
+const STALL_TIMEOUT: Duration = DEADLINE.saturating_mul(2 + 4 * PROBES);
+
+/// For how long after the start of the probe statements wait for it. That is enough for a nearby
+/// database. The probe takes about 30 round trips, so with a distant database a statement is faster
+/// if it runs in a transaction instead of waiting.
+const HEAD_START: Duration = Duration::from_millis(250);
+
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
+
+/// What a store knows about its pooler. The probe runs in a task, because it can take longer than
+/// any request. Dropping this value aborts that task.
+#[derive(Debug, Default)]
+pub(super) struct Pooler {
+    findings: Arc<Findings>,
+    probe: Mutex<Option<Probe>>,
+}
+
+#[derive(Debug, Default)]
+struct Findings {
+    is_probed: AtomicBool,
+    loses_statements: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Probe {
+    began: Instant,
+    /// This channel closes when the task ends, or is dropped with its runtime.
+    running: watch::Receiver<()>,
+    _task: JoinSet<()>,
+}
+
+impl Pooler {
+    pub(super) fn is_probed(&self) -> bool {
+        self.findings.is_probed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn loses_statements(&self) -> bool {
+        self.findings.loses_statements.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a connection may keep its prepared statements. It may not before the probe
+    /// has ended, because a pooler could run another statement in the place of a kept one.
+    pub(super) fn keeps_statements(&self) -> bool {
+        self.is_probed() && !self.loses_statements()
+    }
+
+    pub(super) fn note_lost_statement(&self) {
+        self.findings.note_lost_statement();
+    }
+
+    /// Begins the probe unless it is running or has ended, and gives it its [`HEAD_START`]. Call
+    /// this only after the pool has connected, because a probe that can't connect is not repeated.
+    pub(super) async fn probe<DB>(&self, options: &Arc<Options<DB>>)
+    where
+        DB: Database<Connection: RunStatement>,
+    {
+        if !self.is_probed() {
+            self.begin_probe::<DB>(options);
+            self.wait_for_probe(HEAD_START).await;
+        }
+    }
+
+    /// Waits until the task of the probe has ended or has stalled.
+    pub(super) async fn end_of_probe(&self) {
+        self.wait_for_probe(STALL_TIMEOUT).await;
+    }
+
+    fn begin_probe<DB>(&self, options: &Arc<Options<DB>>)
+    where
+        DB: Database<Connection: RunStatement>,
+    {
+        let mut probe = self.probe.lock();
+        // The order of the checks matters, because the task sets `is_probed` before it ends.
+        if probe.as_ref().is_some_and(Probe::is_running) || self.is_probed() {
+            return;
+        }
+        let Ok(runtime) = Handle::try_current() else { return };
+        let options = Arc::clone(options);
+        let findings = Arc::clone(&self.findings);
+        let (until_end, running) = watch::channel(());
+        let find_out = async move {
+            if loses_statements::<DB>(&options).await {
+                findings.note_lost_statement();
+            }
+            findings.is_probed.store(true, Ordering::Release);
+            drop(until_end);
+        };
+        let mut task = JoinSet::new();
+        task.spawn_on(find_out, &runtime);
+        *probe = Some(Probe { began: Instant::now(), running, _task: task });
+    }
+
+    /// Waits for the end of the probe's task, but only until the probe has this age.
+    async fn wait_for_probe(&self, age: Duration) {
+        let probe = self.probe.lock().as_ref().map(|probe| (probe.began, probe.running.clone()));
+        let Some((began, mut running)) = probe else { return };
+        let _ended_or_not = timeout_at(began + age, running.changed()).await;
+    }
+}
+
+impl Findings {
+    fn note_lost_statement(&self) {
+        if !self.loses_statements.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "a pooler between this service and PostgreSQL loses prepared statements, so the \
+                 store is slower, and statements of the application may fail: use PgBouncer 1.21 \
+                 or later with `max_prepared_statements`"
+            );
+        }
+    }
+}
+
+impl Probe {
+    fn is_running(&self) -> bool {
+        let has_task = self.running.has_changed().is_ok();
+        has_task && self.began.elapsed() < STALL_TIMEOUT
+    }
+}
 
 /// Returns whether a pooler loses prepared statements. Returns `false` if the probe can't connect
 /// or times out. The store then notices such a pooler later, when a statement fails.
-pub(super) async fn loses_statements<DB>(options: &Options<DB>) -> bool
+async fn loses_statements<DB>(options: &Options<DB>) -> bool
 where
     DB: Database<Connection: RunStatement>,
 {
-    let connect =
-        async { Ok::<_, sqlx::Error>((options.connect().await?, options.connect().await?)) };
+    // With a distant database, one login after the other would miss the deadline.
+    let connect = try_join(options.connect(), options.connect());
     let Ok(Ok((mut one, mut other))) = timeout(DEADLINE, connect).await else { return false };
     let probe = (0..5).fold(Statement::write(PROBE), |probe, _| probe.bytes("redlock"));
     let probe = probe.text(String::new()).number(0);
@@ -79,14 +205,6 @@ pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
         }
         None => error,
     }
-}
-
-pub(super) fn log_found() {
-    tracing::warn!(
-        "a pooler between this service and PostgreSQL loses prepared statements, so the store is \
-         slower, and statements of the application may fail: use PgBouncer 1.21 or later with \
-         `max_prepared_statements`"
-    );
 }
 
 #[cfg(test)]
