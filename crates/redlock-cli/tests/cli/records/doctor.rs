@@ -1,7 +1,9 @@
 //! `redlock doctor` and the store that `IDEMPOTENCY_STORE` names.
 
+use std::time::Duration;
+
 use redlock_core::Safety;
-use redlock_tests::{HANG, Postgres, RedisServer, eventually};
+use redlock_tests::{HANG, Postgres, Proxy, RedisServer, eventually};
 use tokio::net::TcpListener;
 use tower_redlock::idempotency::RedisRecords;
 
@@ -58,6 +60,36 @@ async fn doctor_warns_of_damaged_records_and_of_the_settings_of_a_named_redis() 
     assert!(told.contains("no append-only file"), "{told}");
 }
 
+/// Runs `doctor` until it has counted the one request of a store that is 200 ms away.
+async fn reads_distant_store(proxy: &Proxy) {
+    let shop = Shop::start(Safety::Guarded).await;
+    let round_trip = Duration::from_millis(200);
+    proxy.delay_replies(round_trip);
+    // A real connection also needs round trips for TCP and for TLS.
+    proxy.delay_handshakes(3 * round_trip);
+
+    let told = doctor(&shop, &proxy.url(), &[], "Unfinished requests: 1, of which 0").await;
+
+    assert!(!told.stdout.contains("Warning"), "{told:?}");
+}
+
+#[tokio::test]
+async fn doctor_reads_a_distant_postgresql_without_a_warning() {
+    let server = Postgres::start();
+    plant(&table(&server.url("postgres")).await, 1, attempt(0)).await;
+
+    reads_distant_store(&Proxy::in_front_of_postgres(&server).await).await;
+}
+
+#[tokio::test]
+async fn doctor_reads_a_distant_redis_without_a_warning() {
+    let server = RedisServer::options().config("appendonly", "yes").start().await;
+    let store = RedisRecords::connect(&server.url()).await.unwrap().key_prefix(PREFIX);
+    plant(&store, 1, attempt(0)).await;
+
+    reads_distant_store(&Proxy::in_front_of(&server).await).await;
+}
+
 #[tokio::test]
 async fn postgresql_does_not_echo_the_password_of_a_mistyped_url() {
     let shop = Shop::start(Safety::Guarded).await;
@@ -89,7 +121,7 @@ async fn a_store_that_doctor_cannot_read_is_a_warning_and_changes_no_exit_code()
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("app:{SECRET}@{}", silent.local_addr().unwrap());
     for (store, cause) in [
-        (format!("postgres://{silent}/shop"), "no answer within 2s"),
+        (format!("postgres://{silent}/shop"), "no answer within 10s"),
         (format!("redis://{silent}"), "Warning: "),
         (format!("mysql://{silent}/shop"), "has to begin with"),
         (format!("sqlite://{}/missing.db", folder.path().display()), "SQLite"),
