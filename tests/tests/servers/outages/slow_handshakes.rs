@@ -1,5 +1,6 @@
 //! Servers that accept connections, but are busy with the handshakes of other instances.
 
+use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -8,10 +9,14 @@ use redlock_core::{Config, ConfigBuilder, Redlock, Safety, Server};
 use redlock_tests::{
     HANG, LONG_TTL, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
 };
-use tower_redlock::idempotency::RedisRecords;
+use tokio::time::timeout;
+use tower_redlock::idempotency::{RecordId, RecordStore, RedisRecords};
 
 /// Longer than the second that the first connection gets.
 const SLOW: Duration = Duration::from_millis(1_400);
+
+/// How long an impatient client waits: enough for a request, but not for a [`SLOW`] handshake.
+const PATIENCE: Duration = Duration::from_millis(700);
 
 /// The scripts that a handshake loads at least. A lock and its release load only one.
 const HANDSHAKE_SCRIPTS: u32 = 3;
@@ -42,6 +47,38 @@ async fn slow_proxy(port: u16, delay: Duration) -> Proxy {
 
 async fn is_ready(redlock: &Redlock) {
     eventually(HANG, "a lock", async || redlock.ready().await).await;
+}
+
+async fn distant_proxy(port: u16) -> Proxy {
+    let proxy = slow_proxy(port, SLOW).await;
+    proxy.delay_replies(Duration::from_millis(80));
+    proxy
+}
+
+/// Drops each request after [`PATIENCE`], until one succeeds. That can't be the first one.
+async fn serves_impatient_clients<T, E: Display>(request: impl AsyncFn() -> Result<T, E>) {
+    let mut requests = 0;
+    eventually(HANG, "an answer in time", async || {
+        requests += 1;
+        let answer = timeout(PATIENCE, request()).await.map_err(|elapsed| elapsed.to_string())?;
+        answer.map_err(|error| error.to_string())
+    })
+    .await;
+    assert!(requests > 1);
+}
+
+async fn looks_up_for_impatient_clients(records: &RedisRecords) {
+    let id: RecordId = "7".repeat(64).parse().unwrap();
+    serves_impatient_clients(async || records.find(&id).await).await;
+}
+
+/// Checks the first use of locks, and then that of records, which have their own connection.
+async fn locks_and_records_serve_impatient_clients(server: impl Into<Server>) {
+    let redlock = redlock(server);
+    // A dropped request may still hold its key, so each request has another one.
+    let lock = async || redlock.lock(format!("order-{}", fastrand::u64(..))).wait(HANG).await;
+    serves_impatient_clients(lock).await;
+    looks_up_for_impatient_clients(&RedisRecords::from_redlock(&redlock).unwrap()).await;
 }
 
 async fn clients(server: &RedisServer) -> String {
@@ -160,4 +197,51 @@ async fn the_time_for_handshakes_grows_while_a_server_is_always_too_late() {
         memory.get::<u32>("number_of_cached_scripts") >= Some(HANDSHAKE_SCRIPTS)
     })
     .await;
+}
+
+#[tokio::test]
+async fn impatient_clients_reach_a_distant_server_with_tls() {
+    let server = RedisServer::options().tls_only().start().await;
+    let proxy = distant_proxy(server.port()).await;
+    let distant = Server::from(format!("rediss://127.0.0.1:{}", proxy.port()));
+
+    locks_and_records_serve_impatient_clients(distant.tls_ca_file(server.ca_path())).await;
+}
+
+#[tokio::test]
+async fn impatient_clients_reach_the_distant_primary_of_distant_sentinels() {
+    let sentinels = Sentinels::start().await;
+    let server = RedisServer::start().await;
+    let primary = distant_proxy(server.port()).await;
+    for url in sentinels.urls() {
+        let sentinel = redis::Client::open(url).unwrap();
+        let mut sentinel = sentinel.get_connection().unwrap();
+        let mut monitor = redis::cmd("SENTINEL");
+        monitor.arg(&["MONITOR", "distant", "127.0.0.1"]).arg(primary.port()).arg(2);
+        monitor.exec(&mut sentinel).unwrap();
+    }
+    let proxies = join_all(sentinels.ports().map(distant_proxy)).await;
+    let urls = proxies.iter().map(|proxy| Sentinels::url_of(proxy.port()));
+
+    locks_and_records_serve_impatient_clients(Server::sentinel("distant", urls)).await;
+}
+
+#[tokio::test]
+async fn impatient_clients_reach_a_distant_cluster() {
+    needs(Optional::Redis7);
+    let cluster = RedisCluster::options().replicas(0).start().await;
+    let proxies = join_all(cluster.iter().map(|node| distant_proxy(node.port()))).await;
+    for (node, proxy) in cluster.iter().zip(&proxies) {
+        node.run(&["CONFIG", "SET", "cluster-announce-port", &proxy.port().to_string()]).await;
+    }
+    for node in cluster.iter() {
+        eventually(HANG, "the ports of the proxies", async || {
+            let known: String = node.try_run("CLUSTER NODES").await.unwrap();
+            proxies.iter().all(|proxy| known.contains(&format!(":{}@", proxy.port())))
+        })
+        .await;
+    }
+
+    let url = format!("redis+cluster://127.0.0.1:{}", proxies[0].port());
+    locks_and_records_serve_impatient_clients(url).await;
 }

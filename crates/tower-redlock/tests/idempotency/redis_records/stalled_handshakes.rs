@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use redlock_tests::{HANG, Proxy, RedisServer, eventually};
 use tempfile::NamedTempFile;
+use tokio::time::timeout;
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, pool, skip};
@@ -145,4 +146,25 @@ async fn a_store_uses_a_server_whose_handshakes_all_exceed_the_first_time_limit(
     let found = eventually(HANG, "an answer", async || records.find(&id(1)).await).await;
 
     assert!(found.is_none());
+}
+
+#[tokio::test]
+async fn a_distant_store_gets_ready_although_its_clients_give_up_during_the_handshake() {
+    for route in ROUTES {
+        let failover = Failover::prepare(route).await;
+        // A pool gives up by itself after a second.
+        failover.address.delay_handshakes(Duration::from_millis(600));
+        failover.address.delay_replies(Duration::from_millis(80));
+        // With a prefix, the store gets its own connection, which its first call opens.
+        let records = failover.records.key_prefix("");
+        let mut requests = 0;
+
+        eventually(HANG, "an answer in time", async || {
+            requests += 1;
+            timeout(Duration::from_millis(400), records.find(&id(1))).await?
+        })
+        .await;
+
+        assert!(requests > 1, "{route:?}");
+    }
 }
