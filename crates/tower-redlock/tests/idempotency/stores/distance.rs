@@ -188,6 +188,26 @@ async fn a_probe_whose_runtime_runs_no_tasks_is_replaced() {
     assert!(proxy.accepted() >= 2 + OF_PROBE, "{}", proxy.accepted());
 }
 
+/// The process may be frozen between its requests, or call `block_on` for each of them.
+#[tokio::test]
+async fn a_probe_that_was_suspended_beyond_its_deadline_begins_again() {
+    needs(Optional::PgBouncer);
+    let (server, _) = migrated().await;
+    let (_pooler, proxy, url) = pooled(&server, "transaction").await;
+    let options = PgPoolOptions::new().test_before_acquire(false).acquire_timeout(HANG);
+    let records = SqlRecords::from_pool(options.connect(&url).await.unwrap());
+    proxy.delay_handshakes(HANG);
+    give_up_at_once(&records);
+    eventually(HANG, "the probe", async || proxy.accepted() > OF_PROBE).await;
+    proxy.delay_handshakes(Duration::ZERO);
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(10)).await;
+    tokio::time::resume();
+
+    assert!(records.loses_prepared_statements().await.unwrap());
+}
+
 #[tokio::test]
 async fn the_first_request_after_create_table_keeps_its_statement() {
     let (_server, proxy) = migrated().await;
@@ -230,4 +250,17 @@ async fn a_store_creates_its_table_behind_a_distant_pooler_that_forbids_transact
     SqlRecords::from_pool(pool).create_table().await.unwrap();
 
     assert_eq!(server.run("SELECT count(*) FROM idempotency_records"), "0");
+}
+
+#[tokio::test]
+async fn a_first_deletion_works_behind_a_distant_pooler_that_forbids_transactions() {
+    needs(Optional::PgBouncer);
+    let (server, _) = migrated().await;
+    let (_pooler, proxy, url) = pooled(&server, "statement").await;
+    move_away(&proxy, Duration::from_millis(80));
+    let pool = PgPoolOptions::new().max_connections(1).connect_lazy(&url).unwrap();
+
+    let deleted = SqlRecords::from_pool(pool).delete_expired().await;
+
+    assert_eq!(deleted.unwrap(), 0);
 }

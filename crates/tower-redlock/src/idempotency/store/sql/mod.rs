@@ -9,6 +9,7 @@ mod run;
 pub(crate) mod statement;
 mod url;
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -322,13 +323,16 @@ impl SqlRecords {
     ///
     /// # Errors
     ///
-    /// An error of the database.
+    /// An error of the database, or a timeout if the probe for a pooler was interrupted twice.
     ///
     /// # Cancel safety
     ///
     /// The future may be dropped at any time.
     pub async fn loses_prepared_statements(&self) -> Result<bool, sqlx::Error> {
-        self.finish_probe().await?;
+        if !self.finish_probe().await? {
+            let cause = "the probe for a pooler was interrupted, because its runtime ran no tasks";
+            return Err(io::Error::new(io::ErrorKind::TimedOut, cause).into());
+        }
         Ok(self.state.pooler.loses_statements())
     }
 
@@ -369,18 +373,18 @@ impl SqlRecords {
         Ok(listing)
     }
 
-    /// Waits for the result of the probe for a pooler, which any statement begins.
-    async fn finish_probe(&self) -> Result<(), sqlx::Error> {
+    /// Waits for the probe for a pooler, which any statement begins. Returns whether it has ended.
+    async fn finish_probe(&self) -> Result<bool, sqlx::Error> {
         // If the runtime of a running probe ends or stalls, the second statement begins the probe
         // again on this runtime.
         for _ in 0..2 {
             self.run(Statement::script("SELECT 1")).await?;
             self.state.pooler.end_of_probe().await;
             if !self.pool.is_postgres() || self.state.pooler.is_probed() {
-                return Ok(());
+                return Ok(true);
             }
         }
-        Err(sqlx::Error::WorkerCrashed)
+        Ok(false)
     }
 
     async fn run(&self, statement: Statement) -> Result<StatementResult, sqlx::Error> {

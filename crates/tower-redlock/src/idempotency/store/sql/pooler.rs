@@ -12,10 +12,9 @@ use std::time::Duration;
 use futures_util::future::try_join;
 use parking_lot::Mutex;
 use sqlx::{ConnectOptions, Connection, Database};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::statement::{Preparation, RunStatement, Statement};
 
@@ -31,6 +30,9 @@ const PROBES: u32 = 3;
 /// The time limit for each step of the probe. The probe uses two connections, so it would hang
 /// behind a pooler with only one backend.
 const DEADLINE: Duration = Duration::from_secs(2);
+
+/// If a step notices its deadline later than this, its task was not running.
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(500);
 
 /// The time for all steps of the probe: one to connect, four in each repetition, and one to spare.
 /// A probe that takes longer is on a runtime that runs no tasks, as between two calls of `block_on`.
@@ -63,6 +65,16 @@ struct Probe {
     /// This channel closes when the task ends, or is dropped with its runtime.
     running: watch::Receiver<()>,
     _task: JoinSet<()>,
+}
+
+/// Why a step of the probe has missed its deadline.
+enum Missed {
+    /// The database has not answered, or a pooler has no free backend. The probe ends, and the store
+    /// notices a pooler only when a statement fails.
+    ByDatabase,
+    /// The process was frozen, or its runtime ran no tasks. That says nothing about the database, so
+    /// the next statement begins the probe again.
+    BySuspension,
 }
 
 impl Pooler {
@@ -110,19 +122,20 @@ impl Pooler {
         if probe.as_ref().is_some_and(Probe::is_running) || self.is_probed() {
             return;
         }
-        let Ok(runtime) = Handle::try_current() else { return };
         let options = Arc::clone(options);
         let findings = Arc::clone(&self.findings);
         let (until_end, running) = watch::channel(());
         let find_out = async move {
-            if loses_statements::<DB>(&options).await {
-                findings.note_lost_statement();
+            match loses_statements::<DB>(&options).await {
+                Ok(true) => findings.note_lost_statement(),
+                Ok(false) | Err(Missed::ByDatabase) => {}
+                Err(Missed::BySuspension) => return,
             }
             findings.is_probed.store(true, Ordering::Release);
             drop(until_end);
         };
         let mut task = JoinSet::new();
-        task.spawn_on(find_out, &runtime);
+        task.spawn(find_out);
         *probe = Some(Probe { began: Instant::now(), running, _task: task });
     }
 
@@ -153,26 +166,24 @@ impl Probe {
     }
 }
 
-/// Returns whether a pooler loses prepared statements. Returns `false` if the probe can't connect
-/// or times out. The store then notices such a pooler later, when a statement fails.
-async fn loses_statements<DB>(options: &Options<DB>) -> bool
+/// Returns whether a pooler loses prepared statements. The answer is `false` if the probe can't
+/// connect.
+async fn loses_statements<DB>(options: &Options<DB>) -> Result<bool, Missed>
 where
     DB: Database<Connection: RunStatement>,
 {
     // With a distant database, one login after the other would miss the deadline.
     let connect = try_join(options.connect(), options.connect());
-    let Ok(Ok((mut one, mut other))) = timeout(DEADLINE, connect).await else { return false };
+    let Ok((mut one, mut other)) = in_time(connect).await? else { return Ok(false) };
     let probe = (0..5).fold(Statement::write(PROBE), |probe, _| probe.bytes("redlock"));
     let probe = probe.text(String::new()).number(0);
     for _ in 0..PROBES {
-        match timeout(DEADLINE, one.run(&probe, Preparation::Kept)).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => return error.as_database_error().is_some(),
-            Err(_) => return false,
+        if let Err(error) = in_time(one.run(&probe, Preparation::Kept)).await? {
+            return Ok(error.as_database_error().is_some());
         }
         // Occupy the backend that has prepared the statement, so that a pooler has to give `one`
         // another backend.
-        let Ok(Ok(transaction)) = timeout(DEADLINE, other.begin()).await else { return false };
+        let Ok(transaction) = in_time(other.begin()).await? else { return Ok(false) };
         // Run the probe in a transaction. Outside of a transaction, SQLx would silently prepare a
         // lost statement again.
         let again = async {
@@ -180,17 +191,24 @@ where
             inside.run(&probe, Preparation::Kept).await?;
             inside.rollback().await
         };
-        match timeout(DEADLINE, again).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return error.as_database_error().is_some(),
-            // The pooler has no free backend, so the probe can't tell.
-            Err(_) => return false,
+        if let Err(error) = in_time(again).await? {
+            return Ok(error.as_database_error().is_some());
         }
-        if !matches!(timeout(DEADLINE, transaction.rollback()).await, Ok(Ok(()))) {
-            return false;
+        if in_time(transaction.rollback()).await?.is_err() {
+            return Ok(false);
         }
     }
-    false
+    Ok(false)
+}
+
+/// Runs one step of the probe within its [`DEADLINE`].
+async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Missed> {
+    let deadline = Instant::now() + DEADLINE;
+    match timeout_at(deadline, step).await {
+        Ok(result) => Ok(result),
+        Err(_) if deadline.elapsed() > MAX_TIMER_DELAY => Err(Missed::BySuspension),
+        Err(_) => Err(Missed::ByDatabase),
+    }
 }
 
 /// If PgBouncer refuses a startup parameter that SQLx always sends, extends the error message with
