@@ -164,7 +164,7 @@ enum Command {
     ///
     /// The command counts the unfinished idempotency records on each lock server, and warns if that
     /// server may lose them. If IDEMPOTENCY_STORE is set, it also reads that store, once and for at
-    /// most 2 seconds. It warns if the store can't be read, or if requests began more than 15
+    /// most 9 seconds. It warns if the store can't be read, or if requests began more than 15
     /// minutes ago and are still unfinished. In Redis, it looks only under the key prefix of the
     /// locks.
     ///
@@ -210,7 +210,7 @@ enum Command {
     /// how to prepare the servers before you deploy. Then run this command once, with the same
     /// settings. It takes one --max-ttl, plus about 2 seconds for each server. Finally, wait until
     /// the longest --min-hold of the old processes has passed, and deploy the services without
-    /// REDLOCK_PREVIOUS.
+    /// REDLOCK_PREVIOUS. Jobs that began before that deployment need the old servers until they end.
     ///
     /// With --config, pass the new file. It differs from the old one only in `servers` or `cluster`,
     /// `previous` and `epoch`.

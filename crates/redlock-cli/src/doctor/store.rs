@@ -12,8 +12,9 @@ use crate::records::{Backend, StoreOptions, VARIABLE};
 use crate::servers::Servers;
 
 /// How long `doctor` waits in total to connect to the store, diagnose it and list its requests. That
-/// takes up to about 30 round trips, and an operator's laptop may be 200 ms away from the store.
-const TOTAL_WAIT: Duration = Duration::from_secs(10);
+/// takes many round trips, and an operator's laptop may be 200 ms away from the store. The time is
+/// shorter than the deadline of `redlock records`, whose error advises an option that `doctor` lacks.
+const TOTAL_WAIT: Duration = Duration::from_secs(9);
 
 /// What `doctor` has learned about the store within [`TOTAL_WAIT`].
 #[derive(Debug, Default)]

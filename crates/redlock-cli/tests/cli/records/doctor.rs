@@ -121,7 +121,7 @@ async fn a_store_that_doctor_cannot_read_is_a_warning_and_changes_no_exit_code()
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("app:{SECRET}@{}", silent.local_addr().unwrap());
     for (store, cause) in [
-        (format!("postgres://{silent}/shop"), "no answer within 10s"),
+        (format!("postgres://{silent}/shop"), "no answer within 9s"),
         (format!("redis://{silent}"), "Warning: "),
         (format!("mysql://{silent}/shop"), "has to begin with"),
         (format!("sqlite://{}/missing.db", folder.path().display()), "SQLite"),
