@@ -41,7 +41,7 @@ use tower_redlock::{IdempotencyLayer, LockScope, RedlockLayer, Rejection, key, s
 use self::proto::{Order, OrderId, OrderStream, Orders, OrdersServer, Receipt};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     tracing_subscriber::fmt().log_internal_errors(false).init(); // the log says why locks fail
     // In production: Redlock::new(Config::from_env()?.build()?)
     let redlock = Redlock::in_memory();
@@ -86,7 +86,7 @@ pub(crate) async fn run(
     (once, lock): (IdempotencyLayer<impl RecordStore>, RedlockLayer),
     streams: Streams,
     redlock: Redlock,
-) -> Result<(), Box<dyn Error>> {
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (mut reporter, health) = tonic_health::server::health_reporter();
 
     let orders = once.named_layer(lock.named_layer(OrdersServer::new(shop)));
@@ -211,21 +211,26 @@ impl Orders for Shop {
         let lock = lock.renew(true).max_hold(Duration::from_secs(60));
         let guard = lock.await.map_err(|error| refusal(error, request.extensions().get()))?;
 
-        // The channel has no limit, so that a client that reads slowly can't keep the order locked.
-        let (progress, mut receiver) = mpsc::unbounded_channel();
+        let (progress, mut receiver) = mpsc::channel(64);
         let shop = self.clone();
-        self.streams.tasks.spawn(async move {
+        let packing = self.streams.tasks.spawn(async move {
             let packed = tokio::select! {
                 packed = shop.pack_items(id, &guard, &progress) => packed,
                 reason = guard.lost() => Err(reason.to_string().into()),
             };
             guard.release().await;
-            if let Err(error) = packed {
-                tracing::error!(%error, id, "an order is only partly packed");
-                progress.send(Err(Status::internal("the order is only partly packed"))).ok();
+            packed
+                .inspect_err(|error| tracing::error!(%error, id, "an order is only partly packed"))
+        });
+
+        let orders = stream::poll_fn(move |cx| receiver.poll_recv(cx)).map(Ok);
+        let failure = stream::once(packing).filter_map(|ended| async move {
+            match ended {
+                Ok(Ok(())) => None,
+                _ => Some(Err(Status::internal("the order is only partly packed"))),
             }
         });
-        Ok(Response::new(stream::poll_fn(move |cx| receiver.poll_recv(cx)).boxed()))
+        Ok(Response::new(orders.chain(failure).boxed()))
     }
 }
 
@@ -234,7 +239,7 @@ impl Shop {
         &self,
         id: u64,
         guard: &Guard,
-        progress: &mpsc::UnboundedSender<Result<Order, Status>>,
+        progress: &mpsc::Sender<Order>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let mut order = self.database.load(id).await;
         while order.packed < order.items {
@@ -242,8 +247,8 @@ impl Shop {
             order.packed += 1;
             guard.ensure(Duration::from_secs(1))?;
             self.database.save(id, order).await;
-            // The work goes on even if the client has left.
-            progress.send(Ok(order)).ok();
+            // A client that has left or reads slowly misses progress, and can't keep the order locked.
+            progress.try_send(order).ok();
         }
         Ok(())
     }

@@ -30,7 +30,7 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{
-    LockedAttempt, MemoryRecords, PendingRecord, Recovery, Unfinished,
+    LockedAttempt, MemoryRecords, PendingRecord, RecordId, Unfinished,
 };
 use tower_redlock::{IdempotencyLayer, RedlockLayer, stop_signal};
 
@@ -94,7 +94,7 @@ struct Instance {
     address: SocketAddr,
     redlock: Redlock,
     database: Database,
-    recovery: Recovery<MemoryRecords>,
+    once: IdempotencyLayer<MemoryRecords>,
     gate: Gate,
     running: JoinHandle<()>,
 }
@@ -109,7 +109,7 @@ impl Instance {
         let config = Config::memory().max_ttl(LONG_TTL).ttl(LONG_TTL);
         let redlock = Redlock::new(config.build().unwrap());
         let layers = variant(example::layers(&redlock, MemoryRecords::new()).unwrap());
-        let recovery = layers.0.recovery();
+        let once = layers.0.clone();
         let streams = Streams::default();
         let database = Database::default();
         let shop = Shop {
@@ -126,7 +126,7 @@ impl Instance {
         let address = incoming.local_addr().unwrap();
         let run = example::run(incoming, shop, layers, streams, redlock.clone());
         let running = tokio::spawn(async move { run.await.unwrap() });
-        Self { address, redlock, database, recovery, gate, running }
+        Self { address, redlock, database, once, gate, running }
     }
 
     fn channel(&self) -> Channel {
@@ -182,10 +182,16 @@ impl Instance {
         self.redlock.lock("order:7").wait(HANG).await.unwrap().release().await;
     }
 
+    /// Returns the record id of the only interrupted call.
+    async fn interrupted_id(&self) -> RecordId {
+        let (id, _) = self.once.recovery().unfinished(1).await.unwrap()[0];
+        id
+    }
+
     /// Locks the only interrupted call.
     async fn interrupted(&self) -> LockedAttempt<MemoryRecords> {
-        let (id, _) = self.recovery.unfinished(1).await.unwrap()[0];
-        self.recovery.lock(&id).await.unwrap().unwrap()
+        let id = self.interrupted_id().await;
+        self.once.recovery().lock(&id).await.unwrap().unwrap()
     }
 
     /// Sends the stop signal, and asserts that the server still works under the lock of order 7.
@@ -613,10 +619,13 @@ async fn after_an_interruption() -> Instance {
 }
 
 async fn complete(
-    call: LockedAttempt<MemoryRecords>,
+    once: &IdempotencyLayer<MemoryRecords>,
+    id: RecordId,
     receipt: Receipt,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     // The recipe begins.
+    let call = once.recovery().lock(&id).await?.ok_or("not interrupted")?;
+    // Look for the charge, and book it in your database.
     let mut body = vec![0]; // uncompressed
     body.extend(u32::try_from(receipt.encoded_len())?.to_be_bytes());
     receipt.encode(&mut body)?;
@@ -632,7 +641,7 @@ async fn the_retry_of_a_completed_call_gets_the_receipt_and_then_the_status() {
     let instance = after_an_interruption().await;
     let receipt = Receipt { text: "recovered".into() };
 
-    complete(instance.interrupted().await, receipt).await.unwrap();
+    complete(&instance.once, instance.interrupted_id().await, receipt).await.unwrap();
 
     let retry = instance.pay(7, &[TOKEN, KEY]).await.unwrap();
     assert_eq!(retry.get_ref().text, "recovered");
@@ -666,12 +675,14 @@ async fn the_retries_of_an_interrupted_and_of_a_settled_call_name_their_problems
     own_process!();
     let instance = after_an_interruption().await;
 
+    let id = instance.interrupted_id().await;
     let interrupted = instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
     instance.interrupted().await.complete_without_body(StatusCode::CREATED).await.unwrap();
     let settled = instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
 
     assert_eq!(interrupted.code(), Code::Aborted);
     assert_eq!(problem(&interrupted), Some("outcome-unknown"));
+    assert!(interrupted.message().contains(&id.to_string()), "{interrupted}");
     assert_eq!(settled.code(), Code::FailedPrecondition);
     assert_eq!(problem(&settled), Some("response-not-stored"));
     for rejected in [interrupted, settled] {
