@@ -128,8 +128,7 @@ impl CheckedServer {
             // The hint is the same for each password, so that it reveals nothing about a real one
             // that looks like a variable.
             Password::Fixed(Some(_)) => {
-                "check username and password, in which variables and templates are not expanded"
-                    .into()
+                "check username and password; variables and templates are not expanded".into()
             }
             // A common mistake is `redis://secret@host`, which names a user and no password.
             Password::Fixed(None) => {
