@@ -80,12 +80,13 @@ impl Stream {
             (Self::Tcp(first), Endpoint::Tcp { host, .. }, Some(tls)) => {
                 let is_address = |host: &str| host.parse::<IpAddr>().is_ok();
                 let peer = [first.peer_addr()?];
-                let mut stream = handshake(tls, host, first).await;
+                // The handshakes are boxed, because they would make the future of each caller large.
+                let mut stream = Box::pin(handshake(tls, host, first)).await;
                 for seed in &*server.seeds_of_cluster {
                     let is_wrong_name = stream.as_ref().is_err_and(lacks_name);
                     if is_wrong_name && is_address(host) && !is_address(&seed.host) {
                         let next = tcp(&peer).await?;
-                        stream = handshake(tls, &seed.host, next).await;
+                        stream = Box::pin(handshake(tls, &seed.host, next)).await;
                     }
                 }
                 Ok(Self::Tls(stream?))
