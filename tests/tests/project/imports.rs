@@ -27,7 +27,7 @@ const CLIENT: &[Module<'_>] = &[
     ("patience", ""),
     ("late", ""),
     ("login_renewal", "resp"),
-    ("stream", "pool_stream"),
+    ("stream", "pool_stream, error"),
     ("pool_stream", "pool_database, resp"),
     ("pool_database", ""),
     ("lookup", ""),
