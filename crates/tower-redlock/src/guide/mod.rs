@@ -64,6 +64,7 @@
 /// [interrupted-requests]: crate::guide::interrupted_requests
 /// [kept-forever]: crate::guide::redis_records#records-that-are-kept-forever
 /// [logs]: crate::guide::monitoring#logs
+/// [lost-records]: crate::guide::redis_records#failovers
 /// [orders]: crate::guide#in-the-repository
 /// [pending-charges]: crate::guide::interrupted_requests#pending-charges
 /// [redis-records]: crate::guide::redis_records
