@@ -37,6 +37,23 @@ const FIRST_LIMIT: usize = 10_000;
 /// [`IdempotencyLayer::recovery`](super::IdempotencyLayer::recovery) creates a `Recovery`. Call it
 /// on the layer that handles the requests, because the recovery uses the settings of that layer.
 ///
+/// [`run`](Self::run) is a task that calls your function for each interrupted request. The function
+/// searches your payment provider for the request's charge. It then *completes* the request by
+/// storing its response, or *aborts* it. The retry of an aborted request runs as a new request, so
+/// follow three rules:
+///
+/// - **Search for exactly the reference that your handler sends.** If your handler sends all 64
+///   digits of the record's id, the task has to search for all 64 digits too. With another length,
+///   the search finds nothing, and a paid request is aborted and charged again.
+/// - **Abort only after a real search has found no charge,** not even a
+///   [pending one](crate::guide::interrupted_requests#pending-charges).
+/// - **Choose a `min_age`** that exceeds the time that a handler runs, plus the delay until the
+///   handler's charge appears in the provider's search.
+///
+/// Several instances may run the task at the same time, because each request is locked while it is
+/// recovered. Without a recovery task, an operator settles interrupted requests with the
+/// `redlock records` command.
+///
 /// # A recovery task
 ///
 /// This task belongs to the payment service in the guide
@@ -175,29 +192,32 @@ const FIRST_LIMIT: usize = 10_000;
 /// `settle --not-done` leaves the payment open, so another amount then needs a call of `fail` or a
 /// new key. Read the count for that call before you settle the request.
 ///
-/// If a request is interrupted before its 422, the task completes it with the outcome of the first
-/// payment, so name the amount in the task's response.
+/// Name the amount in the response that the task stores, because it can differ from the amount in
+/// the request. Suppose that the table has a payment of 500 cents, and a new request with the same
+/// key asks for 900. If that request is interrupted before it gets its 422, the task completes it
+/// with the outcome of the earlier payment. The client that asked for 900 cents then gets the
+/// receipt for 500.
 ///
 /// Never abort a declined request. Its retry would make a new charge with the same reference, and a
 /// later search for that charge could find the old decline instead.
 ///
-/// Several instances may run the task at the same time, because each request is locked while it is
-/// recovered. Follow three rules:
+/// The task leaves three cases to you, and in none of them was the buyer charged:
 ///
-/// - **Search for exactly the reference that your handler sends.** If your handler sends all 64
-///   digits, the task has to search for all 64 digits too. With another length, the search finds
-///   nothing, and a paid request is aborted and charged again.
-/// - **Abort only after a real search has found no charge,** not even a
-///   [pending one](crate::guide::interrupted_requests#pending-charges).
-/// - **Choose a `min_age`** that exceeds the time that a handler runs, plus the delay until the
-///   handler's charge appears in the provider's search.
+/// - If `open` has failed, the request stays unfinished until a retry or an operator ends it.
+/// - The same applies if the first attempt was interrupted before `open`, for example while it
+///   [waited for a lock](crate::guide::interrupted_requests#requests-that-wait-for-a-lock). The
+///   request has no row in your table, so the task skips it in every pass.
+/// - If `fail` has failed, the payment stays open in your table.
 ///
-/// The task leaves two cases to you, and in neither case was the buyer charged. If `open` has
-/// failed, the request stays unfinished until a retry or an operator ends it. If `fail` has failed,
-/// the payment stays open in your table.
+/// **A missing row does not prove that a request did no work,** because the requests of other
+/// routes and services have no row either. So an operator ends the first two cases with the
+/// [steps for a 409](crate::guide::interrupted_requests#what-to-do-about-a-409):
 ///
-/// Without a recovery task, an operator settles interrupted requests with the `redlock records`
-/// command.
+/// 1. Check that the request belongs to this route. The log shows its path if the layer has
+///    [`log_requests`](super::IdempotencyLayer::log_requests). If you can't tell, change nothing.
+/// 2. Check that its reference has neither a row in your table nor a charge at the provider.
+/// 3. Run `redlock records settle --not-done` with `--older-than`, because a retry may have charged
+///    in the meantime. Pass at least the time since you began these checks, plus `min_age`.
 pub struct Recovery<T> {
     lock: Arc<lock::Settings>,
     settings: Arc<Settings>,
