@@ -1,4 +1,4 @@
-// The router of the READMEs. Each test that includes this file has its own `redeem`.
+// The router of the tutorial. Each test that includes this file has its own `redeem`.
 
 // The recipe begins.
 fn app(config: Config) -> Result<Router, LockError> {
@@ -12,9 +12,19 @@ fn app(config: Config) -> Result<Router, LockError> {
 // The recipe ends.
 
 // The recipe begins.
-#[derive(serde::Deserialize)] struct AccountId { account: u64 }
-#[derive(serde::Deserialize)] struct VoucherId { voucher: u64 }
+#[derive(serde::Deserialize)]
+struct AccountId {
+    account: u64,
+}
+
+#[derive(serde::Deserialize)]
+struct VoucherId {
+    voucher: u64,
+}
+
 impl LockResource for VoucherId {
-    fn lock_key(&self) -> Key { Key::hashed(format!("voucher:{}", self.voucher)) }
+    fn lock_key(&self) -> Key {
+        Key::hashed(format!("voucher:{}", self.voucher))
+    }
 }
 // The recipe ends.

@@ -81,9 +81,36 @@ async fn redeem(_: Locked<Query<VoucherId>>, headers: HeaderMap) -> StatusCode {
     faulty(headers).await
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_key_function_of_the_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
+    let config = Config::memory().build().unwrap();
+    let withdraw = faulty;
+    // The recipe begins.
+    let account = key::path_params(|id: u64| format!("account:{id}"));
+    let lock = RedlockLayer::new(config.clone(), account).finish_within(Duration::from_secs(60))?;
+
+    // One withdrawal per account at a time. A competing request gets 423 Locked.
+    let app = Router::new().route("/accounts/{id}/withdrawals", post(withdraw)).layer(lock);
+    // The recipe ends.
+
+    assert_survives(&app, "/accounts/7/withdrawals").await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_extractor_of_the_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
+    let config = Config::memory().build().unwrap();
+    // The recipe begins.
+    let locks = RedlockLayer::scope_only(config.clone()).finish_within(Duration::from_secs(60))?;
+    let app = Router::new().route("/redeem", post(redeem)).layer(locks);
+    // The recipe ends.
+
+    assert_survives(&app, "/redeem?voucher=1").await;
+    Ok(())
+}
+
 #[test]
-fn both_readmes_have_the_router_that_is_tested() {
-    assert_printed(include_str!("../../../../../../README.md"), include_str!("app.rs"));
+fn the_tutorial_has_the_router_that_is_tested() {
     assert_printed(include_str!("../../../../README.md"), include_str!("app.rs"));
 }
 
