@@ -15,6 +15,10 @@ const KEEP_EVENTS: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Where a webhook has the id of its event, which is the same in all deliveries of that event.
 /// The [guide](crate::guide::webhooks) has the values for common senders.
+///
+/// Do not use the id of a payment or of another object, because only the first event of that object
+/// would be handled. The guide says what to do if
+/// [events have no id](crate::guide::webhooks#events-without-an-id).
 #[derive(Clone, Debug)]
 pub struct EventId(KeySource);
 
@@ -79,7 +83,12 @@ impl<T> IdempotencyLayer<T> {
     /// does not handle the event again.
     ///
     /// The [guide](crate::guide::webhooks#what-the-call-sets) also lists the settings that this
-    /// call changes. A later call can change them again.
+    /// call changes. **It replaces earlier values of these settings,** except for the caller. For
+    /// example, `.keep_for(Duration::MAX).webhooks(…)` keeps events for only 30 days.
+    ///
+    /// A later call can change the settings again, with two exceptions: no delivery gets a 410, and
+    /// a temporary refusal is a 503. [`in_progress`](Self::in_progress) changes that 503 only for a
+    /// locked key.
     pub fn webhooks(self, id: EventId) -> Self {
         self.keep_for(KEEP_EVENTS).on_unfinished(Unfinished::PassToHandler).set(|settings| {
             settings.source = id.0;
