@@ -107,7 +107,6 @@ pub mod existing_application {}
 
 /// [bodies]: crate::guide::placement#slow-request-bodies
 /// [example]: crate::guide#in-the-repository
-/// [fingerprint]: crate::IdempotencyLayer::fingerprint
 /// [gaps]: crate::guide::keys#what-the-lock-does-not-cover
 /// [interrupted]: crate::guide::interrupted_requests
 /// [once]: crate::guide::charging_once
@@ -232,6 +231,7 @@ pub mod recipes {}
 /// [interrupted]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 /// [urls]: redlock_core::guide::one_server#which-url-to-use
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
+/// [min replicas]: redlock_core::guide::failovers#where-nothing-protects
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode
 #[doc = include_str!("redis_records.md")]
