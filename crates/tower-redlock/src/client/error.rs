@@ -9,7 +9,8 @@ use redlock_core::LockError;
 
 use crate::BoxError;
 
-/// The error of a request that got no response. Its source is the error of the last attempt.
+/// The error of a request that got no final response. Earlier attempts may have got responses that
+/// called for a retry, such as a 503. Its source is the error of the last attempt.
 ///
 /// The service may have handled the request, unless [`tries`](Self::tries) is 0. To find out, send
 /// it again with the same [`idempotency_key`](Self::idempotency_key).
@@ -57,8 +58,8 @@ impl fmt::Display for RetryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.tries {
             0 => f.write_str("the request was not sent"),
-            1 => f.write_str("the request got no response"),
-            tries => write!(f, "the request got no response in {tries} tries"),
+            1 => f.write_str("the request got no final response"),
+            tries => write!(f, "the request got no final response in {tries} tries"),
         }
     }
 }

@@ -446,6 +446,9 @@ impl RedlockLayer {
     /// With [`Disconnect::Detach`], this is the limit of [`finish_within`](Self::finish_within).
     /// Default: unlimited.
     ///
+    /// This limit alone does not keep a handler running after its client has disconnected. For a
+    /// handler that writes, call `finish_within` instead.
+    ///
     /// # Errors
     ///
     /// [`Invalid`](redlock_core::ErrorKind::Invalid) if the limit is shorter than 1 ms.

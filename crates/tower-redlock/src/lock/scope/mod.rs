@@ -154,7 +154,8 @@ impl LockScope {
     /// rejection with [`Rejection::after_work`].
     ///
     /// If a later call of this method is rejected, the `IdempotencyLayer` stores that rejection as
-    /// the response, unless an earlier attempt of the request was interrupted. The handler may
+    /// the response. The request counts as interrupted instead if the handler has called
+    /// `begin_work`, or if an earlier attempt of the request was interrupted. The handler may
     /// [convert a rejection](Rejection#errors-of-the-application) to its own error type.
     ///
     /// # Several keys
@@ -172,7 +173,8 @@ impl LockScope {
     /// The [`Rejection`] to respond with, if:
     ///
     /// - another request holds the lock, or the lock service is unavailable.
-    /// - the key is empty or too long, or the request has no [tenant](crate::RedlockLayer::tenant).
+    /// - the key is empty or too long.
+    /// - the function of [`tenant`](crate::RedlockLayer::tenant) has returned an error.
     /// - this request would have more than [`max_keys`](crate::RedlockLayer::max_keys) keys.
     /// - this request had a lock with this key and lost it.
     /// - this request has the key as a reader, as a writer, by a permit, or through another layer.
