@@ -125,7 +125,7 @@ impl Guard {
     /// - [`Lost`](crate::ErrorKind::Lost): the lock has run out, or a majority reports another
     ///   token under the key.
     /// - [`Unavailable`](crate::ErrorKind::Unavailable): no majority confirmed. The lock stays
-    ///   valid for as long as before.
+    ///   valid for as long as before, unless `ttl` has shortened the lease.
     /// - [`Invalid`](crate::ErrorKind::Invalid): `ttl` is outside the limits of
     ///   [`LockRequest::ttl`](crate::LockRequest::ttl).
     ///

@@ -94,8 +94,9 @@ impl ConfigBuilder {
     }
 
     /// Sets the time to live (TTL) of a lock: how long the servers keep a key that is neither
-    /// extended nor released. It is counted in whole milliseconds, and can be at most 365 days. It
-    /// must be longer than the clock drift plus 10 ms, or plus twice the
+    /// extended nor released. It is counted in whole milliseconds, and can be at most
+    /// [`max_ttl`](Self::max_ttl) in the default mode, and never more than 365 days. It must be
+    /// longer than the clock drift plus 10 ms, or plus twice the
     /// [`server_deadline`](Self::server_deadline) if you set one.
     ///
     /// If a process crashes, its keys stay locked for up to one TTL, so a short TTL frees them
@@ -335,6 +336,9 @@ impl ConfigBuilder {
     /// `appendonly yes`, `appendfsync always`, and disks that really flush. Each address must
     /// always lead to the same server, so you can't use this setting with
     /// [Sentinels](crate::Server::sentinel) or a Redis Cluster.
+    ///
+    /// **Never set it if a replica can take over.** A promoted replica that restarts would get no
+    /// quarantine, although it may lack locks that are still held.
     ///
     /// Set it in all processes, including the `redlock` CLI (`REDLOCK_DURABLE=true`). The first
     /// process that connects after a restart decides whether there is a quarantine.

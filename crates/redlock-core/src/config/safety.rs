@@ -17,8 +17,9 @@ pub enum Safety {
     /// A server is in quarantine after a restart, a flush, a restore from a backup, or a failover
     /// and failback. The same happens if the key `{redlock}:fence` is deleted, or if the server
     /// [evicts](ServerCheck::Eviction) its first key. A server that is used for the first time
-    /// votes at once if it has run for one `max_ttl`. The guide has a table of the
-    /// [downtime](crate::guide::servers#downtime).
+    /// votes at once if it has run for one `max_ttl`. It still begins with a quarantine if it has
+    /// or had a replica, is behind Sentinel or in a cluster, or runs Redis 6.2. The guide has a
+    /// table of the [downtime](crate::guide::servers#downtime).
     ///
     /// Each server stores two extra keys under the key prefix, `{redlock}:node` and
     /// `{redlock}:fence`. Together they take less than 150 kilobytes, or a few megabytes on a

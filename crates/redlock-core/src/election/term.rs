@@ -85,9 +85,10 @@ impl Term {
     /// process is a candidate again after a pause in which every other candidate can become the
     /// leader.
     ///
-    /// The pause is the longest pause of the [retry policy](crate::ConfigBuilder::retry_interval)
-    /// plus a short margin, which makes 3.05 seconds by default. If the work resigns and then
-    /// returns before its next `await`, its output is dropped, and the election continues.
+    /// The pause is the longest pause of the [retry policy](crate::ConfigBuilder::retry_interval),
+    /// or the election's time to live if that is shorter. A short margin is added, which makes 3.05
+    /// seconds by default. If the work resigns and then returns before its next `await`, its output
+    /// is dropped, and the election continues.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {

@@ -18,6 +18,7 @@ pub enum ErrorKind {
     /// The key is locked, or its wait queue in this process is full. A retry may succeed.
     Contended,
     /// Too few servers are available for a majority: they are down, slow, refused or in quarantine.
+    /// Split votes can cause this error too. In both cases, another process may hold the key.
     Unavailable,
     /// A majority granted the key after the lease had expired, or less of the lease is left than
     /// the caller needs. This is also the error if one of several locks was lost while the request
@@ -83,7 +84,9 @@ impl LockError {
         self.0.kind == ErrorKind::Contended
     }
 
-    /// Returns whether no majority of the servers voted.
+    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable): no majority of the
+    /// servers voted, or their votes were split. This does not prove that the key is free, so
+    /// another process may hold it.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         self.0.kind == ErrorKind::Unavailable

@@ -61,7 +61,8 @@ pub enum LeaseState {
     /// one.
     Held,
     /// The lock is still valid, but no majority confirmed the last extension. It will be lost at
-    /// the end of its validity unless a later extension succeeds. Finish work that can't be undone.
+    /// the end of its validity unless a later extension succeeds. Do not begin work that can't be
+    /// undone, unless [`ensure`](crate::Lease::ensure) confirms that enough time is left for it.
     Jeopardy,
     /// The lock is no longer valid, and another process may hold it.
     Lost(LostReason),

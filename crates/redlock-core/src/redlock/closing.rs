@@ -29,11 +29,12 @@ pub struct Closed {
 impl Redlock {
     /// Closes the lock service while other tasks or threads may still work under its locks.
     ///
-    /// Each holder learns that its lock is lost, and has 250 ms to stop and release it. If a holder
-    /// does not release its lock in that time, its key stays locked, because another process must
-    /// not get a key whose work may still run. A key with [renewal](crate::LockRequest::renew) is
-    /// renewed for as long as its guard exists and the process lives. It is then left to expire,
-    /// like a key without renewal. A warning in the log has the number of these keys.
+    /// Each holder learns that its lock is lost, and has 250 ms to stop and release it, or half of
+    /// `grace` if that is shorter. If a holder does not release its lock in that time, its key
+    /// stays locked, because another process must not get a key whose work may still run. A key
+    /// with [renewal](crate::LockRequest::renew) is renewed for as long as its guard exists and the
+    /// process lives. It is then left to expire, like a key without renewal. A warning in the log
+    /// has the number of these keys.
     ///
     /// The work of [`with_lock`](Self::with_lock), of [`run`](crate::LockRequest::run) and of a
     /// [leader](crate::Election::run) is dropped. Its key is left to expire, because the work may
@@ -69,8 +70,9 @@ impl Redlock {
     /// Refuses new locks, releases those that are held, and waits up to `grace` until the servers
     /// have confirmed everything that was sent. [`Duration::MAX`] means no bound.
     ///
-    /// Holders have 250 ms to stop. Then their keys are released, even if their guards still exist.
-    /// If a holder may work for longer, use [`shutdown`](Self::shutdown).
+    /// Holders have 250 ms to stop, or half of `grace` if that is shorter. Then their keys are
+    /// released, even if their guards still exist. If a holder may work for longer, use
+    /// [`shutdown`](Self::shutdown).
     ///
     /// These keys are left to expire:
     ///

@@ -55,12 +55,12 @@ const DEFAULT_PORT: u16 = 6379;
 ///
 /// | URL | connection |
 /// |---|---|
-/// | `redis://[user][:password]@host[:port][/database]`, `redis://host…` | TCP |
+/// | `redis://[[user][:password]@]host[:port][/database]` | TCP |
 /// | `rediss://…` | TLS, with a verified certificate |
 /// | `redis+unix:///path/to/socket[?db=…&user=…&pass=…]`, `unix://…` | a Unix domain socket |
-/// | `redis+sentinel://[user][:password@]s1,s2:26379,s3/mymaster[/database]` | TCP to the primary, via [Sentinels] |
+/// | `redis+sentinel://[[user][:password]@]s1,s2:26379,s3/mymaster[/database]` | TCP to the primary, via [Sentinels] |
 /// | `rediss+sentinel://…` | TLS to the primary and to the Sentinels |
-/// | `redis+cluster://[user][:password@]seed1,seed2:7000` | TCP to a [Redis Cluster or Valkey Cluster] |
+/// | `redis+cluster://[[user][:password]@]seed1,seed2:7000` | TCP to a [Redis Cluster or Valkey Cluster] |
 /// | `rediss+cluster://…` | TLS to all nodes of the cluster |
 ///
 /// [Sentinels]: Self::sentinel
@@ -277,6 +277,7 @@ impl Server {
     /// Sets whether to use TLS. The certificate of the server is always verified.
     ///
     /// Default: `false`, and `true` for a `rediss://` URL.
+    #[doc(alias = "tls")]
     #[must_use]
     pub fn ssl(mut self, ssl: bool) -> Self {
         match &mut self.endpoint {
@@ -305,6 +306,7 @@ impl Server {
     /// Sets the password. An empty string means no password. A trailing newline is stripped.
     ///
     /// Default: none.
+    #[doc(alias = "password")]
     #[must_use]
     pub fn auth(mut self, password: impl Into<String>) -> Self {
         let password = password.into();
