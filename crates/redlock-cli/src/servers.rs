@@ -90,10 +90,19 @@ pub(crate) struct Servers {
     /// The servers refuse a process whose list of servers differs from the list of the other
     /// processes. With a fleet name, they compare this name instead of the addresses, so that you
     /// can replace a server. If there are several groups, each also needs its own name for that.
+    ///
+    /// With a name, the servers can't detect a wrong address, or a server in the wrong group. To
+    /// replace a server, follow "Changing the servers" in the guide "Running the servers".
+    /// Otherwise two processes can hold the same lock.
+    ///
+    /// Set the name before the servers are first used. A later change needs a higher --epoch in all
+    /// processes, and causes a quarantine.
     #[arg(long, global = true, value_name = "NAME")]
     fleet: Option<String>,
     /// Declare that the servers keep every write, even after a power failure
     /// [default: $REDLOCK_DURABLE]
+    ///
+    /// Never set it if a replica can take over, because a lock could then get a second holder.
     #[arg(long, global = true)]
     durable: bool,
     /// How long to wait for the answer of a server

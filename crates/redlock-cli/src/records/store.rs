@@ -34,6 +34,9 @@ pub(crate) struct StoreOptions {
     ///
     /// If the URL contains a password, use the variable instead, because other users of the machine
     /// can read command-line arguments.
+    ///
+    /// With SQLite, run the command as the user of the service. Otherwise it can leave -wal and
+    /// -shm files that the service can't write.
     #[arg(long, global = true, value_name = "URL")]
     store: Option<String>,
     /// Key prefix of records in Redis, if the service calls `RedisRecords::key_prefix`

@@ -41,7 +41,8 @@ pub(crate) struct Run {
     /// Time to live of the lock: if this machine fails, the key is free after this time
     /// [default: $REDLOCK_TTL or `ttl` of --config, or 10s]
     ///
-    /// The lock is renewed while the command runs, so the command may take longer than this.
+    /// The lock is renewed while the command runs, so the command may take longer than this. In
+    /// `guarded` mode, the time to live can be at most --max-ttl.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
     /// How long to wait if another process holds the lock [default: 0s]
