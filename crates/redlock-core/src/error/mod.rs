@@ -84,9 +84,9 @@ impl LockError {
         self.0.kind == ErrorKind::Contended
     }
 
-    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable): no majority of the
-    /// servers voted, or their votes were split. This does not prove that the key is free, so
-    /// another process may hold it.
+    /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable). Usually no majority of
+    /// the servers has voted, but split votes can cause this error too. It does not prove that the
+    /// key is free.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         self.0.kind == ErrorKind::Unavailable

@@ -69,8 +69,8 @@ type ReportOutage = fn(&LockError, Duration);
 ///
 /// - [`Contended`](crate::ErrorKind::Contended): another process or task held the key for as long
 ///   as the request waited.
-/// - [`Unavailable`](crate::ErrorKind::Unavailable): no majority of the servers voted, or their
-///   votes were split. Another process may hold the key.
+/// - [`Unavailable`](crate::ErrorKind::Unavailable): no majority of the servers voted. Split votes
+///   can cause this error too, as for a scheduled job. Another process may hold the key.
 /// - [`Expired`](crate::ErrorKind::Expired): a majority answered too late, or one of several locks
 ///   was lost while the request waited for the others.
 /// - [`Invalid`](crate::ErrorKind::Invalid): a key or an option is not valid.
