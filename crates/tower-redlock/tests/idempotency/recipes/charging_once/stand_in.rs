@@ -33,8 +33,8 @@ mod provider {
 
     /// Search a real provider's charges for the reference, whatever their state. If you limit the search
     /// in time, begin well before `_since`, because clocks differ. `None` leads to a new charge, so
-    /// return an error if the search fails or finds a pending charge. Also return an error if a
-    /// charge has another amount, unless one with this amount is paid.
+    /// return an error if the search fails or finds a pending charge. A charge for a different
+    /// amount is an error too, unless a charge for the requested amount is paid.
     pub async fn find(reference: &str, cents: u64, _since: SystemTime) -> Result<Option<Decision>, StatusCode> {
         let charges = match read_to_string("charges.txt") {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

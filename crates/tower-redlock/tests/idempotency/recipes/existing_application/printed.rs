@@ -12,8 +12,8 @@ use tower_redlock::{RedlockLayer, Rejection, key};
 #[derive(Clone)]
 struct Caller(String);
 
-/// Runs your extractor before the layers, so that a request that it refuses never reaches them.
-/// If the route needs a role, take the extractor that checks it, because a replay runs no handler.
+/// Runs your extractor before the layers, so that rejected requests never reach them. If the route
+/// requires a role, check it here too, because a replay skips the handler and its extractors.
 async fn authenticate(user: AuthUser, mut request: Request, next: Next) -> Response {
     // Put the company into this string too, if a user can act for several companies or if user
     // ids repeat between companies.
