@@ -1,4 +1,4 @@
-//! Two instances of the README's service behind a real nginx.
+//! Two instances of the tutorial's service behind a real nginx.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -24,7 +24,7 @@ include!("../../idempotency/recipes/locks/app.rs");
 
 async fn redeem(_: Locked<Query<VoucherId>>) {}
 
-/// Starts one instance with the README's server, and one with axum's.
+/// Starts one instance with the tutorial's server, and one with axum's.
 async fn instances(fleet: &Fleet) -> [SocketAddr; 2] {
     let config = || plain_config(fleet.urls()).server_deadline(SERVER_DEADLINE).build().unwrap();
     let service = |config| app(config).unwrap().route("/unlocked", get(async || ()));
