@@ -47,7 +47,7 @@ const FIRST_LIMIT: usize = 10_000;
 ///   the search finds nothing, and a paid request is aborted and charged again.
 /// - **Abort only after a real search has found no charge,** not even a
 ///   [pending one](crate::guide::interrupted_requests#pending-charges).
-/// - **Choose a `min_age`** that exceeds the time that a handler runs, plus the delay until the
+/// - **Give `run` a `min_age`** that exceeds the time that a handler runs, plus the delay until the
 ///   handler's charge appears in the provider's search.
 ///
 /// Several instances may run the task at the same time, because each request is locked while it is
@@ -193,10 +193,10 @@ const FIRST_LIMIT: usize = 10_000;
 /// new key. Read the count for that call before you settle the request.
 ///
 /// Name the amount in the response that the task stores, because it can differ from the amount in
-/// the request. Suppose that the table has a payment of 500 cents, and a new request with the same
-/// key asks for 900. If that request is interrupted before it gets its 422, the task completes it
-/// with the outcome of the earlier payment. The client that asked for 900 cents then gets the
-/// receipt for 500.
+/// the request. Suppose that a payment of 500 cents is paid, its record has expired, and a new
+/// request with the same key asks for 900. If that request is interrupted before it gets its 422,
+/// the task completes it with the outcome of the earlier payment. The client that asked for 900
+/// cents then gets the receipt for 500.
 ///
 /// Never abort a declined request. Its retry would make a new charge with the same reference, and a
 /// later search for that charge could find the old decline instead.
