@@ -20,10 +20,10 @@ use super::network::Network;
 use crate::{Work, keyed, send};
 
 /// The connections that one probe opens.
-const OF_PROBE: u64 = 2;
+pub(super) const OF_PROBE: u64 = 2;
 
 /// Returns a server with the table, and a proxy in front of it.
-async fn migrated() -> (Postgres, Proxy) {
+pub(super) async fn migrated() -> (Postgres, Proxy) {
     let server = Postgres::start();
     let url = server.url("postgres");
     eventually(HANG, "PostgreSQL", async || PgConnection::connect(&url).await).await;
@@ -33,7 +33,7 @@ async fn migrated() -> (Postgres, Proxy) {
 }
 
 /// Returns a pooler, a proxy in front of it, and the URL that leads through both.
-async fn pooled(server: &Postgres, pool_mode: &str) -> (PgBouncer, Proxy, String) {
+pub(super) async fn pooled(server: &Postgres, pool_mode: &str) -> (PgBouncer, Proxy, String) {
     let pooler = PgBouncer::start(server, pool_mode);
     let url = pooler.url("postgres");
     eventually(HANG, "the pooler", async || PgConnection::connect(&url).await).await;
@@ -69,19 +69,19 @@ async fn pay_until_success(app: &Router, patience: Duration) {
 }
 
 /// Returns a pool with one idle connection, which a request gets without waiting.
-async fn connected(proxy: &Proxy, max_connections: u32) -> PgPool {
+pub(super) async fn connected(proxy: &Proxy, max_connections: u32) -> PgPool {
     let options = PgPoolOptions::new().max_connections(max_connections);
     let options = options.test_before_acquire(false).acquire_timeout(HANG);
     options.connect(&proxy.url()).await.unwrap()
 }
 
 /// Drops a request right after it has begun the probe.
-fn give_up_at_once(records: &SqlRecords) {
+pub(super) fn give_up_at_once(records: &SqlRecords) {
     assert!(records.unfinished(1).now_or_never().is_none());
 }
 
 /// Counts the prepared statements of the pool's only free connection.
-async fn kept_statements(pool: &PgPool) -> usize {
+pub(super) async fn kept_statements(pool: &PgPool) -> usize {
     pool.acquire().await.unwrap().cached_statements_size()
 }
 
@@ -206,6 +206,34 @@ async fn a_probe_that_was_suspended_beyond_its_deadline_begins_again() {
     tokio::time::resume();
 
     assert!(records.loses_prepared_statements().await.unwrap());
+}
+
+#[tokio::test]
+async fn a_probe_whose_connections_the_server_ends_begins_again_twice_and_reports_no_pooler() {
+    let (server, proxy) = migrated().await;
+    let records = SqlRecords::from_pool(connected(&proxy, 1).await);
+    // The limit applies only to later connections, which are those of the probe.
+    let _ = server.run("ALTER ROLE redlock SET idle_in_transaction_session_timeout = '1ms'");
+    proxy.delay_replies(Duration::from_millis(50));
+
+    let loses = records.loses_prepared_statements().await;
+
+    assert!(!loses.unwrap());
+    assert_eq!(proxy.accepted(), 1 + 3 * OF_PROBE);
+}
+
+#[tokio::test]
+async fn an_error_on_a_connection_that_still_answers_proves_a_pooler_at_once() {
+    needs(Optional::PgBouncer);
+    let (server, _) = migrated().await;
+    let (_pooler, proxy, url) = pooled(&server, "transaction").await;
+    let options = PgPoolOptions::new().max_connections(1).test_before_acquire(false);
+    let pool = options.connect(&url).await.unwrap();
+
+    let loses = SqlRecords::from_pool(pool).loses_prepared_statements().await;
+
+    assert!(loses.unwrap());
+    assert_eq!(proxy.accepted(), 1 + OF_PROBE);
 }
 
 #[tokio::test]

@@ -8,6 +8,8 @@ mod distance;
 mod network;
 #[cfg(feature = "postgres")]
 mod postgresql;
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod probe_wait;
 #[cfg(feature = "postgres")]
 mod query_plans;
 #[cfg(feature = "sqlite")]
@@ -16,6 +18,8 @@ mod released_records;
 mod round_trips;
 #[cfg(all(feature = "bb8-redis", feature = "postgres"))]
 mod silent_connections;
+#[cfg(all(feature = "bb8-redis", feature = "postgres"))]
+mod statement_cache;
 mod store_calls;
 
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! The store in SQLite or PostgreSQL.
 
+mod cache;
 mod connecting;
 mod expired;
 mod pool;
@@ -115,10 +116,18 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///   `pool_mode = transaction`. The store detects this, logs a warning, and works without them. It
 ///   then needs four round trips for each statement. To avoid that, update PgBouncer and set
 ///   `max_prepared_statements`, use `pool_mode = session`, or connect to PostgreSQL directly.
-/// - To detect such a pooler, the store's first statement begins a probe in the background, which
-///   takes two extra connections and about 30 round trips. Until the probe has ended, statements
-///   need four round trips too. [`create_table`](Self::create_table) and
-///   [`loses_prepared_statements`](Self::loses_prepared_statements) wait for the probe.
+/// - That workaround needs transactions, which PgBouncer's `pool_mode = statement` forbids. In this
+///   mode, set `max_prepared_statements` and leave SQLx's statement cache on, or the store refuses
+///   requests.
+/// - If SQLx's statement cache is off, as with `statement-cache-capacity=0`, a pooler could pass
+///   the arguments of one statement to another. The store then runs each statement in a transaction,
+///   which takes four round trips, with or without a pooler.
+/// - To detect a pooler, the store's first statement begins a probe, which takes two extra
+///   connections and about 30 round trips. Statements wait for the probe for up to three seconds,
+///   so the first request takes longer. If the probe is still running by then, they need four round
+///   trips until it has ended. To finish the probe before the first request, await
+///   [`create_table`](Self::create_table) or
+///   [`loses_prepared_statements`](Self::loses_prepared_statements) at the start.
 #[derive(Clone, Debug)]
 pub struct SqlRecords {
     pool: Pool,
@@ -203,7 +212,8 @@ impl SqlRecords {
     /// | `sqlite::memory:` | the memory of the process; dropped with the last clone |
     ///
     /// While a SQLite file is being backed up, requests have to wait. To avoid that, run
-    /// `PRAGMA journal_mode = WAL` on the file once.
+    /// `PRAGMA journal_mode = WAL` on the file once. **If you then move or copy the file, take its
+    /// `-wal` file along.** Even after a clean stop, the latest records can be only in that file.
     ///
     /// If your own tables are in that file too, begin your transactions with `BEGIN IMMEDIATE`.
     /// [`from_pool`](Self::from_pool) explains why.

@@ -5,8 +5,8 @@
 //! does not know the statements that the connection has prepared. It may even have prepared another
 //! statement under the same name, and run that other statement.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::try_join;
@@ -16,16 +16,21 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
+use super::cache::StatementCache;
 use super::statement::{Preparation, RunStatement, Statement};
 
 /// The statement that tests whether prepared statements survive. Its parameter list is unusual on
 /// purpose: if a pooler runs another prepared statement in its place, the parameters don't fit, so
 /// the other statement fails instead of running.
-const PROBE: &str = "SELECT $1, $2, $3, $4, $5, $6, $7";
+const PROBE: &str =
+    "SELECT $1::bytea, $2::bytea, $3::bytea, $4::bytea, $5::bytea, $6::text, $7::bigint";
 
 /// How often the probe is repeated, because a pooler may pick the same PostgreSQL backend twice by
 /// chance.
 const PROBES: u32 = 3;
+
+/// How often the probe begins again after it has lost a connection.
+const MAX_RESTARTS: u32 = 2;
 
 /// The time limit for each step of the probe. The probe uses two connections, so it would hang
 /// behind a pooler with only one backend.
@@ -34,14 +39,18 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// If a step notices its deadline later than this, its task was not running.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(500);
 
-/// The time for all steps of the probe: one to connect, four in each repetition, and one to spare.
-/// A probe that takes longer is on a runtime that runs no tasks, as between two calls of `block_on`.
-const STALL_TIMEOUT: Duration = DEADLINE.saturating_mul(2 + 4 * PROBES);
+/// The time for all steps of the probe: one to connect, one for the cache, four in each repetition,
+/// and one to spare. A probe that takes longer is on a runtime that runs no tasks, as between two
+/// calls of `block_on`.
+const STALL_TIMEOUT: Duration = DEADLINE.saturating_mul(3 + 4 * PROBES);
 
-/// For how long after the start of the probe statements wait for it. That is enough for a nearby
-/// database. The probe takes about 30 round trips, so with a distant database a statement is faster
-/// if it runs in a transaction instead of waiting.
-const HEAD_START: Duration = Duration::from_millis(250);
+/// Statements wait for the probe until they or the probe have this age. The probe should end before
+/// the first response, because a process that is frozen after its response would leave the probe's
+/// transactions open. The time is enough for the probe's 30 round trips at about 85 ms, and leaves a
+/// more distant database two seconds of the layer's limit for the statement itself.
+///
+/// The age of a probe that begins again counts anew, because that often happens after a freeze.
+const MAX_WAIT: Duration = Duration::from_secs(3);
 
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
 
@@ -57,17 +66,18 @@ pub(super) struct Pooler {
 struct Findings {
     is_probed: AtomicBool,
     loses_statements: AtomicBool,
+    is_cache_off: OnceLock<bool>,
 }
 
 #[derive(Debug)]
 struct Probe {
-    began: Instant,
-    /// This channel closes when the task ends, or is dropped with its runtime.
-    running: watch::Receiver<()>,
+    /// When the probe began, or last began again. This channel closes when the task ends, or is
+    /// dropped with its runtime.
+    began: watch::Receiver<Instant>,
     _task: JoinSet<()>,
 }
 
-/// Why a step of the probe has missed its deadline.
+/// Why the probe has no result.
 enum Missed {
     /// The database has not answered, or a pooler has no free backend. The probe ends, and the store
     /// notices a pooler only when a statement fails.
@@ -75,6 +85,9 @@ enum Missed {
     /// The process was frozen, or its runtime ran no tasks. That says nothing about the database, so
     /// the next statement begins the probe again.
     BySuspension,
+    /// A connection has ended, as after `idle_in_transaction_session_timeout`. That says nothing about
+    /// a pooler, so the probe begins again on new connections.
+    ByDisconnect,
 }
 
 impl Pooler {
@@ -86,36 +99,62 @@ impl Pooler {
         self.findings.loses_statements.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a connection may keep its prepared statements. It may not before the probe
-    /// has ended, because a pooler could run another statement in the place of a kept one.
-    pub(super) fn keeps_statements(&self) -> bool {
-        self.is_probed() && !self.loses_statements()
+    /// Returns whether a statement may run outside of a transaction, as a kept statement. It may not
+    /// before the probe has ended or while SQLx's cache is off, because a pooler could then run
+    /// another statement in its place.
+    pub(super) async fn keeps_statements<C: StatementCache>(
+        &self,
+        connection: &mut C,
+        options: &C::Options,
+    ) -> Result<bool, sqlx::Error> {
+        if !self.is_probed() || self.loses_statements() {
+            return Ok(false);
+        }
+        // This needs a round trip only if the probe has ended before it could ask.
+        Ok(!self.findings.ask_about_cache(connection, options).await?)
     }
 
     pub(super) fn note_lost_statement(&self) {
         self.findings.note_lost_statement();
     }
 
-    /// Begins the probe unless it is running or has ended, and gives it its [`HEAD_START`]. Call
-    /// this only after the pool has connected, because a probe that can't connect is not repeated.
-    pub(super) async fn probe<DB>(&self, options: &Arc<Options<DB>>)
+    /// Begins the probe unless it is running or has ended, and gives it the [`MAX_WAIT`] of a
+    /// statement that began at this time. Call this only after the pool has connected, because a
+    /// probe that can't connect is not repeated.
+    pub(super) async fn probe<DB>(&self, options: &Arc<Options<DB>>, statement_began: Instant)
     where
-        DB: Database<Connection: RunStatement>,
+        DB: Database<Connection: RunStatement + StatementCache>,
     {
         if !self.is_probed() {
             self.begin_probe::<DB>(options);
-            self.wait_for_probe(HEAD_START).await;
+            self.wait_for_probe(|began| began.min(statement_began) + MAX_WAIT).await;
         }
     }
 
     /// Waits until the task of the probe has ended or has stalled.
     pub(super) async fn end_of_probe(&self) {
-        self.wait_for_probe(STALL_TIMEOUT).await;
+        self.wait_for_probe(|began| began + STALL_TIMEOUT).await;
+    }
+
+    /// If a pooler has closed the connection although SQLx's cache is off, adds advice to the error.
+    /// The advice has a condition, because PgBouncer gives all its errors the code 08P01.
+    pub(super) fn explain_refusal(&self, error: sqlx::Error) -> sqlx::Error {
+        let code = error.as_database_error().and_then(|error| error.code());
+        let is_of_pooler = code.is_some_and(|code| code == "08P01");
+        if !is_of_pooler || self.findings.is_cache_off.get() != Some(&true) {
+            return error;
+        }
+        let fix = format!(
+            "{error}; the store needs transactions while SQLx's statement cache is off: if your \
+             pooler forbids them, turn the cache on, and use PgBouncer 1.21 or later with \
+             `max_prepared_statements`"
+        );
+        sqlx::Error::Configuration(fix.into())
     }
 
     fn begin_probe<DB>(&self, options: &Arc<Options<DB>>)
     where
-        DB: Database<Connection: RunStatement>,
+        DB: Database<Connection: RunStatement + StatementCache>,
     {
         let mut probe = self.probe.lock();
         // The order of the checks matters, because the task sets `is_probed` before it ends.
@@ -124,30 +163,56 @@ impl Pooler {
         }
         let options = Arc::clone(options);
         let findings = Arc::clone(&self.findings);
-        let (until_end, running) = watch::channel(());
+        let (restarts, began) = watch::channel(Instant::now());
         let find_out = async move {
-            match loses_statements::<DB>(&options).await {
-                Ok(true) => findings.note_lost_statement(),
-                Ok(false) | Err(Missed::ByDatabase) => {}
-                Err(Missed::BySuspension) => return,
+            for restarts_left in (0..=MAX_RESTARTS).rev() {
+                match loses_statements::<DB>(&options, &findings).await {
+                    Ok(true) => findings.note_lost_statement(),
+                    Err(Missed::ByDisconnect) if restarts_left > 0 => {
+                        restarts.send_replace(Instant::now());
+                        continue;
+                    }
+                    Ok(false) | Err(Missed::ByDatabase | Missed::ByDisconnect) => {}
+                    Err(Missed::BySuspension) => return,
+                }
+                break;
             }
             findings.is_probed.store(true, Ordering::Release);
-            drop(until_end);
         };
         let mut task = JoinSet::new();
         task.spawn(find_out);
-        *probe = Some(Probe { began: Instant::now(), running, _task: task });
+        *probe = Some(Probe { began, _task: task });
     }
 
-    /// Waits for the end of the probe's task, but only until the probe has this age.
-    async fn wait_for_probe(&self, age: Duration) {
-        let probe = self.probe.lock().as_ref().map(|probe| (probe.began, probe.running.clone()));
-        let Some((began, mut running)) = probe else { return };
-        let _ended_or_not = timeout_at(began + age, running.changed()).await;
+    /// Waits for the end of the probe's task, but only until the deadline that follows from the
+    /// probe's latest beginning.
+    async fn wait_for_probe(&self, deadline: impl Fn(Instant) -> Instant) {
+        let began = self.probe.lock().as_ref().map(|probe| probe.began.clone());
+        let Some(mut began) = began else { return };
+        loop {
+            let deadline = deadline(*began.borrow_and_update());
+            let has_begun_again = matches!(timeout_at(deadline, began.changed()).await, Ok(Ok(())));
+            if !has_begun_again {
+                return;
+            }
+        }
     }
 }
 
 impl Findings {
+    /// Returns whether SQLx's cache is off, and remembers the answer for all connections.
+    async fn ask_about_cache<C: StatementCache>(
+        &self,
+        connection: &mut C,
+        options: &C::Options,
+    ) -> Result<bool, sqlx::Error> {
+        if let Some(is_off) = self.is_cache_off.get() {
+            return Ok(*is_off);
+        }
+        let is_off = connection.is_cache_off(options, PROBE).await?;
+        Ok(*self.is_cache_off.get_or_init(|| is_off))
+    }
+
     fn note_lost_statement(&self) {
         if !self.loses_statements.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -161,25 +226,30 @@ impl Findings {
 
 impl Probe {
     fn is_running(&self) -> bool {
-        let has_task = self.running.has_changed().is_ok();
-        has_task && self.began.elapsed() < STALL_TIMEOUT
+        let has_task = self.began.has_changed().is_ok();
+        has_task && self.began.borrow().elapsed() < STALL_TIMEOUT
     }
 }
 
 /// Returns whether a pooler loses prepared statements. The answer is `false` if the probe can't
-/// connect.
-async fn loses_statements<DB>(options: &Options<DB>) -> Result<bool, Missed>
+/// connect, or if SQLx keeps no statements that could be lost.
+async fn loses_statements<DB>(options: &Options<DB>, findings: &Findings) -> Result<bool, Missed>
 where
-    DB: Database<Connection: RunStatement>,
+    DB: Database<Connection: RunStatement + StatementCache>,
 {
     // With a distant database, one login after the other would miss the deadline.
     let connect = try_join(options.connect(), options.connect());
     let Ok((mut one, mut other)) = in_time(connect).await? else { return Ok(false) };
+    match in_time(findings.ask_about_cache(&mut one, options)).await? {
+        Ok(true) => return Ok(false),
+        Ok(false) => {}
+        Err(error) => return proves_pooler(&error, &mut one).await,
+    }
     let probe = (0..5).fold(Statement::write(PROBE), |probe, _| probe.bytes("redlock"));
     let probe = probe.text(String::new()).number(0);
     for _ in 0..PROBES {
         if let Err(error) = in_time(one.run(&probe, Preparation::Kept)).await? {
-            return Ok(error.as_database_error().is_some());
+            return proves_pooler(&error, &mut one).await;
         }
         // Occupy the backend that has prepared the statement, so that a pooler has to give `one`
         // another backend.
@@ -192,13 +262,29 @@ where
             inside.rollback().await
         };
         if let Err(error) = in_time(again).await? {
-            return Ok(error.as_database_error().is_some());
+            return proves_pooler(&error, &mut one).await;
         }
         if in_time(transaction.rollback()).await?.is_err() {
-            return Ok(false);
+            // The transaction may have ended early, and then has occupied no backend.
+            return Err(Missed::ByDisconnect);
         }
     }
     Ok(false)
+}
+
+/// Returns whether an error of the probing statement comes from a pooler that has lost it.
+///
+/// A server also sends an error when it ends a connection. The codes of both kinds overlap, so only
+/// the connection can tell them apart.
+async fn proves_pooler(
+    error: &sqlx::Error,
+    connection: &mut impl Connection,
+) -> Result<bool, Missed> {
+    match in_time(connection.ping()).await {
+        Ok(Ok(())) => Ok(error.as_database_error().is_some()),
+        Err(Missed::BySuspension) => Err(Missed::BySuspension),
+        Ok(Err(_)) | Err(_) => Err(Missed::ByDisconnect),
+    }
 }
 
 /// Runs one step of the probe within its [`DEADLINE`].
