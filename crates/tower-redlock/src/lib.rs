@@ -113,25 +113,33 @@
 //! of the headings below. [Problem types](layer#problem-types) lists their statuses, and how to
 //! replace these responses with your own.
 //!
+//! **If a refused lock has no `Retry-After`, part of the work may be done,** because a handler can
+//! ask for a lock after it has charged a card. Send such a request again only with the same
+//! idempotency key. If it has no key, look up its outcome first. This rule holds for the types from
+//! `locked` to `closing`. In gRPC, such a response has a `grpc-retry-pushback-ms` of -1.
+//!
 //! ## locked
-//! Another request or process holds the lock, so this request was not handled and can safely be
-//! sent again ([details](layer::RejectionKind::Locked)).
+//! Another request or process holds the lock. After the time in `Retry-After`, send the request again,
+//! with the same idempotency key if it has one. Without that header,
+//! [work may be done](#error-responses)
+//! ([details](layer::RejectionKind::Locked)).
 //!
 //! ## too-many-requests
-//! All permits of the key are in use, so the request was not handled
+//! All permits of the key are in use. Without a `Retry-After`, [work may be done](#error-responses)
 //! ([details](layer::RejectionKind::TooManyRequests)).
 //!
 //! ## lock-unavailable
-//! Too few lock servers voted for the lock, so the request was not handled
+//! Too few lock servers voted for the lock, or too little of its time was left. Without a
+//! `Retry-After`, [work may be done](#error-responses)
 //! ([details](layer::RejectionKind::Unavailable)).
 //!
 //! ## lock-quarantined
-//! The lock servers grant no locks until their quarantine ends by itself, so the request was not
-//! handled ([details](layer::RejectionKind::Quarantined)).
+//! The lock servers grant no locks until their quarantine ends by itself. Without a `Retry-After`,
+//! [work may be done](#error-responses) ([details](layer::RejectionKind::Quarantined)).
 //!
 //! ## lock-key-occupied
-//! Another program keeps data under the key, so neither the request nor a retry is handled
-//! ([details](layer::RejectionKind::Occupied)).
+//! Another program keeps data under the key, so a retry gets no lock either, and
+//! [work may be done](#error-responses) ([details](layer::RejectionKind::Occupied)).
 //!
 //! ## closing
 //! This instance is shutting down: after a 503 the request was not handled, and after a 500 part of

@@ -9,13 +9,17 @@
 /// [`on_rejection`](crate::RedlockLayer::on_rejection). Middleware outside of the layer can read
 /// it, for example to count rejections by route. Stored responses have no kind.
 ///
+/// A handler can be refused a lock after it has done work. Where a variant says that the request was
+/// not handled, it assumes that no work came before the lock. [Error
+/// responses](crate#error-responses) has the rule for clients in the other case.
+///
 /// A kind on a response does not prove that no work was done. A handler may do its work, call
 /// another service in the same process, and then return the rejection of that service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RejectionKind {
-    /// `locked` (423). Another request or process holds the lock. The request was not handled, so
-    /// the client can safely send it again. The body has two durations:
+    /// `locked` (423). Another request or process holds the lock, so the request was not handled.
+    /// The body has two durations:
     ///
     /// - `retry_after_ms` estimates when the lock will be free, based on how long recent requests
     ///   held their locks. The `Retry-After` header is the same duration in seconds, rounded up.
@@ -23,7 +27,7 @@ pub enum RejectionKind {
     /// - `lease_remaining_ms` is the time until the lock expires, unless its holder renews it.
     ///
     /// Both are missing if the time is unknown. This happens if another program has stored a value
-    /// without an expiry under the key.
+    /// without an expiry under the key. `retry_after_ms` is also missing after work.
     Locked,
     /// `too-many-requests` (429). All permits of the key are in use.
     /// [`RedlockLayer::permits`](crate::RedlockLayer::permits) or
@@ -36,6 +40,9 @@ pub enum RejectionKind {
     /// `redlock doctor` finds the cause. The request was not handled. For work that may safely be
     /// done twice, [`OnUnavailable`](crate::layer::OnUnavailable) lets requests run during such an
     /// outage.
+    ///
+    /// The status is 500 if part of the work may be done, as when a handler returns the error of
+    /// [`Lease::ensure`](redlock_core::Lease::ensure).
     Unavailable,
     /// `lock-quarantined` (503). The lock servers may have lost data, so they are in
     /// [quarantine](redlock_core::guide::default_mode) and grant no locks. The request was not
@@ -54,7 +61,7 @@ pub enum RejectionKind {
     Occupied,
     /// `closing` (503 or 500). This instance of the service is shutting down. With the status 503,
     /// the request was not handled, and another instance can handle its retry. With the status 500,
-    /// the runtime ended while the handler was running, so part of the work may be done.
+    /// the handler was already running, so part of the work may be done.
     Closing,
     /// `lock-lost` (500 or 503). The handler was stopped because its lock was lost, or because it
     /// reached the time limit of [`finish_within`](crate::RedlockLayer::finish_within) or
@@ -96,8 +103,8 @@ pub enum RejectionKind {
     /// be checked. The request was not handled.
     FencesUnavailable,
     /// `bad-idempotency-key` (400). The request must have an `Idempotency-Key` of 1 to 255 visible
-    /// ASCII characters. If the service expects the key in another place, the `detail` names that
-    /// place.
+    /// ASCII characters, as [`key`](crate::idempotency::key) describes. If the service expects the
+    /// key in another place, the `detail` names that place.
     BadIdempotencyKey,
     /// `idempotency-key-reused` (422). An earlier request had the same key, but another query or
     /// body. This request was not handled. A retry must have the same query and body as the first
@@ -112,8 +119,8 @@ pub enum RejectionKind {
     /// handled before. This attempt was not handled.
     RecordsUnavailable,
     /// `response-not-stored` (410). The request was handled before, but its response can't be
-    /// replayed: the body was too large, was too slow, or ended with an error. The `detail` has the
-    /// status of the original response.
+    /// replayed: the body was too large, was too slow, or ended with an error, or an operator has
+    /// settled the request with `settle --done`. The `detail` has the stored status.
     ResponseNotStored,
     /// `outcome-unknown` (409). An earlier attempt of the request was interrupted, for example
     /// because its process ended. Part of the work may be done, so the request was not handled

@@ -19,15 +19,20 @@ impl From<LockError> for Rejection {
         let unavailable = StatusCode::SERVICE_UNAVAILABLE;
         let misconfigured = StatusCode::INTERNAL_SERVER_ERROR;
         let after = error.retry_after();
+        let outage =
+            |kind, reason| Self::refused_for_now(kind, unavailable, reason).retriable(after);
         let rejection = match error.kind() {
             ErrorKind::Contended => {
-                let detail = match after {
-                    Some(_) => "another request holds the lock; try again later",
+                let kind = RejectionKind::Locked;
+                let status = StatusCode::LOCKED;
+                let rejection = match after {
+                    Some(_) => {
+                        Self::refused_for_now(kind, status, "another request holds the lock")
+                    }
                     // The key has no known expiry. Another program may have stored a permanent
                     // value under it.
-                    None => "the resource is locked for an unknown time",
+                    None => Self::new(kind, status, "the resource is locked for an unknown time"),
                 };
-                let rejection = Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail);
                 // A holder that uses this library usually releases its lock long before the end of
                 // the lease, so the client may retry earlier.
                 let retry_after = if is_ours(&error) {
@@ -47,23 +52,23 @@ impl From<LockError> for Rejection {
             }
             ErrorKind::Closed => Self::closing(),
             ErrorKind::Expired => {
-                let detail = "the lock servers responded too slowly; try again later";
-                Self::new(RejectionKind::Unavailable, unavailable, detail).retriable(after)
+                let reason = if error.servers().is_empty() {
+                    "too little of the lock's time was left"
+                } else {
+                    "the lock servers responded too slowly"
+                };
+                outage(RejectionKind::Unavailable, reason)
             }
             _ if error.is_quarantined() => {
-                let detail = "the lock servers are in quarantine after a possible data loss; try \
-                              again later";
-                Self::new(RejectionKind::Quarantined, unavailable, detail).retriable(after)
+                let reason = "the lock servers are in quarantine after a possible data loss";
+                outage(RejectionKind::Quarantined, reason)
             }
             _ if error.is_occupied() => {
                 let detail = "the lock key of this request is occupied by data of another \
                               program; contact the operator of the service";
                 Self::new(RejectionKind::Occupied, misconfigured, detail)
             }
-            _ => {
-                let detail = "the lock service is unavailable; try again later";
-                Self::new(RejectionKind::Unavailable, unavailable, detail).retriable(after)
-            }
+            _ => outage(RejectionKind::Unavailable, "the lock service is unavailable"),
         };
         let rejection = if error.was_held() { rejection.after_work() } else { rejection };
         rejection.caused_by(error)

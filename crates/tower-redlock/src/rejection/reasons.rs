@@ -14,6 +14,9 @@ use crate::key::KeyRejection;
 /// The `Retry-After` of a temporary failure whose end is unknown.
 pub(super) const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// The advice at the end of a refused lock's message. `after_work` replaces it.
+const TRY_AGAIN: &str = "; try again later";
+
 impl Rejection {
     pub(super) fn new(kind: RejectionKind, status: StatusCode, detail: impl Into<String>) -> Self {
         Self {
@@ -36,6 +39,11 @@ impl Rejection {
         }
     }
 
+    /// Like `new`, for a lock that may be granted later. Adds that advice to the reason.
+    pub(super) fn refused_for_now(kind: RejectionKind, status: StatusCode, reason: &str) -> Self {
+        Self::new(kind, status, [reason, TRY_AGAIN].concat())
+    }
+
     pub(super) fn retriable(mut self, after: Option<Duration>) -> Self {
         self.retry_after = Some(after.unwrap_or(DEFAULT_RETRY_AFTER));
         self
@@ -44,8 +52,8 @@ impl Rejection {
     /// The rejection of a request that can't get an in-process lock, because another request holds
     /// it. Only `OnUnavailable::ThisProcessOnly` uses such locks.
     pub(crate) fn locked_in_process() -> Self {
-        let detail = "another request holds the lock; try again later";
-        Self::new(RejectionKind::Locked, StatusCode::LOCKED, detail).retriable(None)
+        let reason = "another request holds the lock";
+        Self::refused_for_now(RejectionKind::Locked, StatusCode::LOCKED, reason).retriable(None)
     }
 
     /// Turns the rejection for a locked key into one for a key without a free permit.
@@ -53,7 +61,7 @@ impl Rejection {
         if self.kind != RejectionKind::Locked {
             return self;
         }
-        let detail = "too many requests of this kind are running; try again later";
+        let detail = ["too many requests of this kind are running", TRY_AGAIN].concat();
         let kind = RejectionKind::TooManyRequests;
         let status = StatusCode::TOO_MANY_REQUESTS;
         Self { kind, status, detail: detail.into(), ..self }
@@ -106,7 +114,8 @@ impl Rejection {
     /// Marks a rejection that a handler returns after it has already done some work. An
     /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) then stores the response, so that
     /// a retry does not repeat the work. A 503 becomes a 500, because some proxies repeat a POST
-    /// after a 503.
+    /// after a 503. The response has no `Retry-After`, and the message of a refused lock says that
+    /// part of the work may be done.
     ///
     /// If a retry should finish the request instead, use
     /// [`begin_work`](crate::idempotency::PendingRecord::begin_work). The rejection for a lost lock
@@ -122,9 +131,13 @@ impl Rejection {
     /// }
     /// ```
     #[must_use]
-    pub fn after_work(self) -> Self {
+    pub fn after_work(mut self) -> Self {
         if let Some(work) = self.responder.work() {
             work.done();
+        }
+        if self.nothing_done && self.kind.is_refused_lock() {
+            let reason = self.detail.strip_suffix(TRY_AGAIN).unwrap_or(&self.detail);
+            self.detail = format!("{reason}; part of the work may be done").into();
         }
         Self { nothing_done: false, ..self }
     }
@@ -155,14 +168,14 @@ impl Rejection {
     }
 
     pub(crate) fn closing() -> Self {
-        let detail = "the service is closing; try again later";
-        Self::new(RejectionKind::Closing, StatusCode::SERVICE_UNAVAILABLE, detail).retriable(None)
+        let reason = "the service is closing";
+        let unavailable = StatusCode::SERVICE_UNAVAILABLE;
+        Self::refused_for_now(RejectionKind::Closing, unavailable, reason).retriable(None)
     }
 
     /// The rejection of a request whose detached handler was dropped because the runtime shut down.
     pub(crate) fn stopped() -> Self {
-        let detail =
-            "the service shut down while the request was running; part of the work may be done";
+        let detail = "the service shut down while the request was running";
         let rejection = Self::new(RejectionKind::Closing, StatusCode::SERVICE_UNAVAILABLE, detail);
         rejection.retriable(None).after_work()
     }
@@ -366,6 +379,20 @@ mod tests {
         assert_eq!(bad.status(), StatusCode::BAD_REQUEST);
         assert!(!bad.headers().contains_key(RETRY_AFTER));
         assert_eq!(body(&bad)["detail"], "no key");
+    }
+
+    #[test]
+    fn a_refused_lock_says_once_that_work_may_be_done() {
+        let no_permit = Rejection::locked_in_process().without_permit();
+        let occupied = Rejection::new(RejectionKind::Occupied, StatusCode::OK, "it is occupied");
+        for (rejection, reason) in [
+            (no_permit, "too many requests of this kind are running"),
+            (occupied, "it is occupied"),
+            (Rejection::stopped(), "the service shut down while the request was running"),
+        ] {
+            let marked = rejection.after_work().after_work();
+            assert_eq!(marked.detail(), format!("{reason}; part of the work may be done"));
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Which responses are stored, and what a retry gets.
 
+mod after_work;
 mod framing;
 mod grpc_frames;
 mod refused_locks;
