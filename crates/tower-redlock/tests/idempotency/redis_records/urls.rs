@@ -1,13 +1,14 @@
 //! Locks and records with the same URL.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use axum::Router;
 use futures_util::future::{FutureExt, join_all};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{
-    HANG, Log, Optional, RedisCluster, RedisServer, Sentinels, eventually, needs, own_process,
-    plain_config,
+    HANG, Log, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
+    own_process, plain_config,
 };
 use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
 use tracing::Level;
@@ -244,6 +245,55 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
     }
 
     assert!(!log.text().contains("hunter2"));
+}
+
+#[tokio::test]
+async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_connection() {
+    let server = RedisServer::start().await;
+    let proxy = Proxy::in_front_of(&server).await;
+    let port = proxy.port();
+
+    for (scheme, end) in [
+        ("redis", "?ssl=True"),
+        ("redis", "/2?timeout=5&TLS=1"),
+        ("redis", "?useSsl=yes#insecure"),
+        ("redis", "?secure"),
+        ("redis", "?ssl=false&ssl=hunter2"),
+        ("redis", "?%73sl=true"),
+        ("REDIS", "?useTLS="),
+        ("valkey", "?ssl=required"),
+        ("redis+cluster", "?ssl=true"),
+        ("redis+sentinel", "/main?ssl=true"),
+    ] {
+        let url = format!("{scheme}://:hunter2@127.0.0.1:{port}{end}");
+
+        let error = RedisRecords::connect(&url).await.unwrap_err();
+
+        let text = error.to_string();
+        assert_eq!(proxy.accepted(), 0, "{url}");
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{url}");
+        assert!(text.contains("rediss://"), "{text}");
+        assert!(!text.contains("hunter2"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn a_parameter_for_tls_is_ignored_if_it_is_off_or_the_url_has_no_plain_tcp() {
+    let server = RedisServer::options().unix_socket().start().await;
+    let tcp = server.url();
+    let unix = server.unix_url();
+
+    for url in [
+        format!("{tcp}?ssl=False"),
+        format!("{tcp}?tls=0&secure=no"),
+        format!("{tcp}?useSsl=OFF#insecure"),
+        format!("{tcp}?ssl_cert_reqs=none&name=ssl"),
+        format!("{unix}?ssl=true"),
+    ] {
+        let records = RedisRecords::connect(&url).await;
+
+        assert!(records.is_ok(), "{url}: {records:?}");
+    }
 }
 
 #[tokio::test]

@@ -129,7 +129,8 @@ impl RedisRecords {
     ///
     /// # Errors
     ///
-    /// - The URL is invalid.
+    /// - The URL is invalid, or asks for TLS with a parameter such as `ssl=true` instead of
+    ///   `rediss://`.
     /// - The server can't be reached within four seconds, or refuses the login.
     /// - The server may evict records, or is a replica outside of a cluster.
     ///

@@ -9,6 +9,7 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use bb8_redis::redis::io::tcp::TcpSettings;
 use bb8_redis::redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo};
+use percent_encoding::percent_decode_str;
 use redlock_core::Server;
 use redlock_core::client_for_records::SharedConnection;
 use tokio::time::timeout;
@@ -16,6 +17,12 @@ use tokio::time::timeout;
 use super::error::{Failure, Kind};
 use super::keyspace::{Keyspace, Origin, SyncFuture};
 use crate::store_call::{STORE_WAIT, no_answer};
+
+/// The parameters with which other clients turn TLS on.
+const TLS_SWITCHES: [&str; 5] = ["ssl", "tls", "usessl", "usetls", "secure"];
+
+/// The values with which other clients leave TLS off.
+const OFF: [&str; 4] = ["false", "0", "no", "off"];
 
 /// Connects to the server, and checks its settings.
 ///
@@ -38,6 +45,7 @@ async fn open(url: &str) -> io::Result<Keyspace> {
         query => format!("{address}?{query}"),
     });
     let scheme = address.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    check_tls_switches(&scheme, query)?;
     let (objection, without_parameters) = match SharedConnection::to(&server) {
         Ok(connection) => match checked(&connection).await {
             Ok(mut keyspace) => {
@@ -90,6 +98,32 @@ async fn open(url: &str) -> io::Result<Keyspace> {
         }
     }
     Err(objection)
+}
+
+/// Refuses a URL without TLS whose parameters ask for TLS. The reading of version 0.2.2 would ignore
+/// them, and send the password in plain text.
+fn check_tls_switches(scheme: &str, query: &str) -> io::Result<()> {
+    let (protocol, topology) = scheme.split_once('+').unwrap_or((scheme, ""));
+    if !matches!(protocol, "redis" | "valkey") || topology == "unix" {
+        return Ok(());
+    }
+    let normalized = |text| percent_decode_str(text).decode_utf8_lossy().trim().to_lowercase();
+    let (query, _fragment) = query.split_once('#').unwrap_or((query, ""));
+    for parameter in query.split('&') {
+        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        let name = normalized(name);
+        let value = normalized(value);
+        if TLS_SWITCHES.contains(&&*name) && !OFF.contains(&&*value) {
+            // The error does not quote the value, which may be a part of a mistyped password.
+            let fix = format!(
+                "the URL of `RedisRecords` has the parameter `{name}`, which does not turn TLS on: \
+                 remove it, and for TLS begin the URL with rediss://, rediss+cluster:// or \
+                 rediss+sentinel://"
+            );
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, fix));
+        }
+    }
+    Ok(())
 }
 
 /// Parses the URL with the `redis` crate, as version 0.2.2 did. Returns `None` if the parser fails,
