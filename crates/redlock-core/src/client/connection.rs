@@ -88,6 +88,13 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Closes the connection, so that no unanswered request reaches the server afterwards.
+    pub(super) fn abandon(self) {
+        if self.owes_replies() {
+            self.stream.discard_unsent_on_drop();
+        }
+    }
+
     /// Whether the server behaves like a proxy such as twemproxy: it answers `PING` on a new
     /// connection, and closes that connection at `HELLO`. A port that expects TLS answers neither.
     async fn is_proxy(server: &CheckedServer) -> bool {

@@ -70,6 +70,21 @@ impl Stream {
         Ok(Some(tcp.peer_addr()?.ip()))
     }
 
+    /// Makes the operating system discard the undelivered bytes when this stream is dropped. By
+    /// default, it keeps sending them for minutes. The socket of a pool is out of reach.
+    pub(super) fn discard_unsent_on_drop(&self) {
+        let tcp = match self {
+            Self::Tcp(tcp) => tcp,
+            Self::Tls(tls) => tls.get_ref().0,
+            #[cfg(unix)]
+            Self::Unix(_) => return,
+            #[cfg(feature = "bb8-redis")]
+            Self::Pool(_) => return,
+        };
+        // This fails only if the connection has ended, and then nothing is sent anyway.
+        _ = SockRef::from(tcp).set_linger(Some(Duration::ZERO));
+    }
+
     /// Begins TLS if it is configured.
     ///
     /// A node of a cluster that announces only an IP address often has a certificate for the name

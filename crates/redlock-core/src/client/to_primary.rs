@@ -168,6 +168,11 @@ impl PrimaryConnection {
         self.connection.allow_long_replies();
     }
 
+    /// Closes the connection, so that no unanswered request reaches the server afterwards.
+    pub(super) fn abandon(self) {
+        self.connection.abandon();
+    }
+
     /// The buffer for requests. The next poll for a reply sends the buffered requests.
     pub(crate) fn requests(&mut self) -> &mut Requests {
         self.connection.requests()

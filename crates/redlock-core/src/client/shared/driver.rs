@@ -13,6 +13,9 @@
 //! For the same reason, the first new connection after a silence is discarded. Its handshake may
 //! have waited for the stalled server while the address moved to the new primary. Sentinels and a
 //! cluster reveal that themselves, so under them the connection is kept.
+//!
+//! The driver *abandons* each connection that it gives up, which discards the undelivered calls.
+//! Their callers may undo them over the next connection, so they must not arrive later.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -162,7 +165,7 @@ impl Driver {
                 () = &mut tick => {}
             }
             *waiting_since.lock() = None;
-            self.retired.retain(Line::has_callers);
+            self.retired.extract_if(.., |line| !line.has_callers()).for_each(Line::abandon);
             self.connect_if_due();
             for _ in 0..MAX_CALLS {
                 let Some(call) = self.next_call() else { break };
@@ -172,6 +175,7 @@ impl Driver {
                 }
             }
         }
+        self.current.into_iter().chain(self.retired).for_each(Line::abandon);
     }
 
     fn has_calls(&self) -> bool {
@@ -190,7 +194,8 @@ impl Driver {
             self.retired.push(silent);
             has_news = true;
         }
-        self.retired.retain_mut(|line| line.receive(cx, |_| {}).is_ok());
+        let ended = self.retired.extract_if(.., |line| line.receive(cx, |_| {}).is_err());
+        ended.for_each(Line::abandon);
         // Don't poll an idle connection of a pool. Polling would make it send `PING`, for which the
         // Redis user may lack the permission.
         let is_polled = |line: &Line| !line.awaited.is_empty() || !self.picker.server().has_pool();
@@ -205,6 +210,8 @@ impl Driver {
             has_news |= received.is_err();
             if received.is_ok() {
                 self.keep(line, hint);
+            } else {
+                line.abandon();
             }
         }
         if let Some(Poll::Ready((picker, opened))) =
@@ -363,6 +370,10 @@ impl Line {
 
     fn is_silent(&self) -> bool {
         !self.awaited.is_empty() && self.heard_at.elapsed() >= MAX_SILENCE
+    }
+
+    fn abandon(self) {
+        self.connection.abandon();
     }
 
     fn send(&mut self, Call { command, only, answer }: Call) {

@@ -67,6 +67,15 @@ impl Firewall {
         nft("add rule test faults @th,256,40 0x5300000004 delete @known { tcp sport }");
     }
 
+    /// Drops the packets that are sent from this port, also after [`recover`](Self::recover).
+    pub(super) fn mute(&self, port: u16) {
+        nft(&format!("add rule test input tcp sport {port} drop"));
+    }
+
+    pub(super) fn unmute_all(&self) {
+        nft("flush chain test input");
+    }
+
     /// Causes no further faults. Forgotten flows stay forgotten.
     pub(super) fn recover(&self) {
         nft("flush chain test faults");

@@ -1,6 +1,7 @@
 //! Services on a network whose kernel drops packets. Each test prints its figures.
 
 mod firewall;
+mod late_writes;
 
 use std::net::SocketAddr;
 use std::time::Duration;
