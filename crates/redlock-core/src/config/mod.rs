@@ -224,7 +224,7 @@ impl Config {
     /// Returns the TTL rounded down to whole milliseconds. Fails if the TTL is too short to leave
     /// any validity after the acquisition, or is longer than [`max_ttl`](Self::max_ttl).
     pub(crate) fn usable_ttl(&self, ttl: Duration) -> Result<Duration, ConfigError> {
-        let usable = check::usable_ttl(ttl, self.drift(), self.timing.ttl_reserve())?;
+        let usable = check::usable_ttl(ttl, self.drift(), |_| self.timing.ttl_reserve())?;
         if self.settings.safety == Safety::Guarded && usable > self.max_ttl {
             let fix = format!(
                 "it is longer than max_ttl, {:?}, so the lock could outlast the quarantine of a server that lost \
@@ -254,7 +254,7 @@ impl Config {
         if min_hold <= ttl {
             return Ok(ttl);
         }
-        let usable = check::usable_ttl(min_hold, self.drift(), self.timing.ttl_reserve());
+        let usable = check::usable_ttl(min_hold, self.drift(), |_| self.timing.ttl_reserve());
         let usable = usable.map_err(|error| error.of("min_hold"))?;
         Ok(if self.is_long_hold(min_hold) { ttl } else { usable })
     }

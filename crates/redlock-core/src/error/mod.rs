@@ -291,8 +291,8 @@ impl LockError {
     /// The error for an attempt that got no fencing token, because other locks raised the counter
     /// past every token that it proposed.
     pub(crate) fn outpaced(servers: Vec<ServerReport>) -> Self {
-        let reason = "other processes raise the key's fencing counter faster than this process can; the network may \
-            be slow, or the key very busy";
+        let reason = "the lock was not granted, because other processes kept taking the next fencing token first; \
+            if this repeats, check whether the key is very busy, or this process is slower to reach the lock servers";
         Self::new(ErrorKind::Unavailable, reason).with(|inner| {
             inner.retry_after = Some(Duration::ZERO);
             inner.servers = servers;

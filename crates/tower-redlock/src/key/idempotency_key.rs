@@ -44,8 +44,8 @@ impl fmt::Display for Named<'_> {
 /// # Errors
 ///
 /// [`KeyRejection`] with status 400 if there are several keys, or if the key is neither a string
-/// (RFC 9651, section 3.3.3) nor 1 to 255 visible ASCII characters. Parameters after a quoted
-/// string, such as `;a=1`, are ignored.
+/// (RFC 9651, section 3.3.3) nor 1 to 255 visible ASCII characters other than `,`, `"` and `\`.
+/// Parameters after a quoted string, such as `;a=1`, are ignored.
 pub fn key(parts: &Parts) -> Result<Option<String>, KeyRejection> {
     in_header(parts, &HEADER)
 }
@@ -64,7 +64,9 @@ pub(crate) fn in_header(parts: &Parts, name: &HeaderName) -> Result<Option<Strin
         Some(key) if (1..=MAX_LEN).contains(&key.len()) => Ok(Some(key)),
         _ => {
             let detail = format!(
-                "{} must be 1 to {MAX_LEN} visible ASCII characters, in quotes or not",
+                "{} must be 1 to {MAX_LEN} visible ASCII characters; if it has a space, a comma, a \
+                 double quote or a backslash, put it in double quotes, and escape the last two with \
+                 a backslash",
                 Named(name)
             );
             Err(detail.into())

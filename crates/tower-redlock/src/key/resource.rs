@@ -162,7 +162,7 @@ impl From<String> for KeyRejection {
 
 impl From<StatusCode> for KeyRejection {
     fn from(status: StatusCode) -> Self {
-        Self::new(status, "the request names no resource to lock")
+        Self::new(status, "the service can't identify the caller or the resource of this request")
     }
 }
 

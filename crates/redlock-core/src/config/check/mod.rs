@@ -10,6 +10,7 @@ use crate::config::check::groups::Source;
 use crate::config::defaults::DEFAULT_MAX_TTL;
 use crate::config::drift::Drift;
 use crate::config::label::check_label;
+use crate::config::timing::Timing;
 use crate::config::{Backoff, ConfigBuilder, ConfigError, Group, Safety, Server, text};
 use crate::key::{Key, may_become_reserved};
 
@@ -38,7 +39,8 @@ impl ConfigBuilder {
         if let Some(skew) = self.settings.max_clock_skew {
             check_max_clock_skew(skew, self.settings.safety)?;
         }
-        let usable = usable_ttl(ttl, self.drift(), self.timing().ttl_reserve());
+        let reserve_of = |ttl| Timing::new(ttl, self.server_deadline).ttl_reserve();
+        let usable = usable_ttl(ttl, self.drift(), reserve_of);
         // If the user has set only `max_ttl`, and `ttl` was derived from it, make the error name
         // `max_ttl`.
         usable.map_err(|error| match (self.ttl, self.max_ttl) {
@@ -107,11 +109,11 @@ impl ConfigBuilder {
 }
 
 /// Returns the TTL in whole milliseconds, if it is longer than the clock drift plus twice the
-/// [reserve](super::timing::Timing::ttl_reserve).
+/// [reserve](Timing::ttl_reserve). `reserve_of` returns the reserve that would apply to a TTL.
 pub(super) fn usable_ttl(
     ttl: Duration,
     drift: Drift,
-    reserve: Duration,
+    reserve_of: impl Fn(Duration) -> Duration,
 ) -> Result<Duration, ConfigError> {
     let whole = whole_millis(ttl);
     let error = |fix: String| Err(ConfigError::new("ttl", format!("{ttl:?}"), fix));
@@ -122,29 +124,64 @@ pub(super) fn usable_ttl(
         return error("it is longer than a year: set at most 365 days".into());
     }
     let drifted = drift.of(whole);
-    let reserves = reserve.saturating_mul(2);
-    if whole <= drifted.saturating_add(reserves) {
-        // Solve `ttl = drift(ttl) + reserves`, to suggest the shortest usable TTL.
-        let fixed = drift.fixed().saturating_add(reserves);
-        let least_millis = fixed.as_secs_f64() / (1.0 - drift.factor) * 1000.0;
-        let longer = if least_millis < YEAR.as_secs_f64() * 1000.0 {
-            format!("a ttl of at least {}ms, or ", least_millis.floor() + 1.0)
-        } else {
-            String::new()
-        };
-        let or_else = if !drift.max_skew.is_zero() {
-            "a smaller max_clock_skew, which is subtracted four times"
-        } else if drift.factor > 0.5 {
-            "a smaller drift_factor"
-        } else {
-            "a shorter server_deadline"
-        };
-        return error(format!(
-            "nothing is left of the ttl after the clock drift, {drifted:?}, and two server deadlines of \
-             {reserve:?}: set {longer}{or_else}"
-        ));
+    let reserve = reserve_of(ttl);
+    if leaves_validity(whole, drift, reserve) {
+        return Ok(whole);
     }
-    Ok(whole)
+    let longer = shortest_ttl(whole, drift, reserve_of);
+    let longer = longer.map(|ttl| format!("a ttl of at least {}ms", ttl.as_millis()));
+    let fixes: Vec<_> = longer.into_iter().chain(other_fix(whole, drift, reserve)).collect();
+    let fixes = if fixes.is_empty() {
+        "a smaller max_clock_skew and a shorter server_deadline".into()
+    } else {
+        fixes.join(", or ")
+    };
+    error(format!(
+        "nothing is left of the ttl after the clock drift, {drifted:?}, and two server deadlines of \
+         {reserve:?}: set {fixes}"
+    ))
+}
+
+fn leaves_validity(ttl: Duration, drift: Drift, reserve: Duration) -> bool {
+    ttl > drift.of(ttl).saturating_add(reserve.saturating_mul(2))
+}
+
+/// Returns the shortest usable TTL above `ttl`, unless that is longer than a year.
+fn shortest_ttl(
+    mut ttl: Duration,
+    drift: Drift,
+    reserve_of: impl Fn(Duration) -> Duration,
+) -> Option<Duration> {
+    // Solve `ttl = drift(ttl) + reserves`. Repeat that, because the default reserve grows with the TTL.
+    while !leaves_validity(ttl, drift, reserve_of(ttl)) {
+        let fixed = drift.fixed().saturating_add(reserve_of(ttl).saturating_mul(2));
+        let solution =
+            Duration::try_from_secs_f64(fixed.as_secs_f64() / (1.0 - drift.factor)).ok()?;
+        ttl = whole_millis(solution).max(ttl).saturating_add(MILLISECOND);
+        if ttl > YEAR {
+            return None;
+        }
+    }
+    Some(ttl)
+}
+
+/// Returns a change of another setting that makes this TTL usable, if there is one.
+fn other_fix(ttl: Duration, drift: Drift, reserve: Duration) -> Option<String> {
+    if leaves_validity(ttl, Drift { max_skew: MILLISECOND, ..drift }, reserve) {
+        return Some("a smaller max_clock_skew, which is subtracted four times".into());
+    }
+    if drift.factor > 0.5 {
+        return Some("a smaller drift_factor".into());
+    }
+    // The advice names a value, because the default `server_deadline` is much longer than its reserve.
+    let deadline = whole_millis(drift.validity_of(ttl).saturating_sub(MILLISECOND) / 2);
+    if deadline.is_zero() {
+        return None;
+    }
+    let deadline = deadline.as_millis();
+    Some(format!(
+        "a server_deadline of at most {deadline}ms, if your servers always answer so fast"
+    ))
 }
 
 fn check_max_clock_skew(skew: Duration, safety: Safety) -> Result<(), ConfigError> {
@@ -154,7 +191,7 @@ fn check_max_clock_skew(skew: Duration, safety: Safety) -> Result<(), ConfigErro
     }
     if skew < MILLISECOND {
         return error(
-            "clocks never agree so closely, and commands take time: set at least 1ms, such as 50ms",
+            "clocks never agree so closely, and commands take time: set at least 1ms, such as 500ms",
         );
     }
     Ok(())
@@ -280,6 +317,40 @@ pub(super) mod tests {
         let default = "two server deadlines of 5ms";
         assert_refused(one().ttl(millis(12)), "ttl", "12ms", default);
         assert!(one().ttl(millis(13)).build().is_ok());
+    }
+
+    /// Returns the number of milliseconds that follows these words in the error.
+    fn advised(error: &ConfigError, words: &str) -> Duration {
+        let (_, advice) = error.fix().split_once(words).unwrap();
+        let (number, _) = advice.split_once("ms").unwrap();
+        millis(number.parse().unwrap())
+    }
+
+    #[test]
+    fn the_server_deadline_that_an_error_advises_makes_a_short_ttl_usable() {
+        for ttl in [millis(6), millis(50), millis(100), millis(103)] {
+            let error = one().build().unwrap().usable_ttl(ttl).unwrap_err();
+
+            let deadline = advised(&error, "a server_deadline of at most ");
+
+            let config = one().server_deadline(deadline).build().unwrap();
+            assert!(config.usable_ttl(ttl).is_ok(), "{error}");
+        }
+        let too_short = one().ttl(millis(3)).build().unwrap_err();
+        assert!(too_short.fix().ends_with("set a ttl of at least 13ms"), "{too_short}");
+    }
+
+    #[test]
+    fn the_ttl_that_an_error_advises_allows_for_its_longer_default_reserve() {
+        for skew in [20, 50, 200, 500] {
+            let builder = one().max_clock_skew(millis(skew));
+            let error = builder.clone().ttl(millis(50)).build().unwrap_err();
+
+            let ttl = advised(&error, "a ttl of at least ");
+
+            assert!(builder.clone().ttl(ttl).build().is_ok(), "{error}");
+            assert!(builder.ttl(ttl - MILLISECOND).build().is_err(), "{error}");
+        }
     }
 
     #[test]
@@ -460,7 +531,7 @@ pub(super) mod tests {
     #[test]
     fn a_clock_skew_needs_the_guarded_mode_and_leaves_some_validity() {
         let none = one().max_clock_skew(Duration::ZERO);
-        assert_refused(none, "max_clock_skew", "0ns", "at least 1ms");
+        assert_refused(none, "max_clock_skew", "0ns", "at least 1ms, such as 500ms");
 
         let plain = one().max_clock_skew(millis(50)).safety(Safety::Plain);
         assert_refused(plain, "max_clock_skew", "50ms", "guarded");
@@ -495,11 +566,11 @@ pub(super) mod tests {
             deadline in 1_u64..100_000,
         ) {
             let drift = Drift { factor, max_skew: millis(skew) };
-            let error = usable_ttl(millis(1), drift, millis(deadline)).unwrap_err().to_string();
+            let error = usable_ttl(millis(1), drift, |_| millis(deadline)).unwrap_err().to_string();
             let (_, advice) = error.split_once("a ttl of at least ").unwrap();
             let (advice, _) = advice.split_once("ms").unwrap();
             let advised = millis(advice.parse().unwrap());
-            prop_assert!(usable_ttl(advised, drift, millis(deadline)).is_ok(), "{}", error);
+            prop_assert!(usable_ttl(advised, drift, |_| millis(deadline)).is_ok(), "{}", error);
         }
     }
 }

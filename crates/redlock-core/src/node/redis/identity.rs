@@ -128,7 +128,8 @@ impl Reassignments {
         if self.0.swap(reassignment, Ordering::Relaxed) == reassignment {
             return Ok(());
         }
-        Err("it has voted under another address before, and votes again on the next connection")
+        Err("it has moved here from another configured address; no action is needed, because it \
+             votes again when this process has reconnected")
     }
 }
 

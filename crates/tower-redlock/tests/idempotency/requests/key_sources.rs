@@ -18,9 +18,13 @@ async fn a_key_may_be_in_a_header_with_another_name() {
     assert!(is_replayed(&send(&app, event("\"msg_1\""), "").await));
     assert!(!is_replayed(&send(&app, event("msg_2"), "").await));
 
+    let needs_quotes = "`webhook-id` must be 1 to 255 visible ASCII characters; if it has a space, a \
+                        comma, a double quote or a backslash, put it in double quotes, and escape \
+                        the last two with a backslash";
     for (request, detail) in [
         (keyed("k"), "`webhook-id` is missing; this request requires a unique key there"),
-        (event("a b"), "`webhook-id` must be 1 to 255 visible ASCII characters, in quotes or not"),
+        (event("a b"), needs_quotes),
+        (event("a,b"), needs_quotes),
         (event("a").header("webhook-id", "b"), "the header `webhook-id` was sent more than once"),
     ] {
         let refused = send(&app, request, "").await;
