@@ -1,20 +1,65 @@
 //! How long a statement waits for the probe for a pooler. Only the tests advance the time.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use redlock_tests::{HANG, Proxy, frozen};
+use redlock_tests::{HANG, Postgres, frozen};
+use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgPool};
+use tokio::net::UnixStream;
 use tokio::runtime::Builder;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, spawn_blocking, yield_now};
 use tokio::time::advance;
 use tower_redlock::idempotency::{RecordStore, SqlRecords};
 
-use super::distance::{OF_PROBE, connected, give_up_at_once, kept_statements, migrated};
+use super::distance::{give_up_at_once, kept_statements, migrated};
+use super::network::Network;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The least time by which a timer is certainly over.
 const TICK: Duration = Duration::from_millis(2);
+
+/// A relay that can keep new connections waiting. Unlike a `Proxy`, it needs no timer.
+struct Door {
+    is_open: watch::Sender<bool>,
+    url: String,
+}
+
+impl Door {
+    async fn in_front_of(server: &Postgres) -> Self {
+        let is_open = watch::Sender::new(true);
+        let door = is_open.clone();
+        let socket = server.socket();
+        let connect = move || {
+            let mut is_open = door.subscribe();
+            let socket = socket.clone();
+            async move {
+                is_open.wait_for(|is_open| *is_open).await.unwrap();
+                UnixStream::connect(socket).await
+            }
+        };
+        let port = Arc::<Network>::default().relay(connect).await;
+        let url = format!("postgres://redlock@127.0.0.1:{port}/postgres?sslmode=disable");
+        Self { is_open, url }
+    }
+
+    /// Returns a pool with one idle connection.
+    async fn pool(&self, max_connections: u32) -> PgPool {
+        let options = PgPoolOptions::new().max_connections(max_connections);
+        let options = options.test_before_acquire(false).acquire_timeout(HANG);
+        options.connect(&self.url).await.unwrap()
+    }
+
+    fn set_open(&self, is_open: bool) {
+        self.is_open.send_replace(is_open);
+    }
+
+    fn has_waiting_connection(&self) -> bool {
+        self.is_open.receiver_count() > 0
+    }
+}
 
 /// Like `eventually`, but needs no timer of tokio. `frozen` has the deadline.
 async fn until(mut is_true: impl FnMut() -> bool) {
@@ -32,21 +77,19 @@ fn first_lookup(pool: &PgPool) -> JoinHandle<SqlRecords> {
     })
 }
 
-async fn until_the_probe_connects(proxy: &Proxy, pool: &PgPool) {
-    until(|| proxy.accepted() == u64::from(pool.size()) + OF_PROBE).await;
-}
-
 /// A process may be frozen as soon as it has responded.
 #[tokio::test]
 async fn a_probe_that_takes_more_than_a_second_has_ended_before_the_first_statement() {
-    let (server, proxy) = migrated().await;
-    let pool = connected(&proxy, 1).await;
-    proxy.delay_handshakes(SECOND);
+    let (server, _) = migrated().await;
+    let door = Door::in_front_of(&server).await;
+    let pool = door.pool(1).await;
+    door.set_open(false);
 
     let _records = frozen(async {
         let lookup = first_lookup(&pool);
-        until_the_probe_connects(&proxy, &pool).await;
+        until(|| door.has_waiting_connection()).await;
         advance(SECOND + TICK).await;
+        door.set_open(true);
         lookup.await.unwrap()
     })
     .await;
@@ -58,19 +101,18 @@ async fn a_probe_that_takes_more_than_a_second_has_ended_before_the_first_statem
 
 #[tokio::test]
 async fn the_wait_for_a_connection_counts_for_the_three_seconds_of_a_statement() {
-    let (_server, proxy) = migrated().await;
-    let pool = connected(&proxy, 1).await;
-    let busy = pool.acquire().await.unwrap();
-    proxy.delay_handshakes(HANG);
+    let (server, _) = migrated().await;
+    let door = Door::in_front_of(&server).await;
+    let pool = door.pool(1).await;
+    let mut busy = pool.acquire().await.unwrap();
+    door.set_open(false);
 
     let _records = frozen(async {
         let lookup = first_lookup(&pool);
-        tokio::task::yield_now().await;
+        yield_now().await;
         advance(2 * SECOND).await;
-        // The store opens a connection to learn why the pool has none.
-        until(|| proxy.accepted() == 2).await;
-        drop(busy);
-        until(|| proxy.accepted() == 2 + OF_PROBE).await;
+        busy.return_to_pool().await;
+        until(|| pool.num_idle() == 0).await;
         advance(SECOND + TICK).await;
         lookup.await.unwrap()
     })
@@ -81,9 +123,10 @@ async fn the_wait_for_a_connection_counts_for_the_three_seconds_of_a_statement()
 
 #[tokio::test]
 async fn a_later_statement_waits_only_until_the_probe_is_three_seconds_old() {
-    let (_server, proxy) = migrated().await;
+    let (server, _) = migrated().await;
+    let door = Door::in_front_of(&server).await;
     // The request on the other runtime takes one of the connections with it.
-    let pool = connected(&proxy, 2).await;
+    let pool = door.pool(2).await;
     let records = SqlRecords::from_pool(pool.clone());
     let never_runs = Builder::new_current_thread().enable_all().build().unwrap();
     let entered = never_runs.enter();
@@ -104,24 +147,25 @@ async fn a_later_statement_waits_only_until_the_probe_is_three_seconds_old() {
 
 #[tokio::test]
 async fn only_the_silence_after_the_wait_closes_idle_connections() {
-    let (server, proxy) = migrated().await;
-    let pool = connected(&proxy, 2).await;
+    let (server, _) = migrated().await;
+    let door = Door::in_front_of(&server).await;
+    let pool = door.pool(2).await;
     drop([pool.acquire().await.unwrap(), pool.acquire().await.unwrap()]);
     let mut operator = PgConnection::connect(&server.url("postgres")).await.unwrap();
     let mut vacuum = operator.begin().await.unwrap();
     sqlx::query("LOCK TABLE idempotency_records").execute(&mut *vacuum).await.unwrap();
     let is_blocked = || server.run("SELECT count(*) FROM pg_locks WHERE NOT granted") == "1";
-    proxy.delay_handshakes(HANG);
+    door.set_open(false);
 
     frozen(async {
         until(|| pool.num_idle() == 2).await;
         let lookup = first_lookup(&pool);
-        until_the_probe_connects(&proxy, &pool).await;
+        until(|| door.has_waiting_connection()).await;
         advance(2 * SECOND + TICK).await;
         until(is_blocked).await;
 
         advance(3 * SECOND).await;
-        tokio::task::yield_now().await;
+        yield_now().await;
         assert_eq!(pool.num_idle(), 1);
 
         advance(SECOND + TICK).await;

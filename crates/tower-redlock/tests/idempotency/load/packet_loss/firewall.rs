@@ -50,6 +50,11 @@ impl Firewall {
         }
     }
 
+    /// Drops all packets to this port.
+    pub(super) fn cut_off(&self, port: u16) {
+        nft(&format!("add rule test faults tcp dport {port} drop"));
+    }
+
     /// Lets replies from this port pass only in flows that begin from now on.
     pub(super) fn track_flows(&self, port: u16) {
         nft(&format!(

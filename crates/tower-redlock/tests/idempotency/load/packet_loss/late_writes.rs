@@ -69,7 +69,7 @@ impl Servers {
             gate.entered().await;
             firewall.mute(port);
             for sentinel in self.sentinels.ports() {
-                firewall.lose(sentinel, 100);
+                firewall.cut_off(sentinel);
             }
             gate.open();
         };
