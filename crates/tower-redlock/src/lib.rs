@@ -119,10 +119,9 @@
 //! `locked` to `closing`. In gRPC, such a response has a `grpc-retry-pushback-ms` of -1.
 //!
 //! ## locked
-//! Another request or process holds the lock. After the time in `Retry-After`, send the request again,
-//! with the same idempotency key if it has one. Without that header,
-//! [work may be done](#error-responses)
-//! ([details](layer::RejectionKind::Locked)).
+//! Another request or process holds the lock. After the time in `Retry-After`, send the request
+//! again, with the same idempotency key if it has one. Without that header,
+//! [work may be done](#error-responses) ([details](layer::RejectionKind::Locked)).
 //!
 //! ## too-many-requests
 //! All permits of the key are in use. Without a `Retry-After`, [work may be done](#error-responses)

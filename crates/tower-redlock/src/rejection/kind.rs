@@ -9,9 +9,9 @@
 /// [`on_rejection`](crate::RedlockLayer::on_rejection). Middleware outside of the layer can read
 /// it, for example to count rejections by route. Stored responses have no kind.
 ///
-/// A handler can be refused a lock after it has done work. Where a variant says that the request was
-/// not handled, it assumes that no work came before the lock. [Error
-/// responses](crate#error-responses) has the rule for clients in the other case.
+/// A handler can be refused a lock after it has done work. Where a variant says that the request
+/// was not handled, it assumes that no work came before the lock.
+/// [Error responses](crate#error-responses) has the rule for clients in the other case.
 ///
 /// A kind on a response does not prove that no work was done. A handler may do its work, call
 /// another service in the same process, and then return the rejection of that service.

@@ -152,7 +152,8 @@ fn shortest_ttl(
     drift: Drift,
     reserve_of: impl Fn(Duration) -> Duration,
 ) -> Option<Duration> {
-    // Solve `ttl = drift(ttl) + reserves`. Repeat that, because the default reserve grows with the TTL.
+    // Solve `ttl = drift(ttl) + reserves`. Repeat that, because the default reserve grows with the
+    // TTL.
     while !leaves_validity(ttl, drift, reserve_of(ttl)) {
         let fixed = drift.fixed().saturating_add(reserve_of(ttl).saturating_mul(2));
         let solution =
@@ -173,7 +174,8 @@ fn other_fix(ttl: Duration, drift: Drift, reserve: Duration) -> Option<String> {
     if drift.factor > 0.5 {
         return Some("a smaller drift_factor".into());
     }
-    // The advice names a value, because the default `server_deadline` is much longer than its reserve.
+    // The advice names a value, because the default `server_deadline` is much longer than its
+    // reserve.
     let deadline = whole_millis(drift.validity_of(ttl).saturating_sub(MILLISECOND) / 2);
     if deadline.is_zero() {
         return None;

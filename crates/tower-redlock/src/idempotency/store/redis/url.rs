@@ -100,8 +100,8 @@ async fn open(url: &str) -> io::Result<Keyspace> {
     Err(objection)
 }
 
-/// Refuses a URL without TLS whose parameters ask for TLS. The reading of version 0.2.2 would ignore
-/// them, and send the password in plain text.
+/// Refuses a URL without TLS whose parameters ask for TLS. The reading of version 0.2.2 would
+/// ignore them, and send the password in plain text.
 fn check_tls_switches(scheme: &str, query: &str) -> io::Result<()> {
     let (protocol, topology) = scheme.split_once('+').unwrap_or((scheme, ""));
     if !matches!(protocol, "redis" | "valkey") || topology == "unix" {

@@ -1,8 +1,9 @@
 //! Finds out whether the application has turned off SQLx's cache of prepared statements.
 //!
-//! Without the cache, SQLx prepares a statement that has no name, and sends its arguments in a second
-//! exchange. Between the two, a pooler may move the connection to another PostgreSQL process. The
-//! arguments then reach the statement of another client, and no error is raised if they fit.
+//! Without the cache, SQLx prepares a statement that has no name, and sends its arguments in a
+//! second exchange. Between the two, a pooler may move the connection to another PostgreSQL
+//! process. The arguments then reach the statement of another client, and no error is raised if
+//! they fit.
 
 use sqlx::Connection;
 
@@ -32,8 +33,8 @@ impl StatementCache for sqlx::AnyConnection {
 
 #[cfg(feature = "postgres")]
 impl StatementCache for sqlx::PgConnection {
-    /// Asks the connection, because the options show the capacity only through `to_url_lossy`, which
-    /// can panic.
+    /// Asks the connection, because the options show the capacity only through `to_url_lossy`,
+    /// which can panic.
     async fn is_cache_off(
         &mut self,
         _: &Self::Options,

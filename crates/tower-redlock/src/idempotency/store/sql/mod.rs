@@ -120,8 +120,8 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 ///   mode, set `max_prepared_statements` and leave SQLx's statement cache on, or the store refuses
 ///   requests.
 /// - If SQLx's statement cache is off, as with `statement-cache-capacity=0`, a pooler could pass
-///   the arguments of one statement to another. The store then runs each statement in a transaction,
-///   which takes four round trips, with or without a pooler.
+///   the arguments of one statement to another. The store then runs each statement in a
+///   transaction, which takes four round trips, with or without a pooler.
 /// - To detect a pooler, the store's first statement begins a probe, which takes two extra
 ///   connections and about 30 round trips. Statements wait for the probe for up to three seconds,
 ///   so the first request takes longer. If the probe is still running by then, they need four round

@@ -46,8 +46,8 @@ const STALL_TIMEOUT: Duration = DEADLINE.saturating_mul(3 + 4 * PROBES);
 
 /// Statements wait for the probe until they or the probe have this age. The probe should end before
 /// the first response, because a process that is frozen after its response would leave the probe's
-/// transactions open. The time is enough for the probe's 30 round trips at about 85 ms, and leaves a
-/// more distant database two seconds of the layer's limit for the statement itself.
+/// transactions open. The time is enough for the probe's 30 round trips at about 85 ms, and leaves
+/// a more distant database two seconds of the layer's limit for the statement itself.
 ///
 /// The age of a probe that begins again counts anew, because that often happens after a freeze.
 const MAX_WAIT: Duration = Duration::from_secs(3);
@@ -78,16 +78,16 @@ struct Probe {
 }
 
 /// Why the probe has no result.
-enum Missed {
+enum Interruption {
     /// The database has not answered, or a pooler has no free backend. The probe ends, and the store
     /// notices a pooler only when a statement fails.
-    ByDatabase,
+    Timeout,
     /// The process was frozen, or its runtime ran no tasks. That says nothing about the database, so
     /// the next statement begins the probe again.
-    BySuspension,
-    /// A connection has ended, as after `idle_in_transaction_session_timeout`. That says nothing about
-    /// a pooler, so the probe begins again on new connections.
-    ByDisconnect,
+    Suspension,
+    /// A connection has ended, as after `idle_in_transaction_session_timeout`. That says nothing
+    /// about a pooler, so the probe begins again on new connections.
+    Disconnect,
 }
 
 impl Pooler {
@@ -99,8 +99,8 @@ impl Pooler {
         self.findings.loses_statements.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a statement may run outside of a transaction, as a kept statement. It may not
-    /// before the probe has ended or while SQLx's cache is off, because a pooler could then run
+    /// Returns whether a statement may run outside of a transaction, as a kept statement. It may
+    /// not before the probe has ended or while SQLx's cache is off, because a pooler could then run
     /// another statement in its place.
     pub(super) async fn keeps_statements<C: StatementCache>(
         &self,
@@ -136,8 +136,8 @@ impl Pooler {
         self.wait_for_probe(|began| began + STALL_TIMEOUT).await;
     }
 
-    /// If a pooler has closed the connection although SQLx's cache is off, adds advice to the error.
-    /// The advice has a condition, because PgBouncer gives all its errors the code 08P01.
+    /// If a pooler has closed the connection although SQLx's cache is off, adds advice to the
+    /// error. The advice has a condition, because PgBouncer gives all its errors the code 08P01.
     pub(super) fn explain_refusal(&self, error: sqlx::Error) -> sqlx::Error {
         let code = error.as_database_error().and_then(|error| error.code());
         let is_of_pooler = code.is_some_and(|code| code == "08P01");
@@ -168,12 +168,12 @@ impl Pooler {
             for restarts_left in (0..=MAX_RESTARTS).rev() {
                 match loses_statements::<DB>(&options, &findings).await {
                     Ok(true) => findings.note_lost_statement(),
-                    Err(Missed::ByDisconnect) if restarts_left > 0 => {
+                    Err(Interruption::Disconnect) if restarts_left > 0 => {
                         restarts.send_replace(Instant::now());
                         continue;
                     }
-                    Ok(false) | Err(Missed::ByDatabase | Missed::ByDisconnect) => {}
-                    Err(Missed::BySuspension) => return,
+                    Ok(false) | Err(Interruption::Timeout | Interruption::Disconnect) => {}
+                    Err(Interruption::Suspension) => return,
                 }
                 break;
             }
@@ -233,7 +233,10 @@ impl Probe {
 
 /// Returns whether a pooler loses prepared statements. The answer is `false` if the probe can't
 /// connect, or if SQLx keeps no statements that could be lost.
-async fn loses_statements<DB>(options: &Options<DB>, findings: &Findings) -> Result<bool, Missed>
+async fn loses_statements<DB>(
+    options: &Options<DB>,
+    findings: &Findings,
+) -> Result<bool, Interruption>
 where
     DB: Database<Connection: RunStatement + StatementCache>,
 {
@@ -266,7 +269,7 @@ where
         }
         if in_time(transaction.rollback()).await?.is_err() {
             // The transaction may have ended early, and then has occupied no backend.
-            return Err(Missed::ByDisconnect);
+            return Err(Interruption::Disconnect);
         }
     }
     Ok(false)
@@ -279,21 +282,21 @@ where
 async fn proves_pooler(
     error: &sqlx::Error,
     connection: &mut impl Connection,
-) -> Result<bool, Missed> {
+) -> Result<bool, Interruption> {
     match in_time(connection.ping()).await {
         Ok(Ok(())) => Ok(error.as_database_error().is_some()),
-        Err(Missed::BySuspension) => Err(Missed::BySuspension),
-        Ok(Err(_)) | Err(_) => Err(Missed::ByDisconnect),
+        Err(Interruption::Suspension) => Err(Interruption::Suspension),
+        Ok(Err(_)) | Err(_) => Err(Interruption::Disconnect),
     }
 }
 
 /// Runs one step of the probe within its [`DEADLINE`].
-async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Missed> {
+async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Interruption> {
     let deadline = Instant::now() + DEADLINE;
     match timeout_at(deadline, step).await {
         Ok(result) => Ok(result),
-        Err(_) if deadline.elapsed() > MAX_TIMER_DELAY => Err(Missed::BySuspension),
-        Err(_) => Err(Missed::ByDatabase),
+        Err(_) if deadline.elapsed() > MAX_TIMER_DELAY => Err(Interruption::Suspension),
+        Err(_) => Err(Interruption::Timeout),
     }
 }
 

@@ -56,8 +56,8 @@ impl Servers {
     }
 
     /// Sends a payment, and cuts the store off from its primary and its Sentinels while the payment
-    /// waits at the gate. Only the store's old connection stays cut off. Returns the first response,
-    /// and the port of that connection.
+    /// waits at the gate. Only the store's old connection stays cut off. Returns the first
+    /// response, and the port of that connection.
     async fn pay_through_a_cut(
         &self,
         firewall: &Firewall,
