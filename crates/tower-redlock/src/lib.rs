@@ -272,6 +272,9 @@ pub mod layer {
     //! [`RedlockLayer::problems`](crate::RedlockLayer::problems) changes the first part of the
     //! `type`.
     //!
+    //! The tables show the usual case. If a lock is [refused after work](crate#error-responses),
+    //! the response has no `Retry-After`, and a 503 becomes a 500.
+    //!
     //! Most clients see these:
     //!
     //! | reason | status | `type` |

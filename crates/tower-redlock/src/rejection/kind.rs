@@ -18,8 +18,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RejectionKind {
-    /// `locked` (423). Another request or process holds the lock, so the request was not handled.
-    /// The body has two durations:
+    /// `locked` (423). Another request or process holds the lock, so the request was not handled,
+    /// unless [work came first](crate#error-responses). The body has two durations:
     ///
     /// - `retry_after_ms` estimates when the lock will be free, based on how long recent requests
     ///   held their locks. The `Retry-After` header is the same duration in seconds, rounded up.

@@ -331,6 +331,9 @@ impl SqlRecords {
     /// But the application's own statements fail at random, unless they are in a transaction and
     /// have `persistent(false)`.
     ///
+    /// The probe can miss such a pooler, especially a busy one, so `false` proves nothing. The
+    /// store then notices the pooler when it loses one of the store's statements.
+    ///
     /// # Errors
     ///
     /// An error of the database, or a timeout if the probe for a pooler was interrupted twice.
