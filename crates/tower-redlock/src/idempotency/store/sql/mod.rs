@@ -332,7 +332,7 @@ impl SqlRecords {
     /// have `persistent(false)`.
     ///
     /// The probe can miss such a pooler, especially a busy one, so `false` proves nothing. The
-    /// store then notices the pooler when it loses one of the store's statements.
+    /// store then notices the pooler only if one of its own statements fails because of it.
     ///
     /// # Errors
     ///
