@@ -116,7 +116,14 @@
 //! **If a refused lock has no `Retry-After`, part of the work may be done,** because a handler can
 //! ask for a lock after it has charged a card. Send such a request again only with the same
 //! idempotency key. If it has no key, look up its outcome first. This rule holds for the types from
-//! `locked` to `closing`. In gRPC, such a response has a `grpc-retry-pushback-ms` of -1.
+//! `locked` to `closing`. `RetryLayer` does not follow it for a `PUT` or `DELETE`, which it
+//! [repeats even without a key](guide::client#routes-that-are-not-safe-to-repeat).
+//!
+//! A refusal can only report work that the library knows of. The library assumes work if a later
+//! lock of a [`LockScope`] is refused, if the error is that of a lock that was held, or if the
+//! handler calls [`Rejection::after_work`]. **A handler that works before its first lock has to
+//! call `after_work`,** or its client is told to try again. In gRPC, a refusal has a
+//! `grpc-retry-pushback-ms` of -1 only if the library assumes work.
 //!
 //! ## locked
 //! Another request or process holds the lock. After the time in `Retry-After`, send the request
@@ -272,8 +279,9 @@ pub mod layer {
     //! [`RedlockLayer::problems`](crate::RedlockLayer::problems) changes the first part of the
     //! `type`.
     //!
-    //! The tables show the usual case. If a lock is [refused after work](crate#error-responses),
-    //! the response has no `Retry-After`, and a 503 becomes a 500.
+    //! The tables show the usual case. If a lock is refused after
+    //! [work that the library knows of](crate#error-responses), the response has no `Retry-After`,
+    //! and a 503 becomes a 500.
     //!
     //! Most clients see these:
     //!

@@ -79,6 +79,10 @@ use crate::rejection::Rejection;
 /// | 500 | the route has no layer, the key has data of another program, or the request locks it in two ways |
 /// | the status of `R::Rejection` | `R` could not be extracted |
 ///
+/// **Take all locks of a request before any work.** If the lock of this argument is refused, the
+/// client is told to try again later, even if a middleware has already taken another lock and done
+/// work. The retry can then repeat that work.
+///
 /// `Option<Locked<R>>` is `None` only if the request has no `R`. If another request holds the lock,
 /// the response is still a 423. To handle a refused lock in the handler, take a
 /// `Result<Locked<R>, LockedRejection<_>>`.

@@ -86,6 +86,25 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// Under [overload](crate::guide::overload), new requests wait in a queue that the clones of a
 /// store share. So create one store for each pool, and clone it for further layers.
 ///
+/// # PostgreSQL with a standby
+///
+/// **Use synchronous replication, because a retry is handled again if its record is lost.** With
+/// asynchronous replication, a failover loses all records that the standby has not received. If the
+/// primary was cut off from its standby, these are all records since the cut. Without a synchronous
+/// standby, `synchronous_commit = on` does not prevent that.
+///
+/// **A failover has to stop the old primary, or close its sessions.** The store's open connections
+/// do not follow a host name to its new address, so they keep writing records that the new primary
+/// never gets. Writes that wait for a standby can also occupy the whole pool long after the old
+/// primary has stopped answering, and requests get a 503 meanwhile. HAProxy closes the sessions if
+/// you set `on-marked-down shutdown-sessions`.
+///
+/// Run two standbys, so that either can confirm a commit. If the only synchronous standby is away
+/// for more than two minutes, the attempt of a request that never ran can appear in the table after
+/// the layer has tried to remove it. The retries of that request get a 409 until you
+/// [settle it](crate::guide::interrupted_requests#what-to-do-about-a-409) with
+/// `redlock records settle --not-done`.
+///
 /// # Failovers, isolation levels and poolers
 ///
 /// - If PostgreSQL has closed a connection, the store repeats its statement on another one, so it
@@ -173,6 +192,12 @@ impl SqlRecords {
     /// the store is writing. It does not wait for the store, but fails at once with "database is
     /// locked". The layer would store your handler's error, and replay it to each retry.
     ///
+    /// If your own queries share a small PostgreSQL pool with the store, await
+    /// [`create_table`](Self::create_table) or
+    /// [`loses_prepared_statements`](Self::loses_prepared_statements) at the start. Otherwise the
+    /// store's first statements keep their connections while they wait for the probe for a pooler,
+    /// and your queries can fail because the pool has no connection left.
+    ///
     /// By default, a pool of SQLx pings a connection before each statement, which adds three round
     /// trips to a new request and one to a replay. The store does not need the ping, and
     /// [`connect`](Self::connect) turns it off. Set `test_before_acquire(false)` on your pool,
@@ -210,6 +235,11 @@ impl SqlRecords {
     /// | `sqlite://records.db` | a file, relative to the working directory; created if it is missing |
     /// | `sqlite:///var/lib/app/records.db?mode=rw` | an existing file |
     /// | `sqlite::memory:` | the memory of the process; dropped with the last clone |
+    ///
+    /// **To require TLS for PostgreSQL, add `?sslmode=require` to the URL.** SQLx ignores
+    /// `?ssl=true`, and by default connects without TLS if the server offers none. A URL can name
+    /// only one host, so for [failovers](Self#postgresql-with-a-standby), use a name or a proxy
+    /// that leads to the primary.
     ///
     /// While a SQLite file is being backed up, requests have to wait. To avoid that, run
     /// `PRAGMA journal_mode = WAL` on the file once. **If you then move or copy the file, take its
