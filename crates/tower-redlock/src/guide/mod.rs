@@ -1,12 +1,12 @@
-//! Guides to locks in a web service, in reading order.
+//! Guides to locks in a web service, by subject.
 //!
 //! **Start**
 //!
 //! - [Charging once](crate::guide::charging_once): idempotency keys for a handler that you have,
 //!   and a complete payment service.
-//! - [An existing application](crate::guide::existing_application): authentication in an extractor,
-//!   your own errors and their middleware, ids in the body, uploads, forms, old clients, shutdown,
-//!   and SQLx 0.8 or SeaORM.
+//! - [An existing application](crate::guide::existing_application): replacing your own keys,
+//!   authentication in an extractor, your own errors and their middleware, ids in the body,
+//!   uploads, forms, old clients, shutdown, axum 0.7, and SQLx 0.8 or SeaORM.
 //!
 //! **Use**
 //!
@@ -66,10 +66,12 @@
 /// [logs]: crate::guide::monitoring#logs
 /// [lost-records]: crate::guide::redis_records#failovers
 /// [orders]: crate::guide#in-the-repository
+/// [own-keys]: crate::guide::existing_application#replacing-your-own-keys
 /// [pending-charges]: crate::guide::interrupted_requests#pending-charges
 /// [redis-records]: crate::guide::redis_records
 /// [reference]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
+/// [stored-errors]: crate::guide::existing_application#errors-are-stored
 /// [tenants]: crate::guide::without_caller#tenants-and-stored-responses
 /// [tutorial]: crate::guide#in-the-repository
 /// [webhooks]: crate::guide::webhooks
@@ -100,6 +102,7 @@ pub mod client {}
 /// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [orders]: crate::guide#in-the-repository
+/// [save-in]: crate::guide::interrupted_requests#write-the-record-together-with-the-work
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("existing_application.md")]

@@ -17,6 +17,8 @@ mod fingerprint;
 mod interrupted_commits;
 mod locks;
 mod missing_layer;
+#[cfg(feature = "postgres")]
+mod own_keys;
 #[cfg(feature = "bb8-redis")]
 mod pool;
 mod recovery;
