@@ -87,7 +87,7 @@ fn rejected(parts: &Parts, rejection: &PathRejection) -> KeyRejection {
 }
 
 fn before_the_router() -> KeyRejection {
-    let detail = "`key::path_params` runs before a route has matched, because its layer wraps the \
-                  router; add the layer with `route_layer`";
+    let detail = "`key::path_params` sees no matched route, because its layer wraps the router or \
+                  axum has another version; add the layer with `route_layer`, on axum 0.8";
     KeyRejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
 }

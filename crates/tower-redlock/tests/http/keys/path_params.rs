@@ -78,4 +78,5 @@ async fn a_layer_that_does_not_fit_its_route_is_500_and_an_unknown_path_is_404()
     let problem = problem(around.map(Body::new)).await;
     assert_eq!(problem["status"], 500);
     assert!(problem["detail"].as_str().unwrap().contains("`route_layer`"), "{problem}");
+    assert!(problem["detail"].as_str().unwrap().contains("axum 0.8"), "{problem}");
 }
