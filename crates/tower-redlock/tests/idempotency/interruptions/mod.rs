@@ -10,3 +10,4 @@ mod lock_release;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]
 mod operator_steps;
 mod recovery_task;
+mod slow_removals;

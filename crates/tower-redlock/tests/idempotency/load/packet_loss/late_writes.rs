@@ -6,7 +6,9 @@ use axum::Router;
 use axum::response::Response;
 use http::request::Parts;
 use redlock_core::Redlock;
-use redlock_tests::{HANG, RedisServer, Sentinels, eventually, guarded_config, provision};
+use redlock_tests::{
+    HANG, RedisServer, Sentinels, eventually, guarded_config, plain_config, provision,
+};
 use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, RedisRecords};
 
 use super::firewall::Firewall;
@@ -139,4 +141,35 @@ async fn a_response_whose_write_never_arrives_is_saved_by_its_repetition() {
     assert!(!first.headers().contains_key(EXPIRES_IN));
     assert!(is_replayed(&retry));
     assert_eq!(work.times(), 1);
+}
+
+#[tokio::test]
+#[ignore = "needs nftables and user namespaces: run by .ci/full"]
+async fn with_plain_locks_a_removal_arrives_although_its_packets_are_lost_until_the_response() {
+    let Some(firewall) = Firewall::in_own_network() else { return };
+    let locks = RedisServer::start().await;
+    let server = RedisServer::start().await;
+    let redlock = Redlock::new(plain_config([locks.url()]).build().unwrap());
+    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let layer = IdempotencyLayer::new(redlock, records).caller(|_: &Parts| "alice");
+    let layer = layer.record_if(|response| response.status != 429);
+    let work = Work::default();
+    let app = work.app(layer.clone());
+
+    let cut = async {
+        work.gate.entered().await;
+        firewall.cut_off(server.port());
+        work.gate.open();
+    };
+    let (first, ()) = tokio::join!(send(&app, keyed("k").header("answer", 429), ""), cut);
+    firewall.recover();
+    layer.detached().finished().await;
+    let retry = eventually(HANG, "a final answer", async || {
+        let status = send(&app, keyed("k"), "").await.status().as_u16();
+        (![423, 503].contains(&status)).then_some(status)
+    })
+    .await;
+
+    assert_eq!(first.status(), 429);
+    assert_eq!(retry, 201);
 }
