@@ -1,7 +1,9 @@
 //! Empty and incomplete answers.
 
 use redlock_core::{Redlock, Safety};
-use redlock_tests::{Fleet, HANG, Postgres, RedisServer, eventually, guarded_config, provision};
+use redlock_tests::{
+    Fleet, HANG, Postgres, Proxy, RedisServer, eventually, guarded_config, provision,
+};
 use tower_redlock::idempotency::{RecordStore, RedisRecords};
 
 use super::{HOUR, Shop, attempt, plant, records, table};
@@ -183,4 +185,17 @@ async fn list_names_damaged_records_in_postgresql_and_prints_the_others() {
     assert!(store.unfinished(9).await.is_err(), "a service never gets a part as the whole");
     assert!(store.find(&ids[0].parse().unwrap()).await.is_err());
     assert!(!store.loses_prepared_statements().await.unwrap());
+}
+
+#[tokio::test]
+async fn a_plain_store_url_that_asks_for_tls_is_refused_before_any_connection() {
+    let fleet = Fleet::start(1).await;
+    let proxy = Proxy::in_front_of(&fleet[0]).await;
+    let store = format!("redis://:{SECRET}@127.0.0.1:{}?use_ssl=true", proxy.port());
+
+    let refused = records(&fleet, "", &["list", "--store", &store], "").await;
+
+    assert_ne!(refused.code, Some(0));
+    assert!(refused.stderr.contains("rediss://"), "{}", refused.stderr);
+    assert_eq!(proxy.accepted(), 0);
 }

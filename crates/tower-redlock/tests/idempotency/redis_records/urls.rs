@@ -230,7 +230,7 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
         (format!("{tcp}2?db=3"), format!("{tcp}2")),
         (format!("{tcp}4/"), format!("{tcp}4")),
         (format!("{tcp}5#insecure"), format!("{tcp}5")),
-        (format!("{tcp}6?ca=ca.pem"), format!("{tcp}6")),
+        (format!("{tcp}6?key_prefix=a"), format!("{tcp}6")),
         (format!("{unix}?db=7&timeout=5"), format!("{tcp}7")),
         (format!("{}?timeout=5", cluster.url()), cluster.url()),
         (format!("{}?client_name=shop@hunter2", cluster.url()), cluster.url()),
@@ -264,6 +264,20 @@ async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_co
         ("valkey", "?ssl=required"),
         ("redis+cluster", "?ssl=true"),
         ("redis+sentinel", "/main?ssl=true"),
+        ("redis+sentinel", "/main?sentinel_ssl=true"),
+        ("redis", "?use_ssl=true"),
+        ("redis", "?sslmode=require"),
+        ("redis", "?ssl-mode=REQUIRED"),
+        ("redis", "?ssl_cert_reqs=required"),
+        ("redis", "?sslEnabled=true"),
+        ("redis", "?enable_tls=1"),
+        ("redis", "?verify_peer=1"),
+        ("redis", "?isSecure=true"),
+        ("redis", "?ca=/ca.pem"),
+        ("redis", "?cert=/a.pem&key=/b.pem"),
+        ("redis", "?KEY=/b.pem"),
+        ("redis+cluster", "?cacert=/ca.pem"),
+        ("redis", "?hunter2tls=hunter2"),
     ] {
         let url = format!("{scheme}://:hunter2@127.0.0.1:{port}{end}");
 
@@ -288,6 +302,11 @@ async fn a_parameter_for_tls_is_ignored_if_it_is_off_or_the_url_has_no_plain_tcp
         format!("{tcp}?tls=0&secure=no"),
         format!("{tcp}?useSsl=OFF#insecure"),
         format!("{tcp}?ssl_cert_reqs=none&name=ssl"),
+        format!("{tcp}?ssl=False&ssl_cert_reqs=none"),
+        format!("{tcp}?sslmode=disable"),
+        format!("{tcp}?ssl-mode=DISABLED"),
+        format!("{tcp}?tls=none"),
+        format!("{tcp}?health_check_interval=30&key_prefix=a&cache=on"),
         format!("{unix}?ssl=true"),
     ] {
         let records = RedisRecords::connect(&url).await;
@@ -308,7 +327,7 @@ async fn records_need_no_server_that_knows_hello() {
 async fn no_error_shows_a_password_whose_start_looks_like_an_address() {
     let port = redlock_tests::free_port().unwrap();
     for scheme in ["redis", "redis+cluster"] {
-        for name in ["x", "protocol"] {
+        for name in ["x", "protocol", "tls", "cert"] {
             let url = format!("{scheme}://:a@127.0.0.1:{port}?{name}=b@127.0.0.1:1");
             let error = RedisRecords::connect(&url).await.unwrap_err().to_string();
             assert!(!error.contains(&port.to_string()) && error.contains("%3F"), "{error}");

@@ -18,11 +18,15 @@ use super::error::{Failure, Kind};
 use super::keyspace::{Keyspace, Origin, SyncFuture};
 use crate::store_call::{STORE_WAIT, no_answer};
 
-/// The parameters with which other clients turn TLS on.
-const TLS_SWITCHES: [&str; 5] = ["ssl", "tls", "usessl", "usetls", "secure"];
+/// A parameter is about TLS if its name contains one of these words.
+const TLS_WORDS: [&str; 5] = ["ssl", "tls", "secure", "cert", "verify"];
+
+/// Further parameters about TLS. They count only as whole names, because they are also parts of
+/// names such as `cache` and `key_prefix`.
+const TLS_NAMES: [&str; 2] = ["ca", "key"];
 
 /// The values with which other clients leave TLS off.
-const OFF: [&str; 4] = ["false", "0", "no", "off"];
+const OFF: [&str; 7] = ["false", "0", "no", "off", "none", "disable", "disabled"];
 
 /// Connects to the server, and checks its settings.
 ///
@@ -45,7 +49,9 @@ async fn open(url: &str) -> io::Result<Keyspace> {
         query => format!("{address}?{query}"),
     });
     let scheme = address.split(':').next().unwrap_or_default().to_ascii_lowercase();
-    check_tls_switches(&scheme, query)?;
+    if asks_for_tls_in_vain(&scheme, query) {
+        return Err(plain_url_error(may_cut_password));
+    }
     let (objection, without_parameters) = match SharedConnection::to(&server) {
         Ok(connection) => match checked(&connection).await {
             Ok(mut keyspace) => {
@@ -100,30 +106,37 @@ async fn open(url: &str) -> io::Result<Keyspace> {
     Err(objection)
 }
 
-/// Refuses a URL without TLS whose parameters ask for TLS. The reading of version 0.2.2 would
-/// ignore them, and send the password in plain text.
-fn check_tls_switches(scheme: &str, query: &str) -> io::Result<()> {
+/// Returns whether the URL has no TLS although its parameters ask for TLS. The reading of version
+/// 0.2.2 would ignore them, and send the password in plain text.
+fn asks_for_tls_in_vain(scheme: &str, query: &str) -> bool {
     let (protocol, topology) = scheme.split_once('+').unwrap_or((scheme, ""));
     if !matches!(protocol, "redis" | "valkey") || topology == "unix" {
-        return Ok(());
+        return false;
     }
     let normalized = |text| percent_decode_str(text).decode_utf8_lossy().trim().to_lowercase();
     let (query, _fragment) = query.split_once('#').unwrap_or((query, ""));
-    for parameter in query.split('&') {
+    query.split('&').any(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let name = normalized(name);
         let value = normalized(value);
-        if TLS_SWITCHES.contains(&&*name) && !OFF.contains(&&*value) {
-            // The error does not quote the value, which may be a part of a mistyped password.
-            let fix = format!(
-                "the URL of `RedisRecords` has the parameter `{name}`, which does not turn TLS on: \
-                 remove it, and for TLS begin the URL with rediss://, rediss+cluster:// or \
-                 rediss+sentinel://"
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, fix));
-        }
+        let has_tls_word = TLS_WORDS.iter().any(|word| name.contains(word));
+        let is_about_tls = has_tls_word || TLS_NAMES.contains(&&*name);
+        is_about_tls && !OFF.contains(&&*value)
+    })
+}
+
+/// Returns the error for a URL that asks for TLS in vain. It quotes neither the name nor the value
+/// of the parameter, because both may be a part of a mistyped password.
+fn plain_url_error(may_cut_password: bool) -> io::Error {
+    let mut message = String::from(
+        "the URL of `RedisRecords` has a parameter about TLS or certificates, but no parameter \
+         turns TLS on: for TLS, begin the URL with rediss://, rediss+cluster:// or \
+         rediss+sentinel://, and otherwise remove the parameter",
+    );
+    if may_cut_password {
+        message.push_str("; if the ? is a part of the password, write it as %3F");
     }
-    Ok(())
+    io::Error::new(io::ErrorKind::InvalidInput, message)
 }
 
 /// Parses the URL with the `redis` crate, as version 0.2.2 did. Returns `None` if the parser fails,
