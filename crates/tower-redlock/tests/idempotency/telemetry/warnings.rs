@@ -98,6 +98,29 @@ async fn the_first_live_record_that_a_store_in_memory_evicts_is_logged() {
 }
 
 #[tokio::test]
+async fn a_layer_that_keeps_responses_for_less_than_a_second_warns_once_and_handles_requests() {
+    own_process!();
+    let second = Duration::from_secs(1);
+
+    for (keep_for, warnings) in
+        [(Duration::ZERO, 1), (Duration::from_millis(999), 1), (second, 0), (Duration::MAX, 0)]
+    {
+        let log = Log::listen(Level::WARN);
+        // Only the last value counts.
+        let layer = once(&Store::default()).keep_for(Duration::ZERO).keep_for(keep_for);
+        let work = Work::ungated();
+
+        for key in ["a", "b"] {
+            assert_eq!(send(work.app(layer.clone()), keyed(key)).await.status(), 201);
+        }
+
+        let lines = log.lines("`keep_for`");
+        assert_eq!(lines.len(), warnings, "{keep_for:?}: {}", log.text());
+        assert!(lines.iter().all(|line| line.contains("`Duration::MAX`")), "{lines:?}");
+    }
+}
+
+#[tokio::test]
 async fn an_interrupted_request_is_logged_once_however_often_it_is_repeated() {
     own_process!();
     let log = Log::listen(Level::WARN);
