@@ -147,6 +147,9 @@ impl Guard {
     /// deadlines. Before the end of [`min_hold`](crate::LockRequest::min_hold) it returns at once,
     /// and the key stays locked until then.
     ///
+    /// If the key turns out to be gone or overwritten while the lease would still be valid, this
+    /// [logs a warning](crate::status#events).
+    ///
     /// # Cancel safety
     ///
     /// The release is sent in any case; dropping the future only stops waiting for it.
@@ -163,7 +166,13 @@ impl Guard {
         );
         let released = match lock.released() {
             _ if is_lost => Released::AlreadyExpired,
-            Some(round) => Released::by(round.ours().await),
+            Some(round) => {
+                let ours = round.ours().await;
+                if ours != Majority::Yes {
+                    self.context.unnoticed_losses.check(lock, round);
+                }
+                Released::by(ours)
+            }
             None => Released::Deferred,
         };
         if let Some(release) = release {

@@ -26,6 +26,7 @@ mod slow_server;
 mod stalls;
 mod standby;
 mod testkit;
+mod unnoticed_losses;
 mod unpolled_waiters;
 mod virtual_time;
 mod wait_queue;

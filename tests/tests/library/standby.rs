@@ -10,11 +10,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::cmd;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, RedisServer, eventually, own_process, provision};
+use redlock_tests::{HANG, Log, RedisServer, eventually, own_process, provision};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tracing::Level;
+
+use crate::unnoticed_losses::WARNING;
 
 /// The standby begins after half of this time, and has the other half to succeed.
 const TTL: Duration = Duration::from_secs(14);
@@ -50,6 +52,16 @@ fn blocks(
 
 async fn the_key_is_back(server: &RedisServer) {
     eventually(HANG, "the key", async || server.get("order").await.is_some()).await;
+}
+
+#[test]
+fn the_release_of_a_lock_that_the_standby_has_renewed_does_not_warn() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+
+    blocks(async |_| {}, async |_| {});
+
+    assert_eq!(log.lines(WARNING), [""; 0]);
 }
 
 #[test]

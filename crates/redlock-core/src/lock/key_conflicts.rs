@@ -35,7 +35,7 @@ impl KeyConflicts {
                 servers,
                 key_prefix = %self.key_prefix.escape_ascii(),
                 "another program keeps data of another type under a key, so that key can't be locked; set \
-                 `key_prefix`"
+                 `key_prefix` in a new service, and rename that program's keys in a running one"
             );
         }
     }
@@ -48,7 +48,7 @@ impl KeyConflicts {
                 servers,
                 key_prefix = %self.key_prefix.escape_ascii(),
                 "the value under a key is not a token of this library and never expires, so it belongs to another \
-                 program; set `key_prefix`"
+                 program; set `key_prefix` in a new service, and rename that program's keys in a running one"
             );
         }
     }

@@ -89,6 +89,7 @@ impl HeldLock {
         let is_released = self.released().is_some();
         drop(validity);
         if is_released && matches!(round.request.op, Op::Reclaim { .. }) {
+            self.note_other_release();
             self.claim.group.post_on_standby(Op::Release, self.claim.full_key(), self.token());
         }
     }

@@ -292,6 +292,11 @@ impl Validity {
         self.released
     }
 
+    /// Whether the lock was released while it was valid, and would otherwise be valid at `now`.
+    pub(crate) fn would_be_valid_without_release(&self, now: Moment) -> bool {
+        self.state == State::Released && now < self.valid_until
+    }
+
     pub(crate) fn is_renewed(&self) -> bool {
         self.terms.renew_after.is_some()
     }
@@ -878,6 +883,19 @@ mod tests {
 
         validity.release();
         assert_eq!(validity.state(at(1_400)), LeaseState::Released);
+    }
+
+    #[test]
+    fn a_released_lease_would_be_valid_until_its_end_unless_it_was_lost() {
+        let mut released = renewing(Moment::NEVER);
+        released.release();
+        let mut lost = renewing(Moment::NEVER);
+        lost.lose(LostReason::Closed);
+        lost.release();
+
+        assert!(released.would_be_valid_without_release(at(989)));
+        assert!(!released.would_be_valid_without_release(at(990)));
+        assert!(!lost.would_be_valid_without_release(at(989)));
     }
 
     #[test]

@@ -212,6 +212,19 @@ impl Tally {
         Majority::of_all(self.groups().map(of))
     }
 
+    /// Whether a majority of one group has found the key gone or with another value. Unlike
+    /// [`ours`](Self::ours), this also counts a server that refuses the command because the value
+    /// is of another type.
+    pub(crate) fn lacks_our_token(&self) -> bool {
+        let mut lacking = self.counts.map(|counts| counts.denied);
+        for (server, cause) in &self.causes {
+            if *cause == CauseKind::WrongType {
+                lacking[self.voters.group_of(*server)] += 1;
+            }
+        }
+        self.voters.groups().zip(lacking).any(|(servers, lacking)| lacking >= majority(servers))
+    }
+
     /// Whether any lock holds the key. Call it only for commands that read the key.
     pub(crate) fn held(&self) -> Option<Majority> {
         let mut first = 0;
@@ -325,6 +338,21 @@ mod tests {
         tally.record(5, ServerAnswer::Granted);
         assert!(tally.has_majority_voted());
         assert_eq!(tally.verdict(), None);
+    }
+
+    #[test]
+    fn our_token_is_lacking_if_a_majority_of_one_group_has_no_key_or_another_value() {
+        let refused =
+            |kind| Vote { cause: Some(kind), ..ServerAnswer::Refused("no".into()).into() };
+        let mut tally = Tally::new(Voters::of_both(3, 3));
+        tally.record(0, ServerAnswer::NotHeld);
+        tally.record(1, refused(CauseKind::Permission));
+        tally.record(3, refused(CauseKind::WrongType));
+        tally.record(4, ServerAnswer::Granted);
+        assert!(!tally.lacks_our_token());
+
+        tally.record(5, ServerAnswer::NotHeld);
+        assert!(tally.lacks_our_token());
     }
 
     fn verdict_of(answers: &[ServerAnswer]) -> Option<Verdict> {

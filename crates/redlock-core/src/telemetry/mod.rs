@@ -262,6 +262,23 @@ impl HoldTelemetry {
         }
     }
 
+    /// Warns of a loss that only the answers to the release have shown. The metrics count that
+    /// release, and no loss.
+    pub(crate) fn gone_at_release(&self, lock: u64, token: &Token) {
+        let name = shown(self.name);
+        let reason = LostReason::TakenOver;
+        reporter::warn!(
+            lock,
+            name,
+            ?token,
+            %reason,
+            "a lock was gone when it was released, so it may have had a second holder: other code \
+             has deleted or overwritten its key (such as a cache with the same names), someone \
+             has released it by force, or a server has lost its data; if it is other code, rename \
+             its keys, and do not change `key_prefix`"
+        );
+    }
+
     pub(crate) fn extended(&self, lock: u64, extended: &Result<Duration, LockError>) {
         let name = shown(self.name);
         let outcome = match extended {

@@ -1,0 +1,108 @@
+//! Warns about a lock whose loss shows only in the answers to its release.
+//!
+//! A lock that is held briefly is never renewed, so nothing else notices that other code has
+//! deleted its key.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::clock::Moment;
+use crate::lock::held::HeldLock;
+use crate::node::round::Round;
+use crate::panic::try_log;
+use crate::protocol::votes::Tally;
+
+/// The shortest time between two warnings. A cache may delete the lock of every request.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Remembers when a `Redlock` has last warned about such a loss.
+#[derive(Debug, Default)]
+pub(crate) struct UnnoticedLosses {
+    last_warning: Mutex<Option<Moment>>,
+}
+
+impl UnnoticedLosses {
+    /// Logs a warning if the answers to the release show that the lock was lost.
+    pub(crate) fn check(&self, lock: &HeldLock, release: &Round) {
+        if was_lost(lock, release) && self.is_due(lock.config.clock.now()) {
+            // Logging calls the application's subscriber. A panic there must not cost the caller
+            // the result of its work.
+            try_log(|| lock.telemetry.gone_at_release(lock.id, lock.token()));
+        }
+    }
+
+    /// Returns whether to log a warning, and if so, stores `now` as the time of the last warning.
+    fn is_due(&self, now: Moment) -> bool {
+        let mut last_warning = self.last_warning.lock();
+        let is_due = last_warning.is_none_or(|last| now.since(last) >= WARNING_INTERVAL);
+        if is_due {
+            *last_warning = Some(now);
+        }
+        is_due
+    }
+}
+
+/// Whether the key lacked the token, although it can't have expired, and no other command of this
+/// lock can have freed it.
+fn was_lost(lock: &HeldLock, release: &Round) -> bool {
+    if !release.inspect(Tally::lacks_our_token) || lock.has_other_release() {
+        return false;
+    }
+    let now = lock.config.clock.now();
+    lock.validity.lock().would_be_valid_without_release(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::protocol::votes::Majority;
+    use crate::redlock::Redlock;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// The thread of the holder may pause between its release and its look at the answers.
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_is_gone_at_the_end_of_min_hold_is_no_loss() {
+        for (min_hold, is_loss) in [(Duration::ZERO, true), (SECOND, false)] {
+            let guard = Redlock::in_memory().lock("job").min_hold(min_hold).await.unwrap();
+            let lock = &guard.lease().0;
+            lock.claim.release().complete().await;
+
+            lock.release();
+            sleep(SECOND).await;
+            lock.release_key();
+
+            let release = lock.released().unwrap();
+            assert_eq!(release.ours().await, Majority::No);
+            assert_eq!(was_lost(lock, release), is_loss, "{min_hold:?}");
+        }
+    }
+
+    #[cfg(feature = "test-util")]
+    #[tokio::test(start_paused = true)]
+    async fn a_key_that_the_standby_has_released_first_is_no_loss() {
+        let cluster = crate::testing::Cluster::new(1);
+        let server = cluster.server(0);
+        let guard = cluster.redlock().lock("order").renew(true).await.unwrap();
+        let lock = &guard.lease().0;
+        // The first poll moves the clock, and no other task runs before the renewal is overdue.
+        futures_util::FutureExt::now_or_never(tokio::time::advance(6 * SECOND));
+        let renewal = lock.renew_on_standby().unwrap();
+        sleep(SECOND).await;
+
+        // The release of the holder is slow, so that of the standby overtakes it.
+        server.delay(SECOND / 50);
+        lock.release();
+        sleep(SECOND / 1000).await;
+        server.delay(Duration::ZERO);
+        renewal.await;
+
+        let release = lock.released().unwrap();
+        assert_eq!(release.ours().await, Majority::No);
+        assert!(lock.validity.lock().would_be_valid_without_release(lock.config.clock.now()));
+        assert!(!was_lost(lock, release));
+    }
+}
