@@ -46,7 +46,8 @@ impl UnnoticedLosses {
 /// Whether the key lacked the token, although it can't have expired, and no other command of this
 /// lock can have freed it.
 fn was_lost(lock: &HeldLock, release: &Round) -> bool {
-    if !release.inspect(Tally::lacks_our_token) || lock.has_other_release() {
+    let may_have_freed_it = lock.has_other_release() || release.has_uncounted_grant();
+    if may_have_freed_it || !release.inspect(Tally::lacks_our_token) {
         return false;
     }
     let now = lock.config.clock.now();

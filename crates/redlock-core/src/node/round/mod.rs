@@ -43,6 +43,8 @@ pub(crate) struct Round {
 struct State {
     tally: Tally,
     waiting: Option<Waiting>,
+    /// Whether a server has granted the request, and gets it again. Only its second answer counts.
+    has_uncounted_grant: bool,
 }
 
 /// The caller that waits, and the condition on which it is woken.
@@ -67,8 +69,8 @@ impl Round {
     }
 
     fn with_limit(request: Request, voters: Voters, limit: Option<Arc<RoundLimit>>) -> Self {
-        let state = Mutex::new(State { tally: Tally::new(voters), waiting: None });
-        Self { request, state, limit }
+        let state = State { tally: Tally::new(voters), waiting: None, has_uncounted_grant: false };
+        Self { request, state: Mutex::new(state), limit }
     }
 
     /// Counts the vote of one server, and wakes the caller if the votes now decide what the caller
@@ -77,7 +79,7 @@ impl Round {
         let waiting = {
             let mut state = self.state.lock();
             state.tally.record(server, vote);
-            let State { tally, waiting } = &mut *state;
+            let State { tally, waiting, .. } = &mut *state;
             waiting.take_if(|waiting| (waiting.is_decided)(tally))
         };
         if let Some(Waiting { waker, .. }) = waiting {
@@ -162,6 +164,11 @@ impl Round {
         })
     }
 
+    /// Whether a server has granted the request, although its vote may say otherwise.
+    pub(crate) fn has_uncounted_grant(&self) -> bool {
+        self.state.lock().has_uncounted_grant
+    }
+
     pub(crate) fn inspect<T>(&self, read: impl FnOnce(&Tally) -> T) -> T {
         read(&self.state.lock().tally)
     }
@@ -219,6 +226,11 @@ impl Command {
     #[cfg(feature = "__verify")]
     pub(crate) const fn is_detached(&self) -> bool {
         self.is_answered
+    }
+
+    /// Notes that the server has granted this command, which is sent again all the same.
+    pub(crate) fn note_uncounted_grant(&self) {
+        self.round.state.lock().has_uncounted_grant = true;
     }
 
     /// Records the answer of the server.
