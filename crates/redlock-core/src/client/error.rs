@@ -81,9 +81,11 @@ impl Cause {
         use CauseKind as Kind;
         let (code, details) = split_error(error);
         let (kind, hint) = match code {
-            "WRONGTYPE" => {
-                (Kind::WrongType, "; another program keeps data under this key, set `key_prefix`")
-            }
+            "WRONGTYPE" => (
+                Kind::WrongType,
+                "; another program keeps data under this key, set `key_prefix` in a new service, \
+                 and rename that program's keys in a running one",
+            ),
             "READONLY" => (Kind::NotPrimary, "; this is a replica, name an independent primary"),
             "MASTERDOWN" => (Kind::NotPrimary, ""),
             "MOVED" => (

@@ -239,7 +239,7 @@ impl LockError {
     /// servers that no majority can be locked.
     pub(crate) fn foreign(servers: Vec<ServerReport>) -> Self {
         let reason = "the value under the key is not a token of this library and never expires; set \
-                      `key_prefix`";
+                      `key_prefix` in a new service, and rename that program's keys in a running one";
         Self::new(ErrorKind::Contended, reason).with_servers(servers)
     }
 
