@@ -148,7 +148,7 @@ impl Guard {
     /// and the key stays locked until then.
     ///
     /// If the key turns out to be gone or overwritten while the lease would still be valid, this
-    /// [logs a warning](crate::status#events).
+    /// [can log a warning](crate::status#events).
     ///
     /// # Cancel safety
     ///

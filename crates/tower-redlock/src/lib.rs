@@ -120,9 +120,9 @@
 //! [repeats even without a key](guide::client#routes-that-are-not-safe-to-repeat).
 //!
 //! A refusal can only report work that the library knows of. The library assumes work if a later
-//! lock of a [`LockScope`] is refused, if the error is that of a lock that was held, or if the
-//! handler calls [`Rejection::after_work`]. **A handler that works before its first lock has to
-//! call `after_work`,** or its client is told to try again. In gRPC, a refusal has a
+//! lock of a [`LockScope`] is refused, if the error comes from a lock that the request already
+//! held, or if the handler calls [`Rejection::after_work`]. **A handler that works before its first
+//! lock has to call `after_work`,** or its client is told to try again. In gRPC, a refusal has a
 //! `grpc-retry-pushback-ms` of -1 only if the library assumes work.
 //!
 //! ## locked

@@ -88,6 +88,6 @@ fn rejected(parts: &Parts, rejection: &PathRejection) -> KeyRejection {
 
 fn before_the_router() -> KeyRejection {
     let detail = "`key::path_params` sees no matched route, because its layer wraps the router or \
-                  axum has another version; add the layer with `route_layer`, on axum 0.8";
+                  your axum is not 0.8; use axum 0.8, and add the layer with `route_layer`";
     KeyRejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
 }

@@ -99,9 +99,11 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// primary has stopped answering, and requests get a 503 meanwhile. HAProxy closes the sessions if
 /// you set `on-marked-down shutdown-sessions`.
 ///
-/// Run two standbys, so that either can confirm a commit. If the only synchronous standby is away
-/// for more than two minutes, the attempt of a request that never ran can appear in the table after
-/// the layer has tried to remove it. The retries of that request get a 409 until you
+/// Run two standbys, so that either can confirm a commit. A failover then has to promote the
+/// standby that is further ahead, because the other one can lack confirmed records. If you have only
+/// one synchronous standby, and it is away for more than two minutes, the attempt of a request that
+/// never ran can appear in the table after the layer has tried to remove it. The retries of that
+/// request get a 409 until you
 /// [settle it](crate::guide::interrupted_requests#what-to-do-about-a-409) with
 /// `redlock records settle --not-done`.
 ///
