@@ -272,10 +272,10 @@ impl HoldTelemetry {
             name,
             ?token,
             %reason,
-            "a lock was gone when it was released, so it may have had a second holder: other code \
-             has deleted or overwritten its key (such as a cache with the same names), someone \
-             has released it by force, or a server has lost its data; if it is other code, rename \
-             its keys, and do not change `key_prefix`"
+            "a lock was gone when it was released: a server has lost data, as in a restart or a \
+             failover, someone has released the lock by force, or other code has deleted or \
+             overwritten its key; if it is other code, such as a cache, rename its keys, and do \
+             not change `key_prefix`"
         );
     }
 
