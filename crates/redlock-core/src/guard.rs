@@ -22,7 +22,7 @@ pub enum Released {
     /// A majority of the servers deleted the key.
     Released,
     /// The lease had already run out or been lost when it was released, or a majority of the
-    /// servers reports that another token is under the key.
+    /// servers reports that the key is gone or has another value, such as another holder's token.
     AlreadyExpired,
     /// The result is unknown, because too few servers answered in time. The library sends the
     /// release again when a server is back. At the latest, the key expires at the end of its time

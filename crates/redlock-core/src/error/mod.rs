@@ -238,8 +238,9 @@ impl LockError {
     /// The error for a key under which another program keeps a value without expiry, on so many
     /// servers that no majority can be locked.
     pub(crate) fn foreign(servers: Vec<ServerReport>) -> Self {
-        let reason = "the value under the key is not a token of this library and never expires; set \
-                      `key_prefix` in a new service, and rename that program's keys in a running one";
+        let reason = "the value under the key is not a token of this library and never expires, \
+                      so it belongs to another program; set `key_prefix` in a new service, and \
+                      rename that program's keys in a running one";
         Self::new(ErrorKind::Contended, reason).with_servers(servers)
     }
 
