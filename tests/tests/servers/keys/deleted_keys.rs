@@ -60,6 +60,7 @@ async fn a_release_warns_if_a_cache_has_used_the_key_of_its_lock() {
             for part in [" lock=", " name=\"balance\"", " token=", " reason=its key is gone"] {
                 assert!(lines[0].contains(part), "{case}");
             }
+            assert!(lines[0].contains("a restart or a failover"), "{case}");
             assert!(lines[0].contains("rename its keys, and do not change `key_prefix`"), "{case}");
             assert!(!lines[0].contains("account") && !lines[0].contains("s3cr3t"), "{case}");
         }
