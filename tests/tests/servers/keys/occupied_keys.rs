@@ -83,7 +83,8 @@ async fn no_retry_time_is_reported_for_a_foreign_value_that_never_expires() {
                 assert_eq!(error.kind(), ErrorKind::Contended, "{context}");
                 assert_eq!(error.retry_after(), None, "{context}");
                 assert_eq!(error.holder(), None, "{context}");
-                assert!(context.contains("never expires; set `key_prefix`"), "{context}");
+                let reason = "never expires, so it belongs to another program; set `key_prefix`";
+                assert!(context.contains(reason), "{context}");
             }
 
             let inspection = redlock.inspect(KEY).await.unwrap();
