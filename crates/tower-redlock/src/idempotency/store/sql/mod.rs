@@ -91,19 +91,24 @@ const OTHER_SCHEMA: &str = "SELECT searched::text, current_schema()::text FROM \
 /// **Use synchronous replication, because a retry is handled again if its record is lost.** With
 /// asynchronous replication, a failover loses all records that the standby has not received. If the
 /// primary was cut off from its standby, these are all records since the cut. Without a synchronous
-/// standby, `synchronous_commit = on` does not prevent that.
+/// standby, `synchronous_commit = on` does not prevent that. As long as your replication is
+/// asynchronous, check for second charges after each failover.
 ///
-/// **A failover has to stop the old primary, or close its sessions.** The store's open connections
-/// do not follow a host name to its new address, so they keep writing records that the new primary
-/// never gets. Writes that wait for a standby can also occupy the whole pool long after the old
-/// primary has stopped answering, and requests get a 503 meanwhile. HAProxy closes the sessions if
-/// you set `on-marked-down shutdown-sessions`.
+/// **With either kind of replication, a failover has to stop the old primary, or close its
+/// sessions.** The store's open connections do not follow a host name to its new address, so they
+/// keep writing records that the new primary never gets. Writes that wait for a standby can also
+/// occupy the whole pool long after the old primary has stopped answering, and requests get a 503
+/// meanwhile. HAProxy closes the sessions if you set `on-marked-down shutdown-sessions`.
 ///
-/// Run two standbys, so that either can confirm a commit. A failover then has to promote the
-/// standby that is further ahead, because the other one can lack confirmed records. If you have only
-/// one synchronous standby, and it is away for more than two minutes, the attempt of a request that
-/// never ran can appear in the table after the layer has tried to remove it. The retries of that
-/// request get a 409 until you
+/// Run two standbys, so that either can confirm a commit. For standbys with the names `a` and `b`,
+/// the setting is `synchronous_standby_names = 'ANY 1 (a, b)'`. A failover then has to promote the
+/// standby that is further ahead, because the other one can lack confirmed records. You can compare
+/// the standbys only if both answer. If one has failed together with the primary, the remaining
+/// standby can lack confirmed records, so check for second charges if you promote it.
+///
+/// If you have only one synchronous standby, and it is away for more than two minutes, the attempt
+/// of a request that never ran can appear in the table after the layer has tried to remove it. The
+/// retries of that request get a 409 until you
 /// [settle it](crate::guide::interrupted_requests#what-to-do-about-a-409) with
 /// `redlock records settle --not-done`.
 ///
@@ -238,10 +243,17 @@ impl SqlRecords {
     /// | `sqlite:///var/lib/app/records.db?mode=rw` | an existing file |
     /// | `sqlite::memory:` | the memory of the process; dropped with the last clone |
     ///
-    /// **To require TLS for PostgreSQL, add `?sslmode=require` to the URL.** SQLx ignores
-    /// `?ssl=true`, and by default connects without TLS if the server offers none. A URL can name
-    /// only one host, so for [failovers](Self#postgresql-with-a-standby), use a name or a proxy
-    /// that leads to the primary.
+    /// **To require TLS for PostgreSQL, add `?sslmode=verify-full` to the URL.** SQLx ignores
+    /// `?ssl=true`, and by default connects without TLS if the server offers none. With
+    /// `sslmode=require`, SQLx encrypts the connection, but accepts any certificate, even if you
+    /// set `sslrootcert`.
+    ///
+    /// Try `verify-full` before you deploy it, because it can refuse a server that worked before.
+    /// The server's certificate has to name the host of the URL. The system has to trust its
+    /// certificate authority, or `sslrootcert` in the URL has to name a PEM file of that authority.
+    ///
+    /// A URL can name only one host, so for [failovers](Self#postgresql-with-a-standby), use a name
+    /// or a proxy that leads to the primary.
     ///
     /// While a SQLite file is being backed up, requests have to wait. To avoid that, run
     /// `PRAGMA journal_mode = WAL` on the file once. **If you then move or copy the file, take its
