@@ -194,6 +194,19 @@ impl RedlockLayer {
     /// # Ok(()) }
     /// ```
     ///
+    /// # Several layers
+    ///
+    /// **A layer on a route can't lengthen the limit of a layer further out.** Each layer limits
+    /// the locks that it holds, counted from when it got each of them. The first lock that reaches
+    /// its limit stops the handler, unless the layer of that lock has [`Lost::Continue`]. With 3
+    /// seconds outside and 60 seconds inside, the handler is stopped after 3 seconds. To give a
+    /// route more time, raise the limit of each layer that holds a lock for that route.
+    ///
+    /// A layer holds its own keys. The innermost `RedlockLayer` also holds the locks of `Locked`
+    /// arguments and of [`LockScope::lock`](crate::LockScope::lock), even if an `IdempotencyLayer`
+    /// is inside of it. So the limit of a [`scope_only`](Self::scope_only) layer further out does
+    /// not stop a handler whose locks all belong to an inner layer.
+    ///
     /// # Errors
     ///
     /// [`Invalid`](redlock_core::ErrorKind::Invalid) if the limit is shorter than 1 ms. The error
