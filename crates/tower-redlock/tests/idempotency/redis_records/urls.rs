@@ -278,6 +278,13 @@ async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_co
         ("redis", "?KEY=/b.pem"),
         ("redis+cluster", "?cacert=/ca.pem"),
         ("redis", "?hunter2tls=hunter2"),
+        ("redis", "?scheme=tls"),
+        ("redis", "/2?timeout=5&Scheme=TLS#insecure"),
+        ("valkey", "?SCHEME=Rediss"),
+        ("redis", "?scheme=tcp&scheme=%74ls"),
+        ("redis", "?ssl=false&scheme=rediss"),
+        ("redis+cluster", "?scheme=tls"),
+        ("redis+sentinel", "/main?scheme=tls"),
     ] {
         let url = format!("{scheme}://:hunter2@127.0.0.1:{port}{end}");
 
@@ -307,7 +314,11 @@ async fn a_parameter_for_tls_is_ignored_if_it_is_off_or_the_url_has_no_plain_tcp
         format!("{tcp}?ssl-mode=DISABLED"),
         format!("{tcp}?tls=none"),
         format!("{tcp}?health_check_interval=30&key_prefix=a&cache=on"),
+        format!("{tcp}?scheme=tcp"),
+        format!("{tcp}?scheme=redis&name=tls"),
+        format!("{tcp}?ca_file=/ca.pem"),
         format!("{unix}?ssl=true"),
+        format!("{unix}?scheme=tls"),
     ] {
         let records = RedisRecords::connect(&url).await;
 

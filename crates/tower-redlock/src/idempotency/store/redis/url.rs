@@ -25,6 +25,9 @@ const TLS_WORDS: [&str; 5] = ["ssl", "tls", "secure", "cert", "verify"];
 /// names such as `cache` and `key_prefix`.
 const TLS_NAMES: [&str; 2] = ["ca", "key"];
 
+/// The values of the parameter `scheme` with which other clients, such as Predis, turn TLS on.
+const TLS_SCHEMES: [&str; 2] = ["tls", "rediss"];
+
 /// The values with which other clients leave TLS off.
 const OFF: [&str; 7] = ["false", "0", "no", "off", "none", "disable", "disabled"];
 
@@ -119,6 +122,9 @@ fn asks_for_tls_in_vain(scheme: &str, query: &str) -> bool {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let name = normalized(name);
         let value = normalized(value);
+        if name == "scheme" {
+            return TLS_SCHEMES.contains(&&*value);
+        }
         let has_tls_word = TLS_WORDS.iter().any(|word| name.contains(word));
         let is_about_tls = has_tls_word || TLS_NAMES.contains(&&*name);
         is_about_tls && !OFF.contains(&&*value)
