@@ -241,9 +241,12 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
         begin(&RedisRecords::connect(&url).await.unwrap(), number, attempt(1, u64::MAX)).await;
         let same = RedisRecords::connect(&meaning).await.unwrap();
         assert!(same.find(&id(number)).await.unwrap().is_some(), "{url}");
-        assert_eq!(log.lines("connects as version 0.2.2 did").len(), before + 1, "{url}");
+        assert_eq!(log.lines("which ignores most parameters").len(), before + 1, "{url}");
     }
 
+    for unwanted in ["can't", "version"] {
+        assert!(!log.lines("which ignores most parameters").concat().contains(unwanted));
+    }
     assert!(!log.text().contains("hunter2"));
 }
 

@@ -121,8 +121,8 @@ impl Failure {
     }
 
     pub(super) fn left_behind() -> Self {
-        let message = "database 0 has a record of this request, which version 0.2.2 may have \
-                       stored, because it ignored `?db=`: the request is refused until that \
+        let message = "database 0 has a record of this request, which an earlier version may \
+                       have stored, because it ignored `?db=`: the request is refused until that \
                        record expires; if it is that of another service, put the database in the \
                        path of the URL";
         Self::new(Kind::Refused, message)

@@ -55,7 +55,9 @@ async fn open(url: &str) -> io::Result<Keyspace> {
     if asks_for_tls_in_vain(&scheme, query) {
         return Err(plain_url_error(may_cut_password));
     }
-    let (objection, without_parameters) = match SharedConnection::to(&server) {
+    // `reason` accompanies the other readings of the URL below. `refusal` is the error if none of
+    // them works.
+    let (reason, refusal, without_parameters) = match SharedConnection::to(&server) {
         Ok(connection) => match checked(&connection).await {
             Ok(mut keyspace) => {
                 let is_database = |one: &&str| one.starts_with("db=") && *one != "db=0";
@@ -64,22 +66,22 @@ async fn open(url: &str) -> io::Result<Keyspace> {
                     && parameters.iter().any(is_database)
                 {
                     tracing::warn!(
-                        "the URL of `RedisRecords` has the parameter `db`, which version 0.2.2 \
+                        "the URL of `RedisRecords` has the parameter `db`, which earlier versions \
                          ignored, so a request with a record in database 0 is refused: put the \
-                         database in the path instead, and write `/0` to keep the records of that \
-                         version"
+                         database in the path instead, and write `/0` to keep the records of those \
+                         versions"
                     );
                     let database_0 = SharedConnection::to(&server.database(0));
                     keyspace.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
                 }
                 return Ok(keyspace);
             }
-            Err(error) if is_unsuitable(&error) => (error, None),
+            Err(error) if is_unsuitable(&error) => (error.to_string(), error, None),
             Err(error) => return Err(error),
         },
         Err(error) => {
-            let error =
-                format!("`RedisRecords` can't use the URL {}: {}", error.value(), error.fix());
+            let reason = error.fix().to_owned();
+            let refusal = format!("`RedisRecords` can't use the URL {}: {reason}", error.value());
             // Version 0.2.2 ignored the parameters of a TCP URL, so try the URL without parameters.
             // The built-in client is tried before a pool, because only the built-in client follows
             // the redirects of a cluster.
@@ -87,26 +89,26 @@ async fn open(url: &str) -> io::Result<Keyspace> {
             let is_tcp_url = host.into_connection_info().is_ok() && !url.contains('#');
             let without_parameters =
                 if is_tcp_url { SharedConnection::to(&address.into()).ok() } else { None };
-            (io::Error::new(io::ErrorKind::InvalidInput, error), without_parameters)
+            (reason, io::Error::new(io::ErrorKind::InvalidInput, refusal), without_parameters)
         }
     };
     for connection in without_parameters.into_iter().chain(pool(url)) {
         match checked(&connection).await {
             Ok(keyspace) => {
                 tracing::warn!(
-                    reason = %objection,
-                    "`RedisRecords` connects as version 0.2.2 did, and ignores the parameters \
-                     that it ignored"
+                    %reason,
+                    "`RedisRecords` has connected, but only by reading its URL as the `redis` \
+                     crate does, which ignores most parameters: correct what `reason` names"
                 );
                 return Ok(keyspace);
             }
             Err(error) if is_unsuitable(&error) || may_cut_password => {}
             Err(error) => {
-                return Err(io::Error::new(error.kind(), format!("{error} ({objection})")));
+                return Err(io::Error::new(error.kind(), format!("{error} ({reason})")));
             }
         }
     }
-    Err(objection)
+    Err(refusal)
 }
 
 /// Returns whether the URL has no TLS although its parameters ask for TLS. The reading of version
