@@ -100,14 +100,21 @@ impl LockScope {
     /// without a lock on the servers, or if it has ended.
     ///
     /// If the key function of this layer returned no key, this method returns the lease of the next
-    /// lock layer further out.
+    /// lock layer further out. An [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) counts
+    /// as a lock layer, so the result can be the lease of the idempotency key.
+    ///
+    /// **This method leaves out the locks of the handler,** and those of layers outside of the
+    /// innermost layer that has a key. [`lock`](Self::lock) and [`lock_all`](Self::lock_all) return
+    /// their own leases, and a `Locked` argument has its own `lease` method. The
+    /// [guide](crate::guide::keys#check-the-lock-before-a-write) shows how to check a lease.
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         self.leases().into_iter().min_by_key(Lease::remaining)
     }
 
     /// Returns the leases of all locks that the layer acquired for this request, in the order of
-    /// its key function. Each has its own fencing token.
+    /// its key function. Each has its own fencing token. This method leaves out the same locks as
+    /// [`lease`](Self::lease).
     #[must_use]
     pub fn leases(&self) -> Vec<Lease> {
         let own = self.shared.held.lock().of_layer();

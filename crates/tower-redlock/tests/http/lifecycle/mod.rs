@@ -1,6 +1,7 @@
 //! A request from its wait for the lock to the release, however its handler ends.
 
 mod abandoned_handlers;
+mod checked_writes;
 mod continued_handlers;
 mod end_of_lock;
 mod hanging_handlers;
