@@ -10,8 +10,8 @@
 //!
 //! **Use**
 //!
-//! - [Choosing a key](crate::guide::keys): which requests exclude each other, and what the lock
-//!   does not cover; several keys, permits and tenants.
+//! - [Choosing a key](crate::guide::keys): which requests exclude each other, the check before a
+//!   write, and what the lock does not cover; several keys, permits and tenants.
 //! - [Where to place the layer](crate::guide::placement): common settings, and the order of
 //!   authentication, timeouts, transactions and the lock.
 //! - [Callers](crate::guide::without_caller): whose request an `IdempotencyLayer` handles; how to
@@ -97,11 +97,13 @@ pub mod client {}
 
 /// [add]: crate::guide::charging_once#add-it-to-your-handler
 /// [alerts]: crate::guide::monitoring#what-to-alert-on
+/// [downtime]: redlock_core::guide::servers#downtime
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [lock-then-load]: crate::guide::keys#lock-then-load
 /// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [orders]: crate::guide#in-the-repository
+/// [quarantine]: redlock_core::guide::default_mode
 /// [save-in]: crate::guide::interrupted_requests#write-the-record-together-with-the-work
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [transactions]: crate::guide::placement#transactions
@@ -124,6 +126,7 @@ pub mod existing_application {}
 /// [the error responses](crate#error-responses).
 pub mod grpc {}
 
+/// [other programs]: crate::guide::keys#other-programs-on-the-same-servers
 /// [outages]: redlock_core::guide::servers#monitoring
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 #[doc = include_str!("monitoring.md")]
@@ -138,6 +141,7 @@ pub mod monitoring {}
 
 /// [callers]: crate::guide::without_caller#tenants-and-stored-responses
 /// [idempotency]: crate::idempotency
+/// [quarantine]: redlock_core::guide::default_mode
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session

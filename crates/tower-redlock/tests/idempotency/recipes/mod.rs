@@ -20,6 +20,8 @@ mod missing_layer;
 #[cfg(feature = "postgres")]
 mod own_keys;
 #[cfg(feature = "bb8-redis")]
+mod own_middleware;
+#[cfg(feature = "bb8-redis")]
 mod pool;
 mod recovery;
 mod rendered_errors;
