@@ -331,10 +331,16 @@ async fn a_parameter_for_tls_is_ignored_if_it_is_off_or_the_url_has_no_plain_tcp
 
 #[tokio::test]
 async fn records_need_no_server_that_knows_hello() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
     let server = RedisServer::options().config("rename-command", "HELLO HI").start().await;
     begin(&records(&server), 1, attempt(1, u64::MAX)).await;
     let connected = RedisRecords::connect(&server.url()).await.unwrap();
     assert!(connected.find(&id(1)).await.unwrap().is_some());
+
+    let warning = log.lines("has connected").concat();
+    assert!(warning.contains("RESP3"), "{warning}");
+    assert!(!warning.contains("can't"), "{warning}");
 }
 
 #[tokio::test]

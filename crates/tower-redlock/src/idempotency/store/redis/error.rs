@@ -38,8 +38,12 @@ impl Failure {
 
     pub(super) fn of(error: CallError, has_pool: bool) -> Self {
         match error {
-            CallError::NotSent(kind, cause) => Self::new(
-                if kind == CauseKind::Unsuitable { Kind::Unsuitable } else { Kind::Refused },
+            CallError::NotSent(CauseKind::Unsuitable, cause) => Self::new(
+                Kind::Unsuitable,
+                format!("the built-in client of the store of records refuses this Redis: {cause}"),
+            ),
+            CallError::NotSent(_, cause) => Self::new(
+                Kind::Refused,
                 format!("the store of records can't connect to Redis: {cause}"),
             ),
             CallError::Lost(cause) => Self::new(
