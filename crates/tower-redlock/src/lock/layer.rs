@@ -196,11 +196,12 @@ impl RedlockLayer {
     ///
     /// # Several layers
     ///
-    /// **A layer on a route can't lengthen the limit of a layer further out.** Each layer limits
-    /// the locks that it holds, counted from when it got each of them. The first lock that reaches
-    /// its limit stops the handler, unless the layer of that lock has [`Lost::Continue`]. With 3
-    /// seconds outside and 60 seconds inside, the handler is stopped after 3 seconds. To give a
-    /// route more time, raise the limit of each layer that holds a lock for that route.
+    /// **A layer on a route can't lengthen the limit of an outer layer that holds a lock.** Each
+    /// layer limits the locks that it holds, counted from when it got each of them. The first lock
+    /// that reaches its limit stops the handler, unless the layer of that lock has
+    /// [`Lost::Continue`]. With 3 seconds outside and 60 seconds inside, the handler is stopped
+    /// after 3 seconds. To give a route more time, raise the limit of each layer that holds a lock
+    /// for that route.
     ///
     /// A layer holds its own keys. The innermost `RedlockLayer` also holds the locks of `Locked`
     /// arguments and of [`LockScope::lock`](crate::LockScope::lock), even if an `IdempotencyLayer`

@@ -6,6 +6,7 @@ mod continued_handlers;
 mod end_of_lock;
 mod hanging_handlers;
 mod late_handlers;
+mod nested_limits;
 mod setting_combinations;
 mod stopped_handlers;
 mod waiting_requests;

@@ -14,8 +14,8 @@ use bb8_redis::redis::AsyncCommands;
 use bb8_redis::redis::aio::MultiplexedConnection;
 use http::header::LOCATION;
 use http::{HeaderMap, StatusCode, request::Parts};
-use redlock_core::Redlock;
-use redlock_tests::{RedisServer, assert_printed};
+use redlock_core::{Config, Redlock};
+use redlock_tests::{LONG_TTL, RedisServer, assert_printed};
 use tokio::runtime::Runtime;
 use tokio::task::spawn_blocking;
 use tower_redlock::idempotency::{IdempotencyLayer, RedisRecords, Unfinished};
@@ -141,7 +141,7 @@ impl Service {
         let server = RedisServer::start().await;
         let redis = server.connection().await;
         let own = OwnKeys { redis, stores: |status| status.is_success() };
-        Self { server, redlock: Redlock::in_memory(), own, messages: Messages::default() }
+        Self { server, redlock: new_locks(), own, messages: Messages::default() }
     }
 
     async fn once(&self) -> IdempotencyLayer<RedisRecords> {
@@ -172,7 +172,7 @@ impl Service {
         self.messages.gate.entered().await;
         spawn_blocking(move || drop(process)).await.unwrap();
 
-        self.redlock = Redlock::in_memory();
+        self.redlock = new_locks();
         self.server.run(&["DEL", "claim:a"]).await;
         self.messages.gate.open();
     }
@@ -180,6 +180,10 @@ impl Service {
     fn created(&self) -> usize {
         self.messages.count.load(Ordering::SeqCst)
     }
+}
+
+fn new_locks() -> Redlock {
+    Redlock::new(Config::memory().max_ttl(LONG_TTL).ttl(LONG_TTL).build().unwrap())
 }
 
 async fn post_message(app: &Router) -> Response {
