@@ -104,7 +104,8 @@ async fn open(url: &str) -> io::Result<Keyspace> {
             }
             Err(error) if is_unsuitable(&error) || may_cut_password => {}
             Err(error) => {
-                return Err(io::Error::new(error.kind(), format!("{error} ({reason})")));
+                let message = format!("{error} (a further problem: {reason})");
+                return Err(io::Error::new(error.kind(), message));
             }
         }
     }
