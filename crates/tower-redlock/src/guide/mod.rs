@@ -97,6 +97,7 @@ pub mod client {}
 
 /// [add]: crate::guide::charging_once#add-it-to-your-handler
 /// [alerts]: crate::guide::monitoring#what-to-alert-on
+/// [cheaper]: redlock_core::guide::default_mode#making-the-quarantine-cheaper
 /// [downtime]: redlock_core::guide::servers#downtime
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [lock-then-load]: crate::guide::keys#lock-then-load
@@ -106,6 +107,7 @@ pub mod client {}
 /// [quarantine]: redlock_core::guide::default_mode
 /// [save-in]: crate::guide::interrupted_requests#write-the-record-together-with-the-work
 /// [sessions]: crate::guide::recipes#one-request-per-session
+/// [task-local]: crate::guide::placement#task-local-context
 /// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
