@@ -66,10 +66,10 @@ async fn open(url: &str) -> io::Result<Keyspace> {
                     && parameters.iter().any(is_database)
                 {
                     tracing::warn!(
-                        "the URL of `RedisRecords` has the parameter `db`, which earlier versions \
-                         ignored, so a request with a record in database 0 is refused: put the \
-                         database in the path instead, and write `/0` to keep the records of those \
-                         versions"
+                        "the URL of `RedisRecords` has the parameter `db`, so the store uses that \
+                         database, but it refuses a request with a record in database 0, because \
+                         earlier versions ignored the parameter: put the database in the path \
+                         instead, and write `/0` to keep the records of those versions"
                     );
                     let database_0 = SharedConnection::to(&server.database(0));
                     keyspace.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
