@@ -101,6 +101,7 @@ pub mod client {}
 /// [downtime]: redlock_core::guide::servers#downtime
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [lock-then-load]: crate::guide::keys#lock-then-load
+/// [needs]: crate::guide::redis_records#what-the-server-needs
 /// [order]: crate::guide::placement#the-order-of-layers
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [orders]: crate::guide#in-the-repository
