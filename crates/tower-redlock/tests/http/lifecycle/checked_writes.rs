@@ -154,7 +154,7 @@ async fn a_handler_that_pauses_beyond_its_lock_does_not_write() {
 #[tokio::test(start_paused = true)]
 async fn a_handler_without_a_lease_does_not_write() {
     let cluster = Cluster::new(1);
-    cluster.server(0).cut();
+    cluster.server(0).pause();
     let unlocked = RedlockLayer::new(cluster.redlock(), key::path())
         .on_unavailable(OnUnavailable::RunUnlocked);
     let routes = [
