@@ -92,7 +92,7 @@ fn table<'t>(architecture: &'t str, heading: &str) -> Vec<Module<'t>> {
 }
 
 /// Returns the code of a file, without its comments and its unit tests.
-fn code(source: &str) -> impl Iterator<Item = &str> {
+pub(super) fn code(source: &str) -> impl Iterator<Item = &str> {
     let code = source.lines().take_while(|line| *line != "mod tests {");
     // An exported macro has to use the public paths.
     code.filter(|line| !line.trim_start().starts_with("//") && !line.contains("$crate::"))

@@ -1,8 +1,9 @@
-//! The project as a whole: its docs, its imports, its released versions and its simulation.
+//! The project as a whole: its docs, imports, log targets, released versions and simulation.
 #![allow(clippy::unwrap_used, clippy::expect_used, missing_docs)]
 
 mod archives;
 mod imports;
+mod log_targets;
 mod markdown;
 mod packages;
 mod public_types;

@@ -181,23 +181,6 @@ async fn an_ignored_key_in_another_header_is_logged_once_with_the_name_of_that_h
     assert!(!log.text().contains("s3cret"));
 }
 
-/// Users filter their logs by target.
-#[test]
-fn each_event_of_a_renamed_module_has_its_released_target() {
-    for (source, module) in [
-        (include_str!("../../../src/idempotency/record_ids/mod.rs"), "entries"),
-        (include_str!("../../../src/idempotency/record_ids/alias.rs"), "entries::alias"),
-        (include_str!("../../../src/idempotency/record_ids/legacy.rs"), "entries::earlier"),
-        (include_str!("../../../src/idempotency/record_ids/matching.rs"), "entries::matching"),
-        (include_str!("../../../src/idempotency/store/redis/keyspace.rs"), "store::redis::place"),
-    ] {
-        let target = format!("target: \"tower_redlock::idempotency::{module}\",");
-        let events = source.matches("tracing::").count();
-        assert!(events > 0, "{module}");
-        assert_eq!(source.matches(&target).count(), events, "{module}");
-    }
-}
-
 #[tokio::test]
 async fn the_first_key_that_is_an_unset_variable_is_logged() {
     own_process!();
