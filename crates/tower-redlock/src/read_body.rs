@@ -21,7 +21,7 @@ use tower_layer::Layer;
 use tower_service::Service;
 
 use crate::lock::ResponseBody;
-use crate::rejection::{Outage, Rejection, RejectionResponse, Responder};
+use crate::rejection::{Incidents, Rejection, RejectionResponse, Responder};
 use crate::{BoxError, BoxFuture};
 
 /// Reads the request body into memory before it calls the inner service. Size and time are limited.
@@ -184,7 +184,7 @@ where
                 Ok(body) => (settings.into_body)(body),
                 Err(rejection) => {
                     let rejection = rejection.with_responder(&settings.responder.to(&parts));
-                    let response = rejection.logged(&Outage::default()).respond();
+                    let response = rejection.logged(&Incidents::default()).respond();
                     return Ok(response.map(ResponseBody::rejected));
                 }
             };

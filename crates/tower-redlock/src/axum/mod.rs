@@ -16,16 +16,16 @@ pub use self::access::{Exclusive, LockAccess, Permits, Read, Write};
 pub use self::locked::{Locked, LockedRejection};
 pub use self::resource::LockResource;
 use crate::lock::LockScope;
-use crate::rejection::{Outage, Rejection};
+use crate::rejection::{Incidents, Rejection};
 
 impl<S: Sync> FromRequestParts<S> for LockScope {
     type Rejection = Rejection;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Rejection> {
         // The state is static, because there is no layer to remember that the error was logged.
-        static OUTAGE: LazyLock<Outage> = LazyLock::new(Outage::default);
+        static INCIDENTS: LazyLock<Incidents> = LazyLock::new(Incidents::default);
         let scope = parts.extensions.get().cloned();
-        scope.ok_or_else(|| Rejection::missing_layer().logged(&OUTAGE))
+        scope.ok_or_else(|| Rejection::missing_layer().logged(&INCIDENTS))
     }
 }
 

@@ -15,7 +15,7 @@ use super::FenceStore;
 use crate::BoxFuture;
 use crate::key::{self, IntoResourceKey, KeyFn, is_selected};
 use crate::lock::ResponseBody;
-use crate::rejection::{Outage, Rejection, RejectionResponse, Responder};
+use crate::rejection::{Incidents, Rejection, RejectionResponse, Responder};
 use crate::store_call::in_time;
 
 type Observe = Arc<dyn Fn(Key, FencingToken) -> BoxFuture<Result<(), Rejection>> + Send + Sync>;
@@ -60,7 +60,7 @@ struct Settings {
     key_fn: KeyFn,
     methods: Option<Arc<[Method]>>,
     responder: Responder,
-    outage: Outage,
+    incidents: Incidents,
 }
 
 impl FenceLayer {
@@ -77,21 +77,21 @@ impl FenceLayer {
         T: IntoResourceKey<Keys = Option<Key>>,
     {
         let store = Arc::new(store);
-        let outage = Outage::default();
-        let observed_outage = outage.clone();
+        let incidents = Incidents::default();
+        let observed_incidents = incidents.clone();
         let observe: Observe = Arc::new(move |resource, token| {
             let store = Arc::clone(&store);
-            let outage = observed_outage.clone();
+            let incidents = observed_incidents.clone();
             Box::pin(async move {
                 let observed = in_time(store.observe(&resource, token)).await;
                 let is_current = observed.map_err(Rejection::fences_unavailable)?;
-                outage.succeeded();
+                incidents.succeeded();
                 if is_current { Ok(()) } else { Err(Rejection::stale_token().before_the_handler()) }
             })
         });
         let key_fn: KeyFn = Arc::new(move |parts| key_fn(parts).into_resource_key());
         let responder = Responder::default();
-        Self { settings: Settings { observe, key_fn, methods: None, responder, outage } }
+        Self { settings: Settings { observe, key_fn, methods: None, responder, incidents } }
     }
 
     /// Checks only requests with these methods. Other requests reach the handler unchecked, and the
@@ -199,7 +199,7 @@ where
             let (mut parts, body) = request.into_parts();
             if let Err(rejection) = settings.check(&mut parts).await {
                 let rejection = rejection.with_responder(&settings.responder.to(&parts));
-                let response = rejection.logged(&settings.outage).respond();
+                let response = rejection.logged(&settings.incidents).respond();
                 return Ok(response.map(ResponseBody::rejected));
             }
             let response = ready.call(Request::from_parts(parts, body)).await?;

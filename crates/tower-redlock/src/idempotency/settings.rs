@@ -20,7 +20,7 @@ use super::store::record::{Record, unix_seconds};
 use super::warnings::Warnings;
 use crate::grpc;
 use crate::key::idempotency_key::{HEADER, Named};
-use crate::rejection::{Outage, Rejection, RejectionBody, RejectionKind, Responder};
+use crate::rejection::{Incidents, Rejection, RejectionBody, RejectionKind, Responder};
 use crate::work::verdict::{Answer, Excluded};
 
 /// The default of [`unrecorded_headers`](super::IdempotencyLayer::unrecorded_headers). These
@@ -146,7 +146,7 @@ pub(super) struct Settings {
     pub(super) max_response_wait: Duration,
     pub(super) log_requests: bool,
     pub(super) responder: Responder,
-    pub(super) outage: Outage,
+    pub(super) incidents: Incidents,
     pub(super) warnings: Warnings,
 }
 
@@ -174,7 +174,7 @@ impl Default for Settings {
             max_response_wait: Duration::from_secs(1),
             log_requests: false,
             responder: Responder::default(),
-            outage: Outage::default(),
+            incidents: Incidents::default(),
             warnings: Warnings::default(),
         }
     }
@@ -325,7 +325,7 @@ impl Settings {
     pub(super) fn reject(&self, rejection: impl Into<Rejection>) -> Response<RejectionBody> {
         let rejection = rejection.into().with_responder(&self.responder);
         self.count_rejection(rejection.kind(), Some(&rejection));
-        rejection.logged(&self.outage).respond()
+        rejection.logged(&self.incidents).respond()
     }
 
     /// Counts a rejected request in the metrics, and may warn if the request is the delivery of a

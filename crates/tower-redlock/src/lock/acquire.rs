@@ -75,7 +75,7 @@ impl Settings {
             Coverage::Fallback => (Vec::new(), Some(self.on_unavailable)),
             _ => match self.acquire_on_servers(&keys, access, ttl, wait).await {
                 Ok(guards) => {
-                    self.state.outage.succeeded();
+                    self.state.incidents.succeeded();
                     (guards.into_iter().collect(), None)
                 }
                 Err(error)
@@ -87,7 +87,7 @@ impl Settings {
                     Rejection::from(error).log_fallback(
                         self.on_unavailable.effect(),
                         about,
-                        &self.state.outage,
+                        &self.state.incidents,
                     );
                     (Vec::new(), Some(self.on_unavailable))
                 }
@@ -122,7 +122,7 @@ impl Settings {
             return request(wait).await;
         }
         let group = self.state.groups.of(self.redlock.config(), keys, access);
-        let is_down = group.map_or_else(|| self.state.outage.is_on(), GroupState::is_down);
+        let is_down = group.map_or_else(|| self.state.incidents.has_outage(), GroupState::is_down);
         // During a known outage, try the servers once without waiting, so that the fallback is not
         // delayed. Wait only if they answer that the key is locked.
         let first_wait = if is_down { Duration::ZERO } else { wait };

@@ -145,7 +145,7 @@ impl Held {
 
     /// Notes that the handler calls `LockScope::lock` or `lock_all`. Returns whether this is its
     /// first call.
-    pub(super) fn handler_locks(&mut self) -> bool {
+    pub(super) fn note_handler_call(&mut self) -> bool {
         !mem::replace(&mut self.handler_has_called, true)
     }
 
@@ -237,7 +237,7 @@ impl Held {
     }
 
     /// Returns whether this request holds one of the keys in a way that blocks the access `wanted`.
-    pub(super) fn exclude(&self, keys: &[Key], wanted: Access) -> bool {
+    pub(super) fn blocks(&self, keys: &[Key], wanted: Access) -> bool {
         keys.iter().any(|key| {
             let locks = self.locks_of(key).filter(|locks| locks.access.excludes(wanted));
             locks.is_some_and(|locks| locks.guards_of(key).iter().any(|guard| !guard.is_lost()))

@@ -14,7 +14,7 @@ use super::process_locks::ProcessLocks;
 use super::retry_after::{HoldTimes, LockedKeys};
 use super::shutdown::Shutdown;
 use crate::last_warning::LastWarning;
-use crate::rejection::Outage;
+use crate::rejection::Incidents;
 
 /// The state of a layer. Its clones share it, even if their settings differ.
 pub(super) struct State {
@@ -22,7 +22,7 @@ pub(super) struct State {
     pub(super) hold_times: HoldTimes,
     pub(super) locked_keys: LockedKeys,
     pub(super) detached: Detached,
-    pub(super) outage: Outage,
+    pub(super) incidents: Incidents,
     pub(super) groups: Groups,
     pub(super) last_stopped: LastWarning,
     pub(super) last_abandoned: LastWarning,
@@ -37,7 +37,7 @@ impl State {
             hold_times: HoldTimes::default(),
             locked_keys: LockedKeys::default(),
             detached: Detached::default(),
-            outage: Outage::default(),
+            incidents: Incidents::default(),
             groups: Groups::new(redlock.config()),
             last_stopped: LastWarning::default(),
             last_abandoned: LastWarning::default(),

@@ -7,7 +7,7 @@ use std::fmt;
 use http::StatusCode;
 use redlock_core::Key;
 
-use super::{Outage, Overloaded, Rejection, RejectionKind};
+use super::{Incidents, Overloaded, Rejection, RejectionKind};
 use crate::cause::{Escaped, shortened};
 
 /// The fields that identify a lock in a log event.
@@ -33,8 +33,8 @@ macro_rules! log {
 
 impl Rejection {
     /// Logs a rejection that is not about a lock.
-    pub(crate) fn logged(self, outage: &Outage) -> Self {
-        self.logged_about(About::default(), outage)
+    pub(crate) fn logged(self, incidents: &Incidents) -> Self {
+        self.logged_about(About::default(), incidents)
     }
 
     /// Logs the rejection.
@@ -45,13 +45,13 @@ impl Rejection {
     /// | the first rejection of an outage or overload, a lost lock, a stopped handler, any other 5xx | WARN |
     /// | further rejections of an outage or overload, a shutdown, a 4xx, a 503 that replaces a 4xx | DEBUG |
     /// | a 500 for a mistake or a 5xx of a key function, if its kind and status were logged in the last minute | DEBUG |
-    pub(crate) fn logged_about(self, about: About<'_>, outage: &Outage) -> Self {
+    pub(crate) fn logged_about(self, about: About<'_>, incidents: &Incidents) -> Self {
         let is_outage = self.kind().is_outage();
         let is_overload = self.source().is_some_and(|source| source.is::<Overloaded>());
         let begins = if is_overload {
-            outage.overload_affects(self.kind(), about.name)
+            incidents.overload_affects(self.kind(), about.name)
         } else {
-            is_outage && outage.affects(self.kind(), about.name)
+            is_outage && incidents.outage_affects(self.kind(), about.name)
         };
         let is_closing = self.kind() == RejectionKind::Closing && self.nothing_done;
         let detail = Escaped(shortened(self.detail()));
@@ -59,7 +59,7 @@ impl Rejection {
         // for a lost lock, and a lost lock is logged only as a warning.
         match self.status {
             _ if self.is_repeatable_failure()
-                && !outage.is_failure_due(self.kind(), self.status) =>
+                && !incidents.is_failure_due(self.kind(), self.status) =>
             {
                 log!(debug, self, about, "{detail}");
             }
@@ -102,8 +102,8 @@ impl Rejection {
 
     /// Logs a request that runs although it has no lock. `effect` says what the outage means for
     /// requests.
-    pub(crate) fn log_fallback(self, effect: &str, about: About<'_>, outage: &Outage) {
-        if outage.affects(self.kind(), about.name) {
+    pub(crate) fn log_fallback(self, effect: &str, about: About<'_>, incidents: &Incidents) {
+        if incidents.outage_affects(self.kind(), about.name) {
             log!(warn, self, about, "an outage begins; {effect} until it ends");
         } else {
             log!(debug, self, about, "the request has no lock on the servers");

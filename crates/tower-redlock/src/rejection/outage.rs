@@ -38,10 +38,10 @@ impl fmt::Display for Overloaded {
 
 impl Error for Overloaded {}
 
-/// Tracks whether the lock service or the store of a layer is available, by the outcome of its
-/// requests. Clones share the state.
+/// The outages, overloads and other failures that the requests of a layer have met. Clones share the
+/// state.
 #[derive(Clone, Default)]
-pub(crate) struct Outage(Arc<Periods>);
+pub(crate) struct Incidents(Arc<Periods>);
 
 /// Outage and overload are tracked separately, because one often follows the other, and each of
 /// them needs its own warning.
@@ -71,14 +71,14 @@ struct Affected {
     requests: u64,
 }
 
-impl Outage {
+impl Incidents {
     /// Returns whether there is an outage.
-    pub(crate) fn is_on(&self) -> bool {
+    pub(crate) fn has_outage(&self) -> bool {
         self.0.outage.is_on.load(Ordering::Relaxed)
     }
 
     /// Counts a request that an outage affects. Returns whether the outage begins with it.
-    pub(crate) fn affects(&self, kind: RejectionKind, name: &'static str) -> bool {
+    pub(crate) fn outage_affects(&self, kind: RejectionKind, name: &'static str) -> bool {
         self.0.outage.affects(kind, name)
     }
 

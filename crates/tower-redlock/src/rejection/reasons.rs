@@ -133,7 +133,7 @@ impl Rejection {
     #[must_use]
     pub fn after_work(mut self) -> Self {
         if let Some(work) = self.responder.work() {
-            work.done();
+            work.note_after_work();
         }
         if self.nothing_done && self.kind.is_refused_lock() {
             let reason = self.detail.strip_suffix(TRY_AGAIN).unwrap_or(&self.detail);

@@ -1,5 +1,5 @@
-//! The schedule on which a store deletes its expired records: once a minute, while it gets
-//! requests.
+//! The schedule on which a store deletes its expired records and counts its overdue requests: once
+//! a minute, while it gets requests.
 
 use std::time::Duration;
 
@@ -11,19 +11,18 @@ use crate::BoxError;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The schedule and the task of a periodic cleanup, which the clones of a store share. Dropping it
-/// aborts the task.
+/// A periodic task and its schedule, which the clones of a store share. Dropping it aborts the task.
 #[derive(Debug, Default)]
-pub(crate) struct Cleanup {
+pub(crate) struct EveryMinute {
     pub(crate) next: Option<Instant>,
     pub(crate) task: JoinSet<()>,
 }
 
-impl Cleanup {
-    /// Runs `delete` in a task, unless the last cleanup began less than a minute ago or is still
-    /// running. The first cleanup is due a minute after the first call of this method, unless the
-    /// owner has set `next` to another time.
-    pub(crate) fn start_if_due<F>(&mut self, delete: impl FnOnce() -> F)
+impl EveryMinute {
+    /// Runs `work` in a task, unless the last task began less than a minute ago or is still running.
+    /// The first task is due a minute after the first call of this method, unless the owner has set
+    /// `next` to another time.
+    pub(crate) fn start_if_due<F>(&mut self, work: impl FnOnce() -> F)
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
     {
@@ -35,9 +34,9 @@ impl Cleanup {
         while self.task.try_join_next().is_some() {}
         let Ok(runtime) = Handle::try_current() else { return };
         if self.task.is_empty() {
-            let deletes = delete();
+            let works = work();
             let task = async {
-                if let Err(error) = deletes.await {
+                if let Err(error) = works.await {
                     tracing::warn!(
                         %error,
                         "the store could not delete its expired records, and tries again in a \

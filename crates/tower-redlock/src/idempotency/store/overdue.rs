@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::RecordStore;
-use super::cleanup::Cleanup;
+use super::cleanup::EveryMinute;
 use super::readable::{Damage, Readable};
 use super::record::unix_now;
 use crate::idempotency::identity::record_id::RecordId;
@@ -32,7 +32,7 @@ static BY_STORE: Mutex<BTreeMap<u64, Vec<RecordId>>> = Mutex::new(BTreeMap::new(
 /// `Overdue`.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
-    schedule: Mutex<Cleanup>,
+    schedule: Mutex<EveryMinute>,
     first: Arc<Mutex<FirstCount>>,
     store_key: Arc<StoreKey>,
     /// The damaged records that the last count has found. They are remembered so that the next

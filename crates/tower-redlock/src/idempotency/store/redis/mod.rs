@@ -29,7 +29,7 @@ use self::error::{Failure, Kind};
 use self::format::Fields;
 use self::keyspace::{Call, Keyspace, Origin};
 use super::admission::Admission;
-use super::cleanup::Cleanup;
+use super::cleanup::EveryMinute;
 use super::overdue::Overdue;
 use super::readable::Listing;
 use super::record::Record;
@@ -75,7 +75,7 @@ pub struct RedisRecords {
     /// they find the records that the layer has stored.
     prefixed: Arc<OnceLock<Keyspace>>,
     /// The periodic deletion of expired records. It is `None` after `keep_expired`.
-    cleanup: Option<Arc<Mutex<Cleanup>>>,
+    cleanup: Option<Arc<Mutex<EveryMinute>>>,
     overdue: Arc<Overdue>,
     admission: Arc<Admission>,
 }
