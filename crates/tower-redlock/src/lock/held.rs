@@ -61,9 +61,8 @@ pub(super) struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     Layer,
-    /// The `IdempotencyLayer`, which locks record ids. These locks are always exclusive and never
-    /// use the `on_unavailable` fallback. They have no tenant, and do not count for `max_keys`.
-    IdempotencyLayer,
+    /// A layer that records the request, and locks the ids of its record.
+    Recorder,
     /// A `Locked` argument, which is extracted before the handler begins.
     #[cfg(feature = "axum")]
     Argument(Access),
@@ -73,7 +72,36 @@ pub(crate) enum Requester {
 impl Requester {
     /// Returns whether the lock is one that a layer takes before it calls its inner service.
     pub(super) fn is_layer(self) -> bool {
-        matches!(self, Self::Layer | Self::IdempotencyLayer)
+        matches!(self, Self::Layer | Self::Recorder)
+    }
+
+    /// Returns whether the tenant is added to the keys. The id of a record has its caller instead.
+    pub(super) fn has_tenant(self) -> bool {
+        self != Self::Recorder
+    }
+
+    /// Returns whether an outer layer, if there is one, takes the locks of the handler.
+    pub(super) fn forwards_handler_locks(self) -> bool {
+        self == Self::Recorder
+    }
+
+    /// Returns whether a taken key means that a duplicate of the request is running.
+    pub(super) fn refuses_duplicates(self) -> bool {
+        self == Self::Recorder
+    }
+
+    /// Returns whether the inner service calls `Work::watch` itself.
+    pub(super) fn watches_work_itself(self) -> bool {
+        self == Self::Recorder
+    }
+
+    fn counts_for_max_keys(self) -> bool {
+        self != Self::Recorder
+    }
+
+    /// Returns whether the first lock of a request may use the `on_unavailable` fallback.
+    fn may_fall_back(self) -> bool {
+        !matches!(self, Self::Handler | Self::Recorder)
     }
 
     fn access(self, settings: &Settings) -> Access {
@@ -81,7 +109,7 @@ impl Requester {
             Self::Layer => settings.access,
             #[cfg(feature = "axum")]
             Self::Argument(access) => access,
-            Self::IdempotencyLayer | Self::Handler => Access::Exclusive,
+            Self::Recorder | Self::Handler => Access::Exclusive,
         }
     }
 }
@@ -203,9 +231,7 @@ impl Held {
                 if seen.insert(key) {
                     missing.push(key.clone());
                 }
-                if by != Requester::IdempotencyLayer
-                    && self.key_count + missing.len() > settings.max_keys
-                {
+                if by.counts_for_max_keys() && self.key_count + missing.len() > settings.max_keys {
                     return Err(Rejection::too_many_keys(settings.max_keys));
                 }
                 continue;
@@ -226,11 +252,7 @@ impl Held {
         let wait = if is_in_order { settings.wait } else { Duration::ZERO };
         let coverage = match self.fallback() {
             Some(_) => Coverage::Fallback,
-            None if !matches!(by, Requester::Handler | Requester::IdempotencyLayer)
-                && self.is_empty() =>
-            {
-                Coverage::ServersOrFallback
-            }
+            None if by.may_fall_back() && self.is_empty() => Coverage::ServersOrFallback,
             None => Coverage::Servers,
         };
         Ok(Missing { keys: missing, access, wait, coverage })
@@ -255,7 +277,7 @@ impl Held {
             self.fallback_since.get_or_insert_with(Instant::now);
         }
         self.fallback = self.fallback.or(locks.fallback);
-        if by != Requester::IdempotencyLayer {
+        if by.counts_for_max_keys() {
             self.key_count += locks.keys.len();
         }
         let is_of_layer = by.is_layer();
