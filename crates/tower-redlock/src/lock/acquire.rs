@@ -60,16 +60,13 @@ impl Locks {
 }
 
 impl Settings {
-    /// Acquires all of the missing keys or none.
+    /// Acquires all of the missing keys or none. At least one key has to be missing.
     pub(super) async fn acquire(
         &self,
         missing: Missing,
         ttl: Option<Duration>,
     ) -> Result<Locks, Rejection> {
         let Missing { keys, access, wait, coverage } = missing;
-        if keys.is_empty() {
-            return Ok(Locks::default());
-        }
         let began = Instant::now();
         let (guards, fallback) = match coverage {
             Coverage::Fallback => (Vec::new(), Some(self.on_unavailable)),
