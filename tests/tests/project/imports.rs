@@ -157,7 +157,9 @@ fn modules_import_only_what_the_architecture_allows() {
                     Some(other) => other == own || other > own && is_listed,
                     // `lib.rs` defines these itself. Its other names would hide the module that
                     // they come from.
-                    None if room.is_empty() => ["BoxError", "BoxFuture"].contains(&name),
+                    None if room.is_empty() => {
+                        ["Boundary", "BoxError", "BoxFuture"].contains(&name)
+                    }
                     None => owner().is_none_or(|other| other >= own),
                 };
                 if !is_allowed {
