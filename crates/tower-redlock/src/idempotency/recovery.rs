@@ -572,7 +572,7 @@ impl<T: RecordStore> LockedAttempt<T> {
         let mut body = super::BufferedBody::unread(body);
         let settings = &self.record.settings;
         body.read_for(settings.max_response_body, settings.max_response_wait).await;
-        let whole = body.as_whole().ok_or(
+        let whole = body.buffer.as_whole().ok_or(
             "the body of the response has failed, or exceeds `max_response_body` or \
              `max_response_wait`: raise that limit, or call `complete_without_body`",
         )?;

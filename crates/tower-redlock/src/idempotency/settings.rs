@@ -9,7 +9,7 @@ use http::header::{AUTHORIZATION, COOKIE, PROXY_AUTHORIZATION, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode, response};
 
-use super::body::BufferedBody;
+use super::body::Buffer;
 use super::identity::caller::Callers;
 use super::identity::credentials::{NOTE, Owner};
 use super::identity::fingerprint::Fingerprint;
@@ -250,7 +250,7 @@ impl Settings {
 
     /// Returns whether the end of its body excludes a response: a webhook's delivery by gRPC has
     /// failed in its trailers, or has broken off before them.
-    pub(super) fn is_excluded_by_body<B>(&self, answer: Answer, body: &BufferedBody<B>) -> bool {
+    pub(super) fn is_excluded_by_body(&self, answer: Answer, body: &Buffer) -> bool {
         let is_broken = self.responder.is_grpc() && body.error().is_some();
         let has_failed = answer != Answer::Success || is_broken;
         matches!(self.record_if, RecordIf::Success) && has_failed
@@ -273,7 +273,7 @@ impl Settings {
 
     /// Builds the response to replay. Credentials are removed again, because `unrecorded_headers`
     /// may have grown since the record was stored.
-    pub(super) fn replay<B>(&self, record: &Record) -> Option<Response<BufferedBody<B>>> {
+    pub(super) fn replay(&self, record: &Record) -> Option<Response<Buffer>> {
         if record.body.is_none() && self.is_for_webhooks && !self.responder.is_grpc() {
             // Replay the status with an empty body instead of a 410. The sender of a webhook needs
             // only the status, and may disable the endpoint after a 410.
@@ -290,7 +290,7 @@ impl Settings {
         let trailers = self.without_credentials(record.trailers.clone());
         let (mut parts, bytes) = record.response()?.into_parts();
         parts.headers = self.without_credentials(parts.headers);
-        let mut body = BufferedBody::whole(bytes, trailers);
+        let mut body = Buffer::whole(bytes, trailers);
         // `LockedAttempt::complete` and `save_in` store no trailers, so their records have the
         // status in the headers.
         if self.needs_grpc_trailers(&parts.headers) {
