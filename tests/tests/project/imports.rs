@@ -41,6 +41,7 @@ const LOCK: &[Module<'_>] = &[
     ("layer", ALL_BELOW),
     ("service", ALL_BELOW),
     ("handle", ALL_BELOW),
+    ("watch", ALL_BELOW),
     ("abandoned", ALL_BELOW),
     ("body", ALL_BELOW),
     ("warnings", ALL_BELOW),

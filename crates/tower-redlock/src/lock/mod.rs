@@ -23,6 +23,7 @@ mod unavailable;
 #[cfg(feature = "axum")]
 mod unread;
 mod warnings;
+mod watch;
 
 pub(crate) use self::access::Access;
 pub use self::body::{LockLost, ResponseBody};

@@ -1,0 +1,174 @@
+//! Decides whether the handler of a request runs, or whether the request gets a replay or a
+//! rejection.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use http::Response;
+use redlock_core::LostReason;
+
+use super::Recording;
+use crate::idempotency::body::Buffer;
+use crate::idempotency::identity::credentials::Owner;
+use crate::idempotency::outcome::Outcome;
+use crate::idempotency::pending::PendingRecord;
+use crate::idempotency::record_ids::Identity;
+use crate::idempotency::settings::{Settings, Unfinished};
+use crate::idempotency::store::erased::Store;
+use crate::idempotency::store::{Attempt, Begun, Entry};
+use crate::idempotency::writes::{Lookup, abort, begin_in_time};
+use crate::rejection::Rejection;
+use crate::store_call::in_time;
+use crate::{Boundary, BoxError};
+
+/// The result of a step before the handler. `Break` has the response to send instead of calling the
+/// handler: a replay or a rejection.
+type Step<T> = ControlFlow<Response<Buffer>, T>;
+
+/// A request whose handler may run.
+pub(super) struct Admitted {
+    pub(super) identity: Identity,
+    pub(super) record: PendingRecord,
+}
+
+impl Recording {
+    /// Decides under the lock whether the handler runs, and stores the attempt if so. A duplicate
+    /// may have run since the lookup before the lock, so the store is read again, in one of two
+    /// ways:
+    ///
+    /// - A new request with a single id and a fencing token looks for an entry and stores its
+    ///   attempt in one call, `find_or_begin`. If that call finds no entry, the handler runs.
+    /// - Any other request calls `find`, and stores its attempt in a second call.
+    ///   `Unfinished::Rerun` always takes this path, and stores no attempt.
+    ///
+    /// On both paths, if the store has a response, that response is replayed. If it has an
+    /// interrupted attempt, `on_unfinished` decides whether the handler runs.
+    pub(super) fn admit(&mut self) -> Boundary<'_, Step<Admitted>> {
+        Box::pin(async move {
+            // The lookup before the lock found no entry if `self.is_new` is set. But a request with
+            // several ids may have an entry under another id, so only a request with a single id
+            // counts as new. Count the ids before the call of `identify`, which can drop some.
+            let is_new = self.is_new && self.record_ids.is_one();
+            let identified = self.record_ids.identify(&*self.store).await;
+            let (identity, record_ids) = available(&self.settings, identified)?;
+            self.record_ids = record_ids;
+            let mut log = self.log.take();
+            let Self { settings, store, record_ids, work, scope, .. } = &*self;
+            let Identity { id, fingerprint, owner, .. } = identity;
+            let token = scope.token(&id.lock_key());
+            let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
+            let note = owner.and_then(Owner::note);
+            let mut record = PendingRecord {
+                id,
+                fingerprint,
+                token,
+                interrupted: None,
+                note,
+                work: Some(work.clone()),
+                settings: Arc::clone(settings),
+            };
+            // Read the entry again, because a duplicate may have run before this request got the
+            // lock. Such a duplicate is rare, so a new request uses one call of the store both to
+            // read the entry and to store its attempt. That saves a round trip.
+            let found = if is_new && stores_attempts && token.is_some() {
+                if let Some(log) = log.take() {
+                    log.write(id);
+                }
+                let begun = begin_in_time(store, &record, Lookup::WithWrite, scope).await;
+                match available(settings, begun)? {
+                    Begun::Stored => return ControlFlow::Continue(Admitted { identity, record }),
+                    Begun::Found(entry) => Some(entry),
+                    Begun::Superseded => return self.superseded(&identity, &record).await,
+                }
+            } else {
+                available(settings, in_time(store.find(&id)).await)?
+            };
+            record.interrupted = replay(settings, &identity, found)?;
+            if let Some(attempt) = record.interrupted
+                && let Some(refusal) = settings.refusal(attempt, &identity)
+            {
+                return refuse(settings, refusal);
+            }
+            if let Some(log) = log {
+                log.write(id);
+            }
+            let after_attempt = match record_ids.before_attempt(&**store, &record, scope).await {
+                Ok(after_attempt) => after_attempt,
+                Err(rejection) => return refuse(settings, rejection),
+            };
+            if stores_attempts {
+                let begun = begin_in_time(store, &record, Lookup::Done, scope).await;
+                let begun = available(settings, begun)?;
+                if !matches!(begun, Begun::Stored) {
+                    return self.superseded(&identity, &record).await;
+                }
+            }
+            if let Err(rejection) = after_attempt.store(&**store, &record, scope).await {
+                abort(store, &record, scope).await;
+                return refuse(settings, rejection);
+            }
+            ControlFlow::Continue(Admitted { identity, record })
+        })
+    }
+
+    /// Answers a request whose attempt was not stored because another request's entry is in the
+    /// way. Replays that entry if it is a response, and otherwise rejects the request.
+    async fn superseded(&self, identity: &Identity, record: &PendingRecord) -> Step<Admitted> {
+        let found = find(&*self.store, &self.settings, identity).await?;
+        // A retry without a fencing token can't replace an attempt that was stored with a token.
+        let is_retry_without_token = record.interrupted.is_some() && record.token.is_none();
+        if found.is_some() && is_retry_without_token {
+            self.settings.warnings.needs_token(record.id);
+            return refuse(&self.settings, Rejection::outcome_unknown_of(record.id));
+        }
+        // Another request has written the entry meanwhile, so this request must have lost its lock.
+        refuse(&self.settings, Rejection::lost(LostReason::TakenOver).before_the_handler())
+    }
+}
+
+/// Reads the entry of this request from the store, and passes it to [`replay`].
+async fn find(store: &dyn Store, settings: &Settings, request: &Identity) -> Step<Option<Attempt>> {
+    let found = available(settings, in_time(store.find(&request.id)).await)?;
+    settings.incidents.succeeded();
+    replay(settings, request, found)
+}
+
+/// If `found` is a stored response, returns `Break` with its replay, or with a rejection if this
+/// request must not get that response. Otherwise returns `Continue` with the unfinished attempt, if
+/// `found` is an attempt.
+pub(in crate::idempotency) fn replay(
+    settings: &Settings,
+    request: &Identity,
+    found: Option<Entry>,
+) -> Step<Option<Attempt>> {
+    let record = match found {
+        None => return ControlFlow::Continue(None),
+        Some(Entry::Unfinished(attempt)) => return ControlFlow::Continue(Some(attempt)),
+        Some(Entry::Finished(record)) => record,
+    };
+    if let Some(other) = settings.mismatch(request, record.fingerprint, Some(&record)) {
+        return refuse(settings, other);
+    }
+    let Some(response) = settings.replay(&record) else {
+        return refuse(settings, Rejection::response_not_stored(record.status));
+    };
+    if request.fits(record.fingerprint, Some(&record)) {
+        Outcome::Replayed.count();
+    } else {
+        Outcome::ReplayedToOtherContent.count();
+        settings.warnings.other_content(&request.id);
+    }
+    ControlFlow::Break(response)
+}
+
+/// Continues with the result of a call to the store, or breaks with a 503 if the call has failed.
+fn available<T>(settings: &Settings, answer: Result<T, BoxError>) -> Step<T> {
+    match answer {
+        Ok(answer) => ControlFlow::Continue(answer),
+        Err(error) => refuse(settings, Rejection::records_unavailable(error)),
+    }
+}
+
+fn refuse<T>(settings: &Settings, rejection: Rejection) -> Step<T> {
+    ControlFlow::Break(settings.reject(rejection).map(Buffer::rejected))
+}

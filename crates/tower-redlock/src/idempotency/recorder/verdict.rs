@@ -1,0 +1,136 @@
+//! Applies the verdict about a handler's response to the store.
+
+use bytes::Bytes;
+use http::{HeaderMap, Response, response};
+
+use super::Recording;
+use super::admit::Admitted;
+use super::facts::Handled;
+use crate::Boundary;
+use crate::idempotency::body::Buffer;
+use crate::idempotency::record_ids::Identity;
+use crate::idempotency::store::record::publish_expiry;
+use crate::idempotency::store::{Entry, WriteResult};
+use crate::idempotency::warnings::log_stored_failure;
+use crate::idempotency::writes::{abort, end};
+use crate::store_call::in_time;
+use crate::work::verdict::{Answer, Verdict};
+
+impl Recording {
+    /// Stores the response, keeps the attempt or removes it. Returns a replay if that has to be sent
+    /// instead of the response.
+    pub(super) fn apply_verdict<'a>(
+        &'a mut self,
+        handled: &'a Handled,
+        response: &'a mut response::Parts,
+        body: &'a mut Buffer,
+    ) -> Boundary<'a, Option<Response<Buffer>>> {
+        Box::pin(async move {
+            let Handled { admitted: Admitted { record, .. }, route, facts, .. } = handled;
+            let Self { settings, store, work, scope, .. } = &*self;
+            let route = route.path.as_deref();
+            // Warn about an ignored `PendingRecord` only after a success, because only a success
+            // shows that the handler has run. An error may come from an extractor or a middleware,
+            // before the handler could look at its record.
+            let is_success = facts.answer == Answer::Success;
+            if settings.expects_lookup() && is_success && !work.has_seen_record() {
+                settings.warnings.record_ignored(route);
+            }
+            match facts.verdict() {
+                #[cfg(feature = "sql")]
+                Verdict::Saved { expires_at } => {
+                    self.note_stored(expires_at, &mut response.headers)
+                }
+                Verdict::Store => return self.save(handled, response, body).await,
+                Verdict::Keep => {
+                    if let Some(mistake) = facts.mistake() {
+                        settings.warnings.stays_unfinished(
+                            route,
+                            record.id,
+                            response.status,
+                            mistake,
+                        );
+                    }
+                }
+                Verdict::Remove => {
+                    abort(store, record, scope).await;
+                    work.set_removed();
+                    self.may_have_worked = false;
+                }
+            }
+            if let Some(mark) = facts.mark_for_outer_layer() {
+                response.extensions.insert(mark);
+            }
+            None
+        })
+    }
+
+    /// Stores a response. Returns a replay if that has to be sent instead.
+    async fn save(
+        &self,
+        handled: &Handled,
+        response: &mut response::Parts,
+        body: &mut Buffer,
+    ) -> Option<Response<Buffer>> {
+        let Admitted { identity, record } = &handled.admitted;
+        let whole = body.as_whole();
+        self.warn_about_stored(handled, response, body, whole.as_ref().map(|(bytes, _)| bytes));
+        let finished = record.finished(response, whole);
+        let expires_at = finished.expires_at;
+        match end(&self.store, record, Some(finished), &self.scope).await? {
+            WriteResult::Stored => {
+                self.note_stored(expires_at, &mut response.headers);
+                None
+            }
+            WriteResult::Superseded => self.earlier_success(identity).await,
+        }
+    }
+
+    /// Warns if the response that is about to be stored is probably not the one that retries should
+    /// get. `whole` is the data of its body, if that was read to its end.
+    fn warn_about_stored(
+        &self,
+        handled: &Handled,
+        response: &response::Parts,
+        body: &Buffer,
+        whole: Option<&Bytes>,
+    ) {
+        let warnings = &self.settings.warnings;
+        let route = handled.route.path.as_deref();
+        let id = handled.admitted.record.id;
+        let status = response.status;
+        if handled.is_mark_dropped {
+            warnings.mark_dropped(route, id, status);
+        } else {
+            warnings.check_for_refusal(route, id, response);
+        }
+        // The status decides, because `facts.answer` sets each refused lock apart.
+        if Answer::of(status, &response.headers, body.trailers()) == Answer::Failure {
+            log_stored_failure(route, id, status);
+        }
+        match whole {
+            Some(bytes) => warnings.check_for_placeholder(route, id, response, bytes),
+            None => warnings.without_body(route, id, status, body.error()),
+        }
+    }
+
+    /// Returns the replay of a success that another attempt of this request has stored first. It is
+    /// sent instead of this handler's response, which may only say "already done".
+    async fn earlier_success(&self, identity: &Identity) -> Option<Response<Buffer>> {
+        let found = in_time(self.store.find(&identity.id)).await;
+        let Ok(Some(Entry::Finished(stored))) = found else { return None };
+        let fits = self.settings.mismatch(identity, stored.fingerprint, Some(&stored)).is_none();
+        let is_success = stored.status.is_success() && !stored.is_error();
+        if fits && is_success { self.settings.replay(&stored) } else { None }
+    }
+
+    /// Sets `Idempotency-Expires-In` after the response was stored. If the request has a single id,
+    /// the response does not wait for the release of the lock, because a retry gets its replay
+    /// without locking.
+    fn note_stored(&self, expires_at: u64, response: &mut HeaderMap) {
+        publish_expiry(expires_at, response);
+        if self.record_ids.is_one() {
+            self.scope.release_in_background();
+        }
+    }
+}
