@@ -1,7 +1,7 @@
 //! Each event keeps its target, by which users filter their logs.
 //!
-//! The target of an event is the path of its module, unless the call names another. So moving a call
-//! changes its target, and no compiler notices that.
+//! The target of an event is the path of its module, unless the call names another. So moving a
+//! call changes its target, and no compiler notices that.
 
 use std::collections::BTreeMap;
 use std::path::Path;

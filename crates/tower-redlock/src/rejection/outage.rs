@@ -38,8 +38,8 @@ impl fmt::Display for Overloaded {
 
 impl Error for Overloaded {}
 
-/// The outages, overloads and other failures that the requests of a layer have met. Clones share the
-/// state.
+/// The outages, overloads and other failures that the requests of a layer have met. Clones share
+/// the state.
 #[derive(Clone, Default)]
 pub(crate) struct Incidents(Arc<Periods>);
 

@@ -18,8 +18,8 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// If the layer is not inside of an axum router, the path is unknown, and each request counts as
-    /// matched.
+    /// If the layer is not inside of an axum router, the path is unknown, and each request counts
+    /// as matched.
     #[cfg(feature = "axum")]
     pub(super) fn of(request: &Extensions) -> Self {
         use axum::extract::{MatchedPath, OriginalUri};

@@ -17,8 +17,8 @@ use crate::store_call::in_time;
 use crate::work::verdict::{Answer, Verdict};
 
 impl Recording {
-    /// Stores the response, keeps the attempt or removes it. Returns a replay if that has to be sent
-    /// instead of the response.
+    /// Stores the response, keeps the attempt or removes it. Returns a replay if that has to be
+    /// sent instead of the response.
     pub(super) fn apply_verdict<'a>(
         &'a mut self,
         handled: &'a Handled,

@@ -11,7 +11,8 @@ use crate::BoxError;
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// A periodic task and its schedule, which the clones of a store share. Dropping it aborts the task.
+/// A periodic task and its schedule, which the clones of a store share. Dropping it aborts the
+/// task.
 #[derive(Debug, Default)]
 pub(crate) struct EveryMinute {
     pub(crate) next: Option<Instant>,
@@ -19,9 +20,9 @@ pub(crate) struct EveryMinute {
 }
 
 impl EveryMinute {
-    /// Runs `work` in a task, unless the last task began less than a minute ago or is still running.
-    /// The first task is due a minute after the first call of this method, unless the owner has set
-    /// `next` to another time.
+    /// Runs `work` in a task, unless the last task began less than a minute ago or is still
+    /// running. The first task is due a minute after the first call of this method, unless the
+    /// owner has set `next` to another time.
     pub(crate) fn start_if_due<F>(&mut self, work: impl FnOnce() -> F)
     where
         F: Future<Output = Result<(), BoxError>> + Send + 'static,
