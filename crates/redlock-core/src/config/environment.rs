@@ -167,9 +167,9 @@ pub fn read_variable(name: &str) -> Result<Option<String>, ConfigError> {
         let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
         address.split_once('?').map_or(address, |(address, _)| address)
     });
-    match text::value(&value).or_else(|cause| address.map_or(Err(cause), text::value)) {
+    match text::value(&value).or_else(|flaw| address.map_or(Err(flaw), text::value)) {
         Ok(_) => Ok((!bare.is_empty()).then(|| bare.to_owned())),
-        Err(cause) => Err(ConfigError::new(name, shown(&value), cause.fix())),
+        Err(flaw) => Err(ConfigError::new(name, shown(&value), flaw.fix())),
     }
 }
 

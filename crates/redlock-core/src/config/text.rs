@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use self::Cause::{Comment, Quote, Template, Variable};
+use self::Flaw::{Comment, Quote, Template, Variable};
 
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
@@ -25,14 +25,14 @@ const FALSE: [&str; 6] = ["false", "no", "off", "0", "n", "f"];
 /// The reason why the text of a setting is probably a mistake, and not the value that the user
 /// meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(super) enum Flaw {
     Comment,
     Quote,
     Template,
     Variable,
 }
 
-impl Cause {
+impl Flaw {
     pub(super) fn fix(self) -> &'static str {
         match self {
             Comment => "a comment follows the value: move the comment to a line of its own",
@@ -70,7 +70,7 @@ pub(super) fn bare(text: &str) -> &str {
 
 /// Strips outer spaces and quotes. Fails if the text has a comment, an unclosed quote, an
 /// unexpanded variable or a template placeholder. Text in single quotes is taken literally.
-pub(super) fn value(text: &str) -> Result<&str, Cause> {
+pub(super) fn value(text: &str) -> Result<&str, Flaw> {
     let text = trimmed(text);
     match unquoted(text) {
         Some(('\'', inner)) => return Ok(trimmed(inner)),
@@ -145,7 +145,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
 ///
 /// A hint on how to correct the string.
 pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    time(value(text).map_err(Cause::fix)?)
+    time(value(text).map_err(Flaw::fix)?)
 }
 
 fn trimmed(text: &str) -> &str {
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_text_that_no_reader_can_mean_has_a_cause() {
-        for (text, cause) in [
+        for (text, flaw) in [
             ("shop: # the shop", Comment),
             ("\"shop:\" # the shop", Comment),
             ("# none", Comment),
@@ -263,7 +263,7 @@ mod tests {
             ("$(APP):", Variable),
             ("\"$APP:\"", Variable),
         ] {
-            assert_eq!(value(text), Err(cause), "{text}");
+            assert_eq!(value(text), Err(flaw), "{text}");
         }
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::pace::ReadPace;
 use super::promotion::Promotion;
-use super::state::{Report, ReportSlot, State, States};
+use super::state::{Report, ReportSink, State, States};
 use crate::cause::{Cause, CauseKind};
 use crate::clock::{Clock, micros, millis};
 use crate::config::{
@@ -117,14 +117,14 @@ impl QuarantineParameters {
         })
     }
 
-    /// Adapts the parameters to one server, whose reports are stored in `slot`.
+    /// Adapts the parameters to one server, whose reports are stored in `sink`.
     pub(crate) fn of_server(
         mut self,
         server: &CheckedServer,
         config: &Config,
-        slot: &ReportSlot,
+        sink: &ReportSink,
     ) -> Self {
-        self.server = Some((Arc::clone(&slot.states), slot.server));
+        self.server = Some((Arc::clone(&sink.states), sink.server));
         self.config = config.fingerprint(Some(server)).into();
         if let Some(resharding) = &mut self.resharding {
             resharding.previous =

@@ -80,8 +80,7 @@ impl From<&str> for Server {
             // Look for an unexpanded variable only in the part of the URL that follows the login,
             // because a password may contain `$`.
             let address = url.rsplit_once('@').map_or(url, |(_, address)| address);
-            let fix =
-                text::value(address).map_or_else(|cause| cause.fix_in_server().into(), |_| fix);
+            let fix = text::value(address).map_or_else(|flaw| flaw.fix_in_server().into(), |_| fix);
             Self::unusable(Fault::new(masked(url), fix))
         })
     }
@@ -308,7 +307,7 @@ fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
         return Err("a parameter is not UTF-8: percent-encode its bytes".into());
     }
     if parameters.iter().any(|(_, value)| text::is_variable(value)) {
-        return Err(text::Cause::Variable.fix_in_server().into());
+        return Err(text::Flaw::Variable.fix_in_server().into());
     }
     Ok(parameters)
 }
@@ -336,7 +335,7 @@ fn decoded(login: &str) -> Result<String, String> {
     // Refuse an unexpanded `${NAME}`, whose braces `Url` has percent-encoded. If a password really
     // has this form, the user can write its dollar sign as `%24`.
     if text::is_variable(&login.replace("%7B", "{").replace("%7D", "}")) {
-        return Err(text::Cause::Variable.fix_in_server().into());
+        return Err(text::Flaw::Variable.fix_in_server().into());
     }
     let decoded = percent_decode_str(login).decode_utf8();
     let decoded =

@@ -43,7 +43,7 @@ impl Fields {
         let Some(text) = self.exact(name)? else { return Ok(None) };
         match text::value(&text) {
             Ok(value) => Ok(Some(value.into())),
-            Err(cause) => Err(self.wrong(name, cause.fix())),
+            Err(flaw) => Err(self.wrong(name, flaw.fix())),
         }
     }
 
@@ -51,7 +51,7 @@ impl Fields {
     pub(super) fn secret(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
         let text = self.exact(name)?;
         if text.as_deref().is_some_and(text::is_variable) {
-            return Err(self.wrong(name, text::Cause::Variable.fix_in_server()));
+            return Err(self.wrong(name, text::Flaw::Variable.fix_in_server()));
         }
         Ok(text.map(|text| text::secret(&text).into()))
     }

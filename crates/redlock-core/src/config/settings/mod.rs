@@ -173,7 +173,7 @@ impl Setting {
         written: &str,
     ) -> Result<ConfigBuilder, ConfigError> {
         let refused = |fix| ConfigError::new(self.name, shown(written), fix);
-        let value = text::value(written).map_err(|cause| refused(cause.fix()))?;
+        let value = text::value(written).map_err(|flaw| refused(flaw.fix()))?;
         let choice = || value.to_ascii_lowercase();
         let number = || text::number(value);
         let set = match &self.setter {

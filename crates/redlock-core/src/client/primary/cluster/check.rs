@@ -21,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use super::ONE_SHARD;
 use super::query::ask;
 use super::routes::{Answers, Target};
-use super::tally::{Confirmation, Owner, Tally};
+use super::tally::{Confirmation, Owner, OwnerTally};
 use super::view::Member;
 use crate::cause::{Cause, CauseKind};
 use crate::client::patience::Patience;
@@ -243,7 +243,7 @@ impl Survey<'_> {
     /// Counts the answers, and publishes the result to the lock connections. Returns the nodes to
     /// ask from now on, and forgets the answers of all other nodes.
     fn publish(&mut self) -> HashSet<Target> {
-        let tally = Tally::of(&self.answers);
+        let tally = OwnerTally::of(&self.answers);
         let confirmation = tally.confirmation(self.cluster.slot);
         let mut targets = tally.voters();
         match &confirmation {

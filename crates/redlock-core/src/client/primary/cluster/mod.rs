@@ -200,7 +200,7 @@ pub(crate) fn count_replies(replies: &[(bool, &str)], slot: u16, has_tls: bool) 
         )
     });
     let answers = answers.collect();
-    let tally = tally::Tally::of(&answers);
+    let tally = tally::OwnerTally::of(&answers);
     std::hint::black_box(tally.voters());
     let owner = tally.confirmation(slot).ok()?.owner;
     std::hint::black_box(tally.members(&owner));

@@ -57,13 +57,13 @@ struct Candidate<'a> {
 }
 
 /// The answers, grouped by the owner that they name.
-pub(super) struct Tally<'a> {
+pub(super) struct OwnerTally<'a> {
     answers: &'a Answers,
     candidates: Vec<Candidate<'a>>,
     pub(super) routes: Routes<'a>,
 }
 
-impl<'a> Tally<'a> {
+impl<'a> OwnerTally<'a> {
     pub(super) fn of(answers: &'a Answers) -> Self {
         let mut candidates: BTreeMap<(&str, u64), Candidate<'_>> = BTreeMap::new();
         for answer in answers.values() {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     fn confirmed(views: &[(&str, &str)]) -> Result<(String, Moment), Cause> {
-        let Confirmation { owner, at, .. } = Tally::of(&answers(views)).confirmation(0)?;
+        let Confirmation { owner, at, .. } = OwnerTally::of(&answers(views)).confirmation(0)?;
         Ok((owner.id, at))
     }
 
@@ -309,7 +309,7 @@ mod tests {
         for (other, kind) in [(ConnectionRefused, NoClusterMajority), (WrongLogin, WrongLogin)] {
             let failed = |(id, kind)| (target(id), answer(1, Err(Cause::new(kind, id))));
             let answers = [("a", WrongLogin), ("b", other)].into_iter().map(failed).collect();
-            assert_eq!(Tally::of(&answers).confirmation(0).unwrap_err().kind, kind);
+            assert_eq!(OwnerTally::of(&answers).confirmation(0).unwrap_err().kind, kind);
         }
     }
 
@@ -318,7 +318,7 @@ mod tests {
         let mut answers = answers(&[("a", BEFORE)]);
         let seed = Target { id: None, ..target("seed") };
         answers.insert(seed, answer(2, Ok(view("a", BEFORE))));
-        assert!(Tally::of(&answers).confirmation(0).is_err());
+        assert!(OwnerTally::of(&answers).confirmation(0).is_err());
     }
 
     #[test]
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn the_primaries_of_each_view_are_asked_and_the_replicas_of_an_only_shard() {
-        let voters = |views: &[(&str, &str)]| hosts(Tally::of(&answers(views)).voters());
+        let voters = |views: &[(&str, &str)]| hosts(OwnerTally::of(&answers(views)).voters());
         assert_eq!(voters(&[("x", BEFORE)]), "a b c");
         assert_eq!(voters(&[("a", BEFORE), ("b", AFTER)]), "a b c d");
         assert_eq!(voters(&[("x", "a:1")]), "a x");
@@ -355,23 +355,23 @@ mod tests {
         let seed = Target { id: None, ..target("seed") };
         let answer = || answer(1, Ok(view("a", "a:1")));
         let mut answers = Answers::from([(seed, answer())]);
-        assert_eq!(hosts(Tally::of(&answers).voters()), "a seed");
+        assert_eq!(hosts(OwnerTally::of(&answers).voters()), "a seed");
         answers.insert(target("a"), answer());
-        assert_eq!(hosts(Tally::of(&answers).voters()), "a");
+        assert_eq!(hosts(OwnerTally::of(&answers).voters()), "a");
     }
 
     #[test]
     fn the_second_address_of_a_node_is_used_if_the_first_one_fails() {
         let mut answers = answers(&[("b", BEFORE), ("c", BEFORE)]);
-        let address = |answers: &Answers| Tally::of(answers).confirmation(0).unwrap().address;
+        let address = |answers: &Answers| OwnerTally::of(answers).confirmation(0).unwrap().address;
 
         answers.insert(target("a"), answer(1, Err(Cause::other("no route"))));
-        assert_eq!(hosts(Tally::of(&answers).voters()), "a a.test b c");
+        assert_eq!(hosts(OwnerTally::of(&answers).voters()), "a a.test b c");
         assert!(address(&answers).unwrap_err().message.starts_with("a:1: no route"));
 
         let by_name = Target { id: Some("a".into()), ..target("a.test") };
         answers.insert(by_name, answer(1, Ok(view("a", BEFORE))));
-        assert_eq!(hosts(Tally::of(&answers).voters()), "a.test b c");
+        assert_eq!(hosts(OwnerTally::of(&answers).voters()), "a.test b c");
         assert_eq!(address(&answers).unwrap().host, "a.test");
     }
 }
