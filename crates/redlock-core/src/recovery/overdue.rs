@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::quarantine::report::Quarantine;
-use crate::quarantine::state::EVENTS;
+use crate::quarantine::state::events::EVENTS;
 use crate::tasks::reporter;
 
 /// The time that the opener gets to end a quarantine. It is enough for several tries, and for the
