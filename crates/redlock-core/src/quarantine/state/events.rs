@@ -14,14 +14,24 @@ use crate::tasks::reporter;
 /// path of this module.
 pub(crate) const EVENTS: &str = "redlock_core::node::state";
 
-/// Reduces a state to the parts that matter for the log. A new state is logged only if these parts
-/// have changed.
-pub(super) fn kind(state: &State) -> (u8, Option<u64>, Option<&str>) {
-    match state {
-        State::Voting(incarnation) => (0, None, Some(&incarnation.id)),
-        State::Quarantined(_) if state.has_evicted() => (3, None, None),
-        State::Quarantined(quarantine) => (1, Some(quarantine.number), None),
-        State::Refused(_) => (2, None, None),
+/// The parts of a state that matter for the log. A new state is logged only if these parts have
+/// changed.
+#[derive(PartialEq, Eq)]
+pub(super) enum Kind<'a> {
+    Voting { incarnation: &'a str },
+    Evicted,
+    Quarantined { number: u64 },
+    Refused,
+}
+
+impl<'a> Kind<'a> {
+    pub(super) fn of(state: &'a State) -> Self {
+        match state {
+            State::Voting(incarnation) => Self::Voting { incarnation: &incarnation.id },
+            State::Quarantined(_) if state.has_evicted() => Self::Evicted,
+            State::Quarantined(quarantine) => Self::Quarantined { number: quarantine.number },
+            State::Refused(_) => Self::Refused,
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use twox_hash::XxHash3_64;
 
-use self::events::{kind, log, log_lengths, log_memory};
+use self::events::{Kind, log, log_lengths, log_memory};
 use super::memory_use::MemoryUse;
 use super::observed::{Observed, ServerClock};
 use super::report::{Quarantine, Reason};
@@ -311,7 +311,7 @@ impl ReportSink {
         let now = report.state.clone();
         let before = last.replace(report).map(|before| before.state);
         drop(reports);
-        if before.as_ref().map(kind) != Some(kind(&now)) {
+        if before.as_ref().map(Kind::of) != Some(Kind::of(&now)) {
             log(address, before.as_ref(), &now);
             states.changed.notify_one();
         }
