@@ -2,6 +2,8 @@
 //! those of a real server.
 
 mod entries;
+#[cfg(any(test, feature = "test-util"))]
+mod simulation;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,17 +11,13 @@ use std::time::Duration;
 
 use super::expiring::Expiring;
 #[cfg(any(test, feature = "test-util"))]
-use super::record::{self, Caller, OtherHolder, Process, Record, Server};
+use super::record::{Process, Record};
 use crate::clock::millis;
 use crate::fencing::bucket_of;
 use crate::key::Key;
 use crate::node::round::Request;
 use crate::protocol::op::Op;
 use crate::protocol::votes::{Counter, ServerAnswer, Vote};
-#[cfg(any(test, feature = "test-util"))]
-use crate::quarantine::parameters::QuarantineParameters;
-#[cfg(any(test, feature = "test-util"))]
-use crate::quarantine::state::State;
 use crate::quarantine::state::{Incarnation, new_id};
 use crate::quarantine::witness::Witness;
 use crate::token::{Token, is_of_writer, label_of};
@@ -56,18 +54,6 @@ impl Counters {
         Self { id: Some(id), value, raised: HashMap::new() }
     }
 
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn highest(&self) -> u64 {
-        self.raised.values().copied().max().unwrap_or_default().max(self.value)
-    }
-
-    /// Raises each counter that is below `value` to that value.
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn raise_all(&mut self, value: u64) {
-        self.value = self.value.max(value);
-        self.raised.retain(|_, raised| *raised > value);
-    }
-
     fn get(&self, bucket: u64) -> u64 {
         self.raised.get(&bucket).copied().unwrap_or(self.value)
     }
@@ -94,89 +80,6 @@ impl Dataset {
         let id = new_id();
         self.counters = Counters::new(Arc::clone(&id), 0);
         Incarnation { id, replid: self.replid().into(), ..Incarnation::default() }
-    }
-
-    /// Runs a command about the state of the server. `micros` is the server's clock.
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn state(
-        &mut self,
-        parameters: &QuarantineParameters,
-        op: Op,
-        micros: u64,
-    ) -> State {
-        self.call(Caller::without_failovers(parameters, op), micros, OtherHolder::default())
-    }
-
-    /// Runs the Rust copy of `quarantine.lua` on this data.
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn call(
-        &mut self,
-        caller: Caller<'_>,
-        micros: u64,
-        other_holder: OtherHolder,
-    ) -> State {
-        let run = self.run;
-        let replid = self.replid();
-        let process = self.process;
-        let now = micros / 1_000;
-        let counters = &mut self.counters;
-        let server = Server { run, replid, process, now, counters, other_holder };
-        record::call(caller, server, &mut self.record)
-    }
-
-    /// Runs an [`Op::Reclaim`] in the default mode.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn reclaim(
-        &mut self,
-        caller: Caller<'_>,
-        request: &Request,
-        micros: u64,
-    ) -> ServerAnswer {
-        let now = micros / 1_000;
-        let [has_key, has_entry] = [&self.held, &self.entries].map(|locks| {
-            locks.get(&request.key, now).is_some_and(|holder| *holder != request.token)
-        });
-        match (self.call(caller, micros, OtherHolder { has_key, has_entry }), request.op) {
-            (State::Refused(refusal), _) => refusal.answer,
-            (_, Op::Reclaim { ttl, .. }) if self.notice().is_some() => {
-                self.extend_with_entry(request, ttl, now)
-            }
-            _ => self.run(request, now),
-        }
-    }
-
-    /// Returns the id of the eviction notice, if the server record has one. The notice says that
-    /// the server has evicted keys, so that each lock needs a copy in `entries`.
-    #[cfg(feature = "test-util")]
-    fn notice(&self) -> Option<&str> {
-        self.record.as_ref()?.notice(self.run).map(|id| &**id)
-    }
-
-    /// Whether a client that reads the server's state now would store a copy of each lock in
-    /// `entries`.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn keeps_entries(&self) -> bool {
-        self.record.as_ref().is_some_and(|record| record.keeps_entries(self.run))
-    }
-
-    /// Whether the server may have evicted an unprotected lock since the client learned of
-    /// `incarnation`. If the client watches an eviction notice, this is the case when the notice
-    /// has changed. Otherwise it is the case when the number of evictions has changed.
-    #[cfg(feature = "test-util")]
-    fn has_evicted_in(&self, incarnation: &Incarnation) -> bool {
-        match incarnation.watched_notice() {
-            Some(notice) => self.notice() != Some(notice),
-            None => incarnation.evictions.is_some_and(|count| count != self.process.evictions),
-        }
-    }
-
-    /// Writes the requested lock lifetime into the server record, so that a later quarantine
-    /// outlasts such locks. A real connection does that before the votes that need it.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn announce(&mut self, parameters: &QuarantineParameters, micros: u64) {
-        if let Some(record) = &mut self.record {
-            record.announce(parameters.requested_lifetime_ms(), micros / 1_000);
-        }
     }
 
     /// Runs the votes of a batch, and returns them with the witness, which says whether the server
@@ -257,17 +160,6 @@ impl Dataset {
         Vote { is_writer, ..answer.into() }
     }
 
-    /// Sets a key, even if it has another token.
-    #[cfg(feature = "__verify")]
-    pub(crate) fn overwrite(
-        &mut self,
-        Request { key, token, .. }: &Request,
-        ttl: Duration,
-        now: u64,
-    ) {
-        self.held.set(key.clone(), token.clone(), now, now.saturating_add(millis(ttl)));
-    }
-
     /// Runs an operation on a key. `now` is the server's clock in milliseconds.
     pub(crate) fn run(&mut self, Request { op, key, token }: &Request, now: u64) -> ServerAnswer {
         match *op {
@@ -336,106 +228,6 @@ impl Dataset {
             },
         }
     }
-
-    /// Restarts the server with its data.
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn restart(&mut self) {
-        self.run += 1;
-        self.process = Process::default();
-    }
-
-    /// Evicts the keys of all locks, as a full server with the `volatile-ttl` policy does.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn evict(&mut self) {
-        self.held = Expiring::default();
-        self.process.evictions += 1;
-    }
-
-    #[cfg(feature = "test-util")]
-    pub(crate) fn process(&mut self) -> &mut Process {
-        &mut self.process
-    }
-
-    /// Changes the replication id, as the first replica or a backup does.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn back_up(&mut self) {
-        self.replid += 1;
-        self.spoil_history();
-    }
-
-    /// Simulates a command that shows in the server's statistics, so that the server can no longer
-    /// prove that it has granted no lock since its start.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn spoil_history(&mut self) {
-        self.process.started = None;
-    }
-
-    /// Replaces the data with an older copy, as a failover to a replica and back does.
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn replace_by(&mut self, older: &Self) {
-        let process = Process { role_changes: self.process.role_changes + 1, ..self.process };
-        *self = Self { run: self.run, replid: self.replid + 1, process, ..older.clone() };
-    }
-
-    /// Deletes all data.
-    #[cfg(any(test, feature = "test-util"))]
-    pub(crate) fn flush(&mut self) {
-        let Self { run, replid, process, .. } = *self;
-        *self = Self { run, replid, process, ..Self::default() };
-    }
-
-    /// Whether the server votes: it has the server record and the counters of an incarnation.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn votes(&self) -> bool {
-        let replid = self.replid();
-        self.counters.id.is_some() && self.record.as_ref().is_some_and(|own| own.votes(&replid))
-    }
-
-    /// When the last quarantine began, in milliseconds since 1970.
-    #[cfg(feature = "__verify")]
-    pub(crate) fn begun(&mut self) -> Option<&mut u64> {
-        self.record.as_mut().map(|record| &mut record.begun)
-    }
-
-    /// The held locks with their tokens, including those whose key was evicted and that only have a
-    /// copy in `entries`.
-    #[cfg(feature = "test-util")]
-    pub(crate) fn holders(&self, micros: u64) -> impl Iterator<Item = (&Key, &Token)> {
-        let now = micros / 1_000;
-        let evicted =
-            self.entries.iter(now).filter(move |(key, _)| self.held.get(key, now).is_none());
-        self.held.iter(now).chain(evicted)
-    }
-}
-
-#[cfg(feature = "__verify")]
-impl Dataset {
-    /// Sets the start time of the server process, so that its quarantine can count from that time.
-    pub(crate) fn start_at(&mut self, micros: u64) {
-        self.process.started = Some(micros / 1_000);
-    }
-
-    /// Returns when the quarantine after an eviction began, or `None` if no such quarantine is
-    /// running.
-    pub(crate) fn evicted_at(&mut self) -> Option<&mut u64> {
-        self.record.as_mut()?.evicted.as_mut()?.quarantine.as_mut()
-    }
-
-    pub(crate) fn delete_counters(&mut self) {
-        self.counters = Counters::default();
-    }
-
-    pub(crate) fn raise_counter(&mut self, value: u64) {
-        self.counters.raise(0, value);
-    }
-
-    /// Returns the token and the remaining milliseconds of a lock twice: from its key, and from its
-    /// copy in `entries`.
-    pub(crate) fn key_and_entry(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
-        let now = micros / 1_000;
-        [&self.held, &self.entries]
-            .map(|locks| Some((locks.get(key, now)?.to_string(), locks.remaining(key, now)?)))
-    }
 }
 
 #[cfg(test)]
@@ -445,7 +237,9 @@ mod tests {
     use crate::config::Config;
     use crate::protocol::op::OpenReason;
     use crate::protocol::stage::Stage;
+    use crate::quarantine::parameters::QuarantineParameters;
     use crate::quarantine::report::Reason;
+    use crate::quarantine::state::State;
 
     const START: u64 = 1_764_000_000_000_000;
     const TTL: Duration = Duration::from_secs(1);

@@ -1,0 +1,218 @@
+//! What only a simulated server does with its data: it keeps a server record, suffers faults, and
+//! lets tests look inside.
+
+#[cfg(feature = "__verify")]
+use std::time::Duration;
+
+use super::{Counters, Dataset};
+#[cfg(feature = "__verify")]
+use crate::clock::millis;
+#[cfg(feature = "test-util")]
+use crate::key::Key;
+#[cfg(feature = "test-util")]
+use crate::node::memory::expiring::Expiring;
+use crate::node::memory::record::{self, Caller, OtherHolder, Process, Server};
+#[cfg(feature = "test-util")]
+use crate::node::round::Request;
+use crate::protocol::op::Op;
+#[cfg(feature = "test-util")]
+use crate::protocol::votes::ServerAnswer;
+use crate::quarantine::parameters::QuarantineParameters;
+#[cfg(feature = "test-util")]
+use crate::quarantine::state::Incarnation;
+use crate::quarantine::state::State;
+#[cfg(feature = "test-util")]
+use crate::token::Token;
+
+impl Counters {
+    pub(crate) fn highest(&self) -> u64 {
+        self.raised.values().copied().max().unwrap_or_default().max(self.value)
+    }
+
+    /// Raises each counter that is below `value` to that value.
+    pub(crate) fn raise_all(&mut self, value: u64) {
+        self.value = self.value.max(value);
+        self.raised.retain(|_, raised| *raised > value);
+    }
+}
+
+impl Dataset {
+    /// Runs a command about the state of the server. `micros` is the server's clock.
+    pub(crate) fn state(
+        &mut self,
+        parameters: &QuarantineParameters,
+        op: Op,
+        micros: u64,
+    ) -> State {
+        self.call(Caller::without_failovers(parameters, op), micros, OtherHolder::default())
+    }
+
+    /// Runs the Rust copy of `quarantine.lua` on this data.
+    pub(crate) fn call(
+        &mut self,
+        caller: Caller<'_>,
+        micros: u64,
+        other_holder: OtherHolder,
+    ) -> State {
+        let run = self.run;
+        let replid = self.replid();
+        let process = self.process;
+        let now = micros / 1_000;
+        let counters = &mut self.counters;
+        let server = Server { run, replid, process, now, counters, other_holder };
+        record::call(caller, server, &mut self.record)
+    }
+
+    /// Restarts the server with its data.
+    pub(crate) fn restart(&mut self) {
+        self.run += 1;
+        self.process = Process::default();
+    }
+
+    /// Replaces the data with an older copy, as a failover to a replica and back does.
+    pub(crate) fn replace_by(&mut self, older: &Self) {
+        let process = Process { role_changes: self.process.role_changes + 1, ..self.process };
+        *self = Self { run: self.run, replid: self.replid + 1, process, ..older.clone() };
+    }
+
+    /// Deletes all data.
+    pub(crate) fn flush(&mut self) {
+        let Self { run, replid, process, .. } = *self;
+        *self = Self { run, replid, process, ..Self::default() };
+    }
+}
+
+#[cfg(feature = "test-util")]
+impl Dataset {
+    /// Runs an [`Op::Reclaim`] in the default mode.
+    pub(crate) fn reclaim(
+        &mut self,
+        caller: Caller<'_>,
+        request: &Request,
+        micros: u64,
+    ) -> ServerAnswer {
+        let now = micros / 1_000;
+        let [has_key, has_entry] = [&self.held, &self.entries].map(|locks| {
+            locks.get(&request.key, now).is_some_and(|holder| *holder != request.token)
+        });
+        match (self.call(caller, micros, OtherHolder { has_key, has_entry }), request.op) {
+            (State::Refused(refusal), _) => refusal.answer,
+            (_, Op::Reclaim { ttl, .. }) if self.notice().is_some() => {
+                self.extend_with_entry(request, ttl, now)
+            }
+            _ => self.run(request, now),
+        }
+    }
+
+    /// Returns the id of the eviction notice, if the server record has one. The notice says that
+    /// the server has evicted keys, so that each lock needs a copy in `entries`.
+    fn notice(&self) -> Option<&str> {
+        self.record.as_ref()?.notice(self.run).map(|id| &**id)
+    }
+
+    /// Whether a client that reads the server's state now would store a copy of each lock in
+    /// `entries`.
+    pub(crate) fn keeps_entries(&self) -> bool {
+        self.record.as_ref().is_some_and(|record| record.keeps_entries(self.run))
+    }
+
+    /// Whether the server may have evicted an unprotected lock since the client learned of
+    /// `incarnation`. If the client watches an eviction notice, this is the case when the notice
+    /// has changed. Otherwise it is the case when the number of evictions has changed.
+    pub(super) fn has_evicted_in(&self, incarnation: &Incarnation) -> bool {
+        match incarnation.watched_notice() {
+            Some(notice) => self.notice() != Some(notice),
+            None => incarnation.evictions.is_some_and(|count| count != self.process.evictions),
+        }
+    }
+
+    /// Writes the requested lock lifetime into the server record, so that a later quarantine
+    /// outlasts such locks. A real connection does that before the votes that need it.
+    pub(crate) fn announce(&mut self, parameters: &QuarantineParameters, micros: u64) {
+        if let Some(record) = &mut self.record {
+            record.announce(parameters.requested_lifetime_ms(), micros / 1_000);
+        }
+    }
+
+    /// Evicts the keys of all locks, as a full server with the `volatile-ttl` policy does.
+    pub(crate) fn evict(&mut self) {
+        self.held = Expiring::default();
+        self.process.evictions += 1;
+    }
+
+    pub(crate) fn process(&mut self) -> &mut Process {
+        &mut self.process
+    }
+
+    /// Changes the replication id, as the first replica or a backup does.
+    pub(crate) fn back_up(&mut self) {
+        self.replid += 1;
+        self.spoil_history();
+    }
+
+    /// Simulates a command that shows in the server's statistics, so that the server can no longer
+    /// prove that it has granted no lock since its start.
+    pub(crate) fn spoil_history(&mut self) {
+        self.process.started = None;
+    }
+
+    /// Whether the server votes: it has the server record and the counters of an incarnation.
+    pub(crate) fn votes(&self) -> bool {
+        let replid = self.replid();
+        self.counters.id.is_some() && self.record.as_ref().is_some_and(|own| own.votes(&replid))
+    }
+
+    /// The held locks with their tokens, including those whose key was evicted and that only have a
+    /// copy in `entries`.
+    pub(crate) fn holders(&self, micros: u64) -> impl Iterator<Item = (&Key, &Token)> {
+        let now = micros / 1_000;
+        let evicted =
+            self.entries.iter(now).filter(move |(key, _)| self.held.get(key, now).is_none());
+        self.held.iter(now).chain(evicted)
+    }
+}
+
+#[cfg(feature = "__verify")]
+impl Dataset {
+    /// Sets a key, even if it has another token.
+    pub(crate) fn overwrite(
+        &mut self,
+        Request { key, token, .. }: &Request,
+        ttl: Duration,
+        now: u64,
+    ) {
+        self.held.set(key.clone(), token.clone(), now, now.saturating_add(millis(ttl)));
+    }
+
+    /// When the last quarantine began, in milliseconds since 1970.
+    pub(crate) fn begun(&mut self) -> Option<&mut u64> {
+        self.record.as_mut().map(|record| &mut record.begun)
+    }
+
+    /// Sets the start time of the server process, so that its quarantine can count from that time.
+    pub(crate) fn start_at(&mut self, micros: u64) {
+        self.process.started = Some(micros / 1_000);
+    }
+
+    /// Returns when the quarantine after an eviction began, or `None` if no such quarantine is
+    /// running.
+    pub(crate) fn evicted_at(&mut self) -> Option<&mut u64> {
+        self.record.as_mut()?.evicted.as_mut()?.quarantine.as_mut()
+    }
+
+    pub(crate) fn delete_counters(&mut self) {
+        self.counters = Counters::default();
+    }
+
+    pub(crate) fn raise_counter(&mut self, value: u64) {
+        self.counters.raise(0, value);
+    }
+
+    /// Returns the token and the remaining milliseconds of a lock twice: from its key, and from its
+    /// copy in `entries`.
+    pub(crate) fn key_and_entry(&self, key: &Key, micros: u64) -> [Option<(String, u64)>; 2] {
+        let now = micros / 1_000;
+        [&self.held, &self.entries]
+            .map(|locks| Some((locks.get(key, now)?.to_string(), locks.remaining(key, now)?)))
+    }
+}
