@@ -8,7 +8,7 @@ use crate::config::check::groups::Source;
 use crate::config::group_list::groups_in;
 use crate::config::settings::{SETTINGS, shown, unknown};
 use crate::config::variables::{PREVIOUS_VARIABLE, SERVERS_VARIABLE};
-use crate::config::{Config, ConfigBuilder, ConfigError, text};
+use crate::config::{Config, ConfigBuilder, ConfigError, ServerCheck, text};
 
 const PREFIX: &str = "REDLOCK_";
 
@@ -190,6 +190,13 @@ impl Config {
             .collect();
         names.sort_unstable();
         names
+    }
+}
+
+impl ServerCheck {
+    /// The environment variable with the policy of this check.
+    pub(crate) fn variable(self) -> String {
+        variable(self.field())
     }
 }
 

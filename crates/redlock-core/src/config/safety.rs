@@ -75,6 +75,20 @@ pub enum ServerCheck {
     Persistence,
 }
 
+impl ServerCheck {
+    /// The field of a configuration file with the policy of this check.
+    pub(crate) const fn field(self) -> &'static str {
+        match self {
+            Self::Role => "checks.role",
+            Self::Identity => "checks.identity",
+            Self::Mode => "checks.mode",
+            Self::Eviction => "checks.eviction",
+            Self::Version => "checks.version",
+            Self::Persistence => "checks.persistence",
+        }
+    }
+}
+
 /// The policy for servers that fail a [`ServerCheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]

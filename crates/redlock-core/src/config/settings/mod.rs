@@ -98,16 +98,20 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting("durable", Flag(ConfigBuilder::durable)),
     setting("max_clock_skew", Time(ConfigBuilder::max_clock_skew)),
     setting("own_thread", Flag(ConfigBuilder::own_thread)),
-    setting("checks.role", Check(ServerCheck::Role)),
-    setting("checks.identity", Check(ServerCheck::Identity)),
-    setting("checks.mode", Check(ServerCheck::Mode)),
-    setting("checks.eviction", Check(ServerCheck::Eviction)),
-    setting("checks.version", Check(ServerCheck::Version)),
-    setting("checks.persistence", Check(ServerCheck::Persistence)),
+    policy_of(ServerCheck::Role),
+    policy_of(ServerCheck::Identity),
+    policy_of(ServerCheck::Mode),
+    policy_of(ServerCheck::Eviction),
+    policy_of(ServerCheck::Version),
+    policy_of(ServerCheck::Persistence),
 ];
 
 const fn setting(name: &'static str, setter: Setter) -> Setting {
     Setting { name, setter }
+}
+
+const fn policy_of(check: ServerCheck) -> Setting {
+    setting(check.field(), Check(check))
 }
 
 /// Finds a setting by its name in a file.

@@ -10,7 +10,7 @@ use crate::client::PrimaryConnection;
 use crate::client::error::error_code;
 use crate::client::resp::Frame;
 use crate::client::server_info::ServerInfo;
-use crate::config::{CheckPolicy, CheckedServer, Checks, ServerCheck, with_hash_tag};
+use crate::config::{CheckPolicy, CheckedServer, Checks, with_hash_tag};
 use crate::key::Key;
 
 /// A script that returns 1 if scripts may run `INFO`, and 0 otherwise.
@@ -72,8 +72,8 @@ impl Diagnosis<'_> {
         let mut fields = String::from("safety = 'plain'");
         for (check, _) in adapt_checks(info.failed_checks(), info, self.server) {
             if self.checks.policy(check) == CheckPolicy::Refuse {
-                settings += &format!(" {}=warn", variable(check));
-                fields += &format!(", {} = 'warn'", field(check));
+                settings += &format!(" {}=warn", check.variable());
+                fields += &format!(", {} = 'warn'", check.field());
             }
         }
         if needs_tag {
@@ -88,23 +88,6 @@ impl Diagnosis<'_> {
              {settings} in all processes (in a file: {fields}){database}; there are no fencing \
              tokens then, and a lock can get a second holder after a restart, a failover or an eviction"
         )
-    }
-}
-
-/// The field of a configuration file with the policy of a check.
-pub(super) fn field(check: ServerCheck) -> String {
-    variable(check).replace("REDLOCK_CHECKS_", "checks.").to_lowercase()
-}
-
-/// The environment variable with the policy of a check.
-pub(super) const fn variable(check: ServerCheck) -> &'static str {
-    match check {
-        ServerCheck::Role => "REDLOCK_CHECKS_ROLE",
-        ServerCheck::Identity => "REDLOCK_CHECKS_IDENTITY",
-        ServerCheck::Mode => "REDLOCK_CHECKS_MODE",
-        ServerCheck::Eviction => "REDLOCK_CHECKS_EVICTION",
-        ServerCheck::Version => "REDLOCK_CHECKS_VERSION",
-        ServerCheck::Persistence => "REDLOCK_CHECKS_PERSISTENCE",
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use super::hidden::{field, variable};
 use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
 use crate::config::{CheckPolicy, Checks, Config, Safety};
@@ -60,9 +59,9 @@ pub(super) fn skipped_checks(info: &ServerInfo, checks: Checks) -> Option<String
     skipped.retain(|(check, _)| checks.policy(*check) != CheckPolicy::Ignore);
     let conditions: Vec<&str> = skipped.iter().map(|(_, condition)| *condition).collect();
     let settings: Vec<String> =
-        skipped.iter().map(|(check, _)| format!("{}=ignore", variable(*check))).collect();
+        skipped.iter().map(|(check, _)| format!("{}=ignore", check.variable())).collect();
     let fields: Vec<String> =
-        skipped.iter().map(|(check, _)| format!("{} = 'ignore'", field(*check))).collect();
+        skipped.iter().map(|(check, _)| format!("{} = 'ignore'", check.field())).collect();
     (!skipped.is_empty()).then(|| {
         format!(
             "The INFO of this server does not show that it {}. Confirm that in the settings \
