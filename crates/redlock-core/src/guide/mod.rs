@@ -18,13 +18,12 @@
 //!
 //! **Operate**
 //!
-//! - [One server](crate::guide::one_server): the URL, and what to do about the pause after a
-//!   restart
+//! - [One server](crate::guide::one_server): the URL, the key prefix and the pause after a restart
 //! - [Failovers](crate::guide::failovers): replicas behind a host name, Sentinel and clusters
 //! - [A server that evicts keys](crate::guide::eviction): locks on a full cache
 //! - [Managed services](crate::guide::services): the mode and the settings for each provider
-//! - [Running the servers](crate::guide::servers): settings, permissions, downtimes, monitoring and
-//!   TLS
+//! - [Running the servers](crate::guide::servers): settings, permissions, downtimes and how to wait
+//!   them out, monitoring and TLS
 //! - [Moving locks](crate::guide::resharding): to other servers, while the services run
 //!
 //! Guides to locks in a web service are in the `tower-redlock` crate.
@@ -39,7 +38,7 @@
 /// [servers]: crate::guide::servers
 /// [services]: crate::guide::services
 /// [timing]: crate::guide::timing#renewal
-/// [capacity]: crate::guide::one_server#waiting-out-the-pause
+/// [capacity]: crate::guide::servers#waiting-out-the-pause
 #[doc = include_str!("default_mode.md")]
 ///
 /// ## In the API
@@ -52,7 +51,7 @@ pub mod default_mode {}
 /// [leader]: crate::guide::leader_election#blocking-work
 /// [quarantine]: crate::guide::default_mode
 /// [stalls]: crate::guide::servers#a-server-that-stalls
-/// [capacity]: crate::guide::one_server#waiting-out-the-pause
+/// [capacity]: crate::guide::servers#waiting-out-the-pause
 #[doc = include_str!("timing.md")]
 ///
 /// ## In the API
@@ -124,17 +123,15 @@ pub mod migration {}
 /// [eviction]: crate::guide::eviction
 /// [failovers]: crate::guide::failovers
 /// [growing]: crate::guide::resharding#from-one-server-to-three
-/// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
 /// [passwords]: crate::guide::servers#passwords-and-tokens-that-change
 /// [quarantine]: crate::guide::default_mode
 /// [services]: crate::guide::services
 /// [times]: crate::guide::servers#downtime
 /// [tls]: crate::guide::servers#tls
-/// [ttl]: crate::guide::timing#how-to-choose-a-ttl
 /// [cheaper]: crate::guide::default_mode#making-the-quarantine-cheaper
 /// [cluster]: crate::guide::failovers#redis-cluster-and-valkey-cluster
 /// [sentinel]: crate::guide::failovers#sentinel
-/// [capacity]: crate::guide::one_server#waiting-out-the-pause
+/// [wait]: crate::guide::servers#waiting-out-the-pause
 #[doc = include_str!("one_server.md")]
 ///
 /// ## In the API
@@ -149,7 +146,7 @@ pub mod one_server {}
 /// [permissions]: crate::guide::servers#permissions
 /// [quarantine]: crate::guide::default_mode
 /// [stalls]: crate::guide::servers#a-server-that-stalls
-/// [capacity]: crate::guide::one_server#waiting-out-the-pause
+/// [capacity]: crate::guide::servers#waiting-out-the-pause
 #[doc = include_str!("failovers.md")]
 ///
 /// ## In the API
@@ -181,6 +178,9 @@ pub mod services {}
 /// [resharding]: crate::guide::resharding#more-or-fewer-groups
 /// [durable]: crate::guide::eviction#with-durable
 /// [unprotected]: crate::guide::failovers#where-nothing-protects
+/// [capacity]: crate::guide::servers#waiting-out-the-pause
+/// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
+/// [ttl]: crate::guide::timing#how-to-choose-a-ttl
 #[doc = include_str!("servers.md")]
 ///
 /// ## In the API

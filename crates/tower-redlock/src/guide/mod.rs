@@ -2,8 +2,7 @@
 //!
 //! **Start**
 //!
-//! - [Charging once](crate::guide::charging_once): idempotency keys for a handler that you have,
-//!   and a complete payment service.
+//! - [Charging once](crate::guide::charging_once): idempotency keys for a handler that you have.
 //! - [An existing application](crate::guide::existing_application): replacing your own keys,
 //!   authentication in an extractor, your own errors and their middleware, ids in the body,
 //!   uploads, forms, old clients, shutdown, axum 0.7, and SQLx 0.8 or SeaORM.
@@ -11,13 +10,17 @@
 //! **Use**
 //!
 //! - [Choosing a key](crate::guide::keys): which requests exclude each other, the check before a
-//!   write, and what the lock does not cover; several keys, permits and tenants.
+//!   write, and what the lock does not cover.
+//! - [More about keys](crate::guide::more_keys): the signed-in user, several keys, permits,
+//!   tenants, and other programs on the same servers.
 //! - [Where to place the layer](crate::guide::placement): common settings, and the order of
 //!   authentication, timeouts, transactions and the lock.
 //! - [Callers](crate::guide::without_caller): whose request an `IdempotencyLayer` handles; how to
 //!   choose, change or add a caller, and what the layer guesses without one.
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending
 //!   charges, and what to do about a 409.
+//! - [A complete payment service](crate::guide::payment_service): a program in which the retry
+//!   finishes a payment after a crash.
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify
 //!   once.
 //! - [Retrying calls to a service](crate::guide::client): how a client repeats a request safely.
@@ -58,7 +61,6 @@
 /// [cargo-update]: crate::guide::existing_application#cargo-fails-to-select-a-version
 /// [changing-the-caller]: crate::guide::without_caller#changing-the-caller
 /// [crash-test]: crate::guide#in-the-repository
-/// [default-mode]: redlock_core::guide::default_mode
 /// [existing]: crate::guide::existing_application
 /// [form]: crate::guide::existing_application#a-form-with-a-session
 /// [interrupted-requests]: crate::guide::interrupted_requests
@@ -67,12 +69,13 @@
 /// [lost-records]: crate::guide::redis_records#failovers
 /// [orders]: crate::guide#in-the-repository
 /// [own-keys]: crate::guide::existing_application#replacing-your-own-keys
-/// [pending-charges]: crate::guide::interrupted_requests#pending-charges
 /// [redis-records]: crate::guide::redis_records
 /// [reference]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
+/// [service]: crate::guide::payment_service
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [stored-errors]: crate::guide::existing_application#errors-are-stored
 /// [tenants]: crate::guide::without_caller#tenants-and-stored-responses
+/// [testing]: crate::guide::testing
 /// [tutorial]: crate::guide#in-the-repository
 /// [webhooks]: crate::guide::webhooks
 /// [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
@@ -83,9 +86,24 @@
 ///
 /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer),
 /// [`PendingRecord`](crate::idempotency::PendingRecord).
+pub mod charging_once {}
+
+/// [crash-test]: crate::guide#in-the-repository
+/// [decisions]: crate::guide::charging_once#decisions-for-your-service
+/// [default-mode]: redlock_core::guide::default_mode
+/// [once]: crate::guide::charging_once
+/// [pending-charges]: crate::guide::interrupted_requests#pending-charges
+/// [store]: crate::guide::charging_once#choose-a-store
+#[doc = include_str!("payment_service.md")]
+///
+/// ## In the API
+///
+/// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer),
+/// [`PendingRecord`](crate::idempotency::PendingRecord),
+/// [`Unfinished`](crate::idempotency::Unfinished).
 // The doctest of the payment service needs these features.
 #[cfg(any(not(doctest), all(feature = "serve", feature = "sql")))]
-pub mod charging_once {}
+pub mod payment_service {}
 
 #[doc = include_str!("client.md")]
 ///
@@ -129,7 +147,7 @@ pub mod existing_application {}
 /// [the error responses](crate#error-responses).
 pub mod grpc {}
 
-/// [other programs]: crate::guide::keys#other-programs-on-the-same-servers
+/// [other programs]: crate::guide::more_keys#other-programs-on-the-same-servers
 /// [outages]: redlock_core::guide::servers#monitoring
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 #[doc = include_str!("monitoring.md")]
@@ -142,31 +160,49 @@ pub mod grpc {}
 /// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
-/// [callers]: crate::guide::without_caller#tenants-and-stored-responses
+/// [disconnects]: crate::guide::placement#disconnects
 /// [idempotency]: crate::idempotency
-/// [quarantine]: redlock_core::guide::default_mode
+/// [more]: crate::guide::more_keys
+/// [other programs]: crate::guide::more_keys#other-programs-on-the-same-servers
+/// [permits]: crate::guide::more_keys#permits-for-all-tenants-together
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-/// [kinds]: redlock_core::guide::sharing
-/// [transactions]: crate::guide::placement#transactions
+/// [several]: crate::guide::more_keys#several-keys
+/// [sharing]: crate::guide::more_keys#sharing-a-key
+/// [tenant]: crate::guide::more_keys#add-the-tenant
+/// [user]: crate::guide::more_keys#lock-the-signed-in-user
+/// [without a write]: crate::guide::more_keys#loading-without-a-write
 #[doc = include_str!("keys.md")]
 ///
 /// ## In the API
 ///
 /// [`key`](mod@crate::key), [`IntoResourceKey`](crate::IntoResourceKey),
-/// [`Key`](redlock_core::Key), [`LockScope::lock_all`](crate::LockScope::lock_all),
+/// [`Key`](redlock_core::Key), [`LockScope`](crate::LockScope).
+pub mod keys {}
+
+/// [callers]: crate::guide::without_caller#tenants-and-stored-responses
+/// [keys]: crate::guide::keys
+/// [kinds]: redlock_core::guide::sharing
+/// [lock-then-load]: crate::guide::keys#lock-then-load
+/// [quarantine]: redlock_core::guide::default_mode
+/// [transactions]: crate::guide::placement#transactions
+#[doc = include_str!("more_keys.md")]
+///
+/// ## In the API
+///
+/// [`key`](mod@crate::key), [`LockScope::lock_all`](crate::LockScope::lock_all),
 /// [`Permits`](crate::Permits), [`Read`](crate::Read), [`Write`](crate::Write),
 /// [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
-pub mod keys {}
+pub mod more_keys {}
 
 /// [410]: crate::guide::client#with-reqwest-or-hyper
 /// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
-/// [service]: crate::guide::charging_once#a-complete-payment-service
+/// [service]: crate::guide::payment_service
 /// [add]: crate::guide::charging_once#add-it-to-your-handler
 /// [stores]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("interrupted_requests.md")]
@@ -189,7 +225,7 @@ pub mod interrupted_requests {}
 pub mod webhooks {}
 
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-/// [tenant]: crate::guide::keys#add-the-tenant
+/// [tenant]: crate::guide::more_keys#add-the-tenant
 #[doc = include_str!("without_caller.md")]
 ///
 /// ## In the API
@@ -216,9 +252,9 @@ pub mod payment_apis {}
 /// [authentication]: crate::guide::existing_application#authentication-is-an-extractor
 /// [old clients]: crate::guide::existing_application#old-clients-send-no-key
 /// [recipe]: crate::guide::keys#lock-then-load
-/// [sharing]: crate::guide::keys#sharing-a-key
+/// [sharing]: crate::guide::more_keys#sharing-a-key
 /// [logs]: crate::guide::monitoring#logs
-/// [user]: crate::guide::keys#lock-the-signed-in-user
+/// [user]: crate::guide::more_keys#lock-the-signed-in-user
 #[doc = include_str!("placement.md")]
 ///
 /// ## In the API

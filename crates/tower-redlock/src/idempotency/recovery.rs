@@ -56,8 +56,8 @@ const FIRST_LIMIT: usize = 10_000;
 ///
 /// # A recovery task
 ///
-/// This task belongs to the payment service in the guide
-/// [Charging once](crate::guide::charging_once#a-complete-payment-service), and uses its `provider`
+/// This task belongs to the program in the guide
+/// [A complete payment service](crate::guide::payment_service), and uses its `provider`
 /// and its `Decision`. It needs a table of payments, which the guide's handler does not have. So
 /// let that handler return `Result<Response, StatusCode>`, import axum's `IntoResponse`, and change
 /// two places:

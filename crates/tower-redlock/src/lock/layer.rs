@@ -309,7 +309,8 @@ impl RedlockLayer {
     /// tenants run 12 requests at a time. To limit all tenants together, set the tenant only on
     /// layers inside of this layer. Or end the inheritance with `.tenant(|_: &Parts|
     /// None::<String>)` on this layer; the locks of the handler then have no tenant either. The
-    /// [guide](crate::guide::keys#permits-for-all-tenants-together) shows the order of the layers.
+    /// [guide](crate::guide::more_keys#permits-for-all-tenants-together) shows the order of the
+    /// layers.
     ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};

@@ -1,4 +1,4 @@
-//! The handler from the guide "Charging once" under the crash test. Only its provider is replaced.
+//! The handler of "A complete payment service" under the crash test. Only its provider is replaced.
 
 #![allow(dead_code, reason = "the guide's `main` needs Redis, so it is not called")]
 
@@ -33,10 +33,9 @@ fn the_router_of_this_test_is_that_of_the_guide() {
         lines.take_while(|line| !line.is_empty()).collect()
     }
 
-    let page = include_str!("../../../../crates/tower-redlock/src/guide/charging_once.md");
-    let (_, service) = page.split_once("## A complete payment service").unwrap();
+    let page = include_str!("../../../../crates/tower-redlock/src/guide/payment_service.md");
 
-    let printed = router(service);
+    let printed = router(page);
 
     assert!(!printed.is_empty());
     assert_eq!(router(include_str!("charging_once.rs")), printed);

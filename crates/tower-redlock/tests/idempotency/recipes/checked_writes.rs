@@ -21,6 +21,7 @@ use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
 use crate::support::send;
 
 const GUIDE: &str = include_str!("../../../src/guide/keys.md");
+const MORE_KEYS: &str = include_str!("../../../src/guide/more_keys.md");
 
 /// A time limit that only a jump of the clock reaches.
 const LIMIT: Duration = HANG.saturating_mul(2);
@@ -62,7 +63,7 @@ impl Check {
             }
             Self::Version => printed(GUIDE),
             Self::ForUpdate | Self::ForUpdateInTransaction => {
-                let load = GUIDE.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
+                let load = MORE_KEYS.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
                 let [_, write] = printed(GUIDE);
                 [load.into(), write]
             }

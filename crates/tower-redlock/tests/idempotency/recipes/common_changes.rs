@@ -14,7 +14,7 @@ use tower_redlock::{LockScope, RedlockLayer};
 use super::{faulty, status_of};
 use crate::support::{send, text};
 
-const KEYS: &str = include_str!("../../../src/guide/keys.md");
+const MORE_KEYS: &str = include_str!("../../../src/guide/more_keys.md");
 const PLACEMENT: &str = include_str!("../../../src/guide/placement.md");
 const SOURCE: &str = include_str!("common_changes.rs");
 
@@ -70,7 +70,7 @@ fn each_row_of_the_table_has_the_code_that_is_tested() {
         assert!(without_spaces(SOURCE).contains(&without_spaces(&code)), "no test runs {code}");
     }
 
-    assert_printed(KEYS, SOURCE);
+    assert_printed(MORE_KEYS, SOURCE);
 }
 
 #[tokio::test(start_paused = true)]

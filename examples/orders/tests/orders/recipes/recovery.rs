@@ -15,7 +15,7 @@ use super::{Decision, layer, provider};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The handler of "Charging once" with its table. It leaves requests that are a day old to an
+/// The payment service's handler with its table. It leaves requests that are a day old to an
 /// operator, and has to pass all the same.
 async fn pay(record: PendingRecord) -> Result<StatusCode, StatusCode> {
     let reference = &record.id().to_string()[..32];

@@ -1,7 +1,7 @@
 // The crash tests of `examples/orders` include this file too.
 
 // The recipe begins.
-/// POST /payments, under the layer of the payment service in "Charging once".
+/// POST /payments, under the layer of "A complete payment service".
 async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCode> {
     let cents: u64 = cents.parse().map_err(|error| {
         tracing::info!(%error, "the amount is not a number");

@@ -1,4 +1,4 @@
-//! The payment service of the guide "Charging once".
+//! The program of the guide "A complete payment service".
 
 #[cfg(all(feature = "serve", feature = "sqlite"))]
 mod lookup;
@@ -6,4 +6,4 @@ mod lookup;
 mod service;
 mod stand_in;
 
-const GUIDE: &str = include_str!("../../../../src/guide/charging_once.md");
+const GUIDE: &str = include_str!("../../../../src/guide/payment_service.md");

@@ -28,6 +28,7 @@ fn the_guides_have_the_locks_that_are_tested() {
         include_str!("../../../../../../README.md"),
         include_str!("../../../../../redlock-core/src/config/mod.rs"),
         include_str!("../../../../src/guide/keys.md"),
+        include_str!("../../../../src/guide/more_keys.md"),
         include_str!("../../../../src/guide/placement.md"),
         include_str!("../../../../src/guide/recipes.md"),
         include_str!("../../../../README.md"),

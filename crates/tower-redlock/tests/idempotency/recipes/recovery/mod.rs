@@ -1,4 +1,4 @@
-//! The handler of "Charging once" with the examples of `Recovery` and `LockedAttempt::abort`.
+//! The payment service's handler with the examples of `Recovery` and `LockedAttempt::abort`.
 
 mod late_fail;
 mod statements;
@@ -111,7 +111,7 @@ async fn abort_by_hand(shop: &Shop, id: RecordId, search_began: Instant) -> Resu
 #[test]
 fn the_guide_and_the_api_docs_have_the_recovery_that_is_tested() {
     let pages = [
-        include_str!("../../../../src/guide/charging_once.md"),
+        include_str!("../../../../src/guide/payment_service.md"),
         include_str!("../../../../src/idempotency/recovery.rs"),
     ];
     assert_printed(&pages.concat(), include_str!("mod.rs"));
