@@ -18,7 +18,7 @@
 //!
 //! **Operate**
 //!
-//! - [One server](crate::guide::one_server): the URL, the key prefix and the pause after a restart
+//! - [One server](crate::guide::one_server): the URL, the key prefix, restarts and a health check
 //! - [Failovers](crate::guide::failovers): replicas behind a host name, Sentinel and clusters
 //! - [A server that evicts keys](crate::guide::eviction): locks on a full cache
 //! - [Managed services](crate::guide::services): the mode and the settings for each provider
@@ -123,6 +123,7 @@ pub mod migration {}
 /// [eviction]: crate::guide::eviction
 /// [failovers]: crate::guide::failovers
 /// [growing]: crate::guide::resharding#from-one-server-to-three
+/// [monitoring]: crate::guide::servers#monitoring
 /// [passwords]: crate::guide::servers#passwords-and-tokens-that-change
 /// [quarantine]: crate::guide::default_mode
 /// [services]: crate::guide::services
@@ -137,7 +138,8 @@ pub mod migration {}
 /// ## In the API
 ///
 /// [`ConfigBuilder::max_ttl`](crate::ConfigBuilder::max_ttl),
-/// [`ConfigBuilder::durable`](crate::ConfigBuilder::durable), [`Safety`](crate::Safety).
+/// [`ConfigBuilder::durable`](crate::ConfigBuilder::durable), [`Safety`](crate::Safety),
+/// [`Redlock::ready`](crate::Redlock::ready).
 pub mod one_server {}
 
 /// [changes]: crate::guide::servers#changing-the-servers

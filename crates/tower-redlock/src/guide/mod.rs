@@ -67,6 +67,7 @@
 /// [kept-forever]: crate::guide::redis_records#records-that-are-kept-forever
 /// [logs]: crate::guide::monitoring#logs
 /// [lost-records]: crate::guide::redis_records#failovers
+/// [only-successes]: crate::guide::existing_application#only-successes-are-stored
 /// [orders]: crate::guide#in-the-repository
 /// [own-keys]: crate::guide::existing_application#replacing-your-own-keys
 /// [redis-records]: crate::guide::redis_records
