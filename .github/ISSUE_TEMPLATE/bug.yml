@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Crate and version
-      placeholder: tower-redlock 0.2.21
+      placeholder: tower-redlock 0.2.22
     validations:
       required: true
 
