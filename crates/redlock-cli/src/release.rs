@@ -4,7 +4,9 @@ use std::collections::HashSet;
 
 use clap::{ArgGroup, Args};
 use futures_util::future::join_all;
-use redlock_core::{Config, KeyReader, Redlock, Released, ServerAnswer, ServerReport, Token};
+use redlock_core::{
+    Config, Inspection, KeyReader, Redlock, Released, ServerAnswer, ServerReport, Token,
+};
 use serde_json::json;
 
 use crate::confirm::confirm;
@@ -49,34 +51,8 @@ impl Release {
         let inspection = inspect(key, redlock).await?;
         let tokens = match token {
             Some(token) => HashSet::from([token]),
-            None if !inspection.held => {
-                let copies = copies_of_long_holds(key, redlock.config()).await;
-                // Ask for confirmation although the key is free on a majority. The holder may still
-                // be running, if the other servers lack the key only because they have just lost
-                // their data.
-                if let Some(copy) = copies.iter().next() {
-                    let name = printable(key);
-                    let holder = printable(copy.label());
-                    self.confirm(&format!(
-                        "{name} is free, but a minority of the servers still keeps it for {holder}"
-                    ))
-                    .await?;
-                    // Inspect the key again before releasing the copy. The copy may really be a new
-                    // lock, which had reached only its first server when it was read.
-                    if inspect(key, redlock).await?.held {
-                        let text = format!("nothing was released: {name} has just been locked");
-                        return Err(Failure::new(LOCKED, text));
-                    }
-                }
-                copies
-            }
-            None => {
-                // Read the tokens before the prompt. If another process locks the key while the
-                // prompt waits, its lock has another token and is not released.
-                let tokens = tokens(key, inspection.holder.as_deref(), redlock.config()).await?;
-                self.confirm(&describe(key, &inspection, &[])).await?;
-                tokens
-            }
+            None if inspection.held => self.confirmed_tokens(&inspection, redlock).await?,
+            None => self.confirmed_copies(redlock).await?,
         };
         let had_copies = self.force && !inspection.held && !tokens.is_empty();
         let mut released = Released::AlreadyExpired;
@@ -130,6 +106,43 @@ impl Release {
         let mut report = Report { code, text, json };
         add_hashed_key(&mut report, key, redlock).await;
         Ok(report)
+    }
+
+    /// Returns the tokens of the held key, once the user has confirmed their release.
+    async fn confirmed_tokens(
+        &self,
+        inspection: &Inspection,
+        redlock: &Redlock,
+    ) -> Result<HashSet<Token>, Failure> {
+        let key = &self.key;
+        // Read the tokens before the prompt. If another process locks the key while the prompt
+        // waits, its lock has another token and is not released.
+        let tokens = tokens(key, inspection.holder.as_deref(), redlock.config()).await?;
+        self.confirm(&describe(key, inspection, &[])).await?;
+        Ok(tokens)
+    }
+
+    /// Returns the tokens that a minority of the servers still keeps for the free key, once the
+    /// user has confirmed their release.
+    async fn confirmed_copies(&self, redlock: &Redlock) -> Result<HashSet<Token>, Failure> {
+        let key = &self.key;
+        let copies = copies_of_long_holds(key, redlock.config()).await;
+        let Some(copy) = copies.iter().next() else { return Ok(copies) };
+        // Ask for confirmation although the key is free on a majority. The holder may still be
+        // running, if the other servers lack the key only because they have just lost their data.
+        let name = printable(key);
+        let holder = printable(copy.label());
+        self.confirm(&format!(
+            "{name} is free, but a minority of the servers still keeps it for {holder}"
+        ))
+        .await?;
+        // Inspect the key again before releasing the copy. The copy may really be a new lock, which
+        // had reached only its first server when it was read.
+        if inspect(key, redlock).await?.held {
+            let text = format!("nothing was released: {name} has just been locked");
+            return Err(Failure::new(LOCKED, text));
+        }
+        Ok(copies)
     }
 
     /// Asks whether the holder was stopped, unless `--yes` is given.

@@ -24,7 +24,7 @@ use self::advice::{
 };
 use self::memory::advice_on_eviction;
 use self::records::Unfinished;
-use self::resharding::{keep_in_quarantine, refuse_unprepared};
+use self::resharding::{Danger, keep_in_quarantine, refuse_unprepared};
 use self::store::NamedStore;
 pub(crate) use self::store::examine_store;
 use crate::failure::{Failure, UNAVAILABLE};
@@ -180,6 +180,32 @@ pub(crate) fn report(
     let Examination { mut groups, seen } = examination;
     let dangers = refuse_unprepared(&mut groups, &seen, config);
 
+    let findings = findings(&groups, &seen, &dangers, config, prefix);
+    let voting: usize = groups.iter().map(GroupHealth::voting).sum();
+    let (code, result) = if dangers.is_empty() {
+        conclusion(&groups)
+    } else {
+        (UNAVAILABLE, resharding::RESULT.into())
+    };
+    let details = details(&findings, &groups, store, config);
+    let text = format!("{details}{voting} of {} servers vote: {result}", findings.len());
+    let json = json!({
+        "voting": voting,
+        "available": code != UNAVAILABLE,
+        "servers": findings.iter().map(Finding::json).collect::<Vec<_>>(),
+        "store": store.map(NamedStore::json),
+    });
+    Report { code, text, json }
+}
+
+/// Returns each server with its advice, in the order of the report.
+fn findings<'r>(
+    groups: &'r [GroupHealth],
+    seen: &HashMap<String, Seen>,
+    dangers: &HashMap<String, Danger>,
+    config: &Config,
+    prefix: &Prefix,
+) -> Vec<Finding<'r>> {
     let mut servers: Vec<&ServerReport> = groups.iter().flat_map(|group| &group.servers).collect();
     servers.sort_by_key(|server| severity(&server.answer));
     let servers = servers.into_iter();
@@ -205,12 +231,15 @@ pub(crate) fn report(
             *advice += OWN_QUARANTINE;
         }
     }
-    let voting: usize = groups.iter().map(GroupHealth::voting).sum();
+    findings
+}
+
+/// Returns the exit code, and the words that say whether keys can be locked.
+fn conclusion(groups: &[GroupHealth]) -> (u8, String) {
     let down = groups.iter().filter(|group| !group.has_majority()).map(|group| &*group.name);
     let down: Vec<&str> = down.collect();
-    let (code, result) = match &*down {
-        _ if !dangers.is_empty() => (UNAVAILABLE, resharding::RESULT.into()),
-        [] if voting == findings.len() => (0, "keys can be locked".into()),
+    match &*down {
+        [] if groups.iter().all(all_vote) => (0, "keys can be locked".into()),
         [] => (DEGRADED, "keys can be locked. Repair the others before more fail".into()),
         _ => {
             let keys = match groups.len() {
@@ -223,7 +252,16 @@ pub(crate) fn report(
                 if groups.iter().any(has_several) { ", because that takes a majority" } else { "" };
             (UNAVAILABLE, format!("{keys} can't be locked{why}"))
         }
-    };
+    }
+}
+
+/// Returns the lines of the report above its conclusion.
+fn details(
+    findings: &[Finding<'_>],
+    groups: &[GroupHealth],
+    store: Option<&NamedStore>,
+    config: &Config,
+) -> String {
     let mut text: String = findings.iter().map(Finding::text).collect();
     if groups.iter().all(|group| group.servers.len() == 1) && groups.len() > 1 {
         text += "Each key is on one server only. To lock each key on a majority of the servers, \
@@ -231,14 +269,7 @@ pub(crate) fn report(
     }
     text.extend(advice_on_group_names(config));
     text.extend(store.map(NamedStore::text));
-    let text = format!("{text}{voting} of {} servers vote: {result}", findings.len());
-    let json = json!({
-        "voting": voting,
-        "available": code != UNAVAILABLE,
-        "servers": findings.iter().map(Finding::json).collect::<Vec<_>>(),
-        "store": store.map(NamedStore::json),
-    });
-    Report { code, text, json }
+    text
 }
 
 /// Reads the facts of each server that answers, and returns them by its address.
