@@ -59,23 +59,10 @@ async fn open(url: &str) -> io::Result<Keyspace> {
     // them works.
     let (reason, refusal, without_parameters) = match SharedConnection::to(&server) {
         Ok(connection) => match checked(&connection).await {
-            Ok(mut keyspace) => {
-                let is_database = |one: &&str| one.starts_with("db=") && *one != "db=0";
-                if !scheme.ends_with("unix")
-                    && !scheme.ends_with("sentinel")
-                    && parameters.iter().any(is_database)
-                {
-                    tracing::warn!(
-                        "the URL of `RedisRecords` has the parameter `db`, so the store uses that \
-                         database, but it refuses a request with a record in database 0, because \
-                         earlier versions ignored the parameter: put the database in the path \
-                         instead, and write `/0` to keep the records of those versions"
-                    );
-                    let database_0 = SharedConnection::to(&server.database(0));
-                    keyspace.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
-                }
-                return Ok(keyspace);
+            Ok(keyspace) if has_formerly_ignored_database(&scheme, &parameters) => {
+                return with_database_0(keyspace, server);
             }
+            Ok(keyspace) => return Ok(keyspace),
             Err(error) if is_unsuitable(&error) => (error.to_string(), error, None),
             Err(error) => return Err(error),
         },
@@ -92,7 +79,41 @@ async fn open(url: &str) -> io::Result<Keyspace> {
             (reason, io::Error::new(io::ErrorKind::InvalidInput, refusal), without_parameters)
         }
     };
-    for connection in without_parameters.into_iter().chain(pool(url)) {
+    let fallbacks = without_parameters.into_iter().chain(pool(url));
+    let keyspace = fall_back(fallbacks, &reason, may_cut_password).await?;
+    keyspace.ok_or(refusal)
+}
+
+/// Returns whether the parameter `db` selects another database than 0, in a kind of URL in which
+/// earlier versions ignored that parameter.
+fn has_formerly_ignored_database(scheme: &str, parameters: &[&str]) -> bool {
+    if scheme.ends_with("unix") || scheme.ends_with("sentinel") {
+        return false;
+    }
+    parameters.iter().any(|one| one.starts_with("db=") && *one != "db=0")
+}
+
+/// Lets the store also look into database 0, where earlier versions have put their records.
+fn with_database_0(mut keyspace: Keyspace, server: Server) -> io::Result<Keyspace> {
+    tracing::warn!(
+        "the URL of `RedisRecords` has the parameter `db`, so the store uses that database, but it \
+         refuses a request with a record in database 0, because earlier versions ignored the \
+         parameter: put the database in the path instead, and write `/0` to keep the records of \
+         those versions"
+    );
+    let database_0 = SharedConnection::to(&server.database(0));
+    keyspace.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));
+    Ok(keyspace)
+}
+
+/// Tries the other readings of a URL in turn. `reason` says why its first reading has failed.
+/// Returns `None` if none works, and none has an error that may be shown instead of the first one.
+async fn fall_back(
+    connections: impl Iterator<Item = SharedConnection>,
+    reason: &str,
+    may_cut_password: bool,
+) -> io::Result<Option<Keyspace>> {
+    for connection in connections {
         match checked(&connection).await {
             Ok(keyspace) => {
                 tracing::warn!(
@@ -100,7 +121,7 @@ async fn open(url: &str) -> io::Result<Keyspace> {
                     "`RedisRecords` has connected, but only by reading its URL as the `redis` \
                      crate does, which ignores most parameters: correct what `reason` names"
                 );
-                return Ok(keyspace);
+                return Ok(Some(keyspace));
             }
             Err(error) if is_unsuitable(&error) || may_cut_password => {}
             Err(error) => {
@@ -109,7 +130,7 @@ async fn open(url: &str) -> io::Result<Keyspace> {
             }
         }
     }
-    Err(refusal)
+    Ok(None)
 }
 
 /// Returns whether the URL has no TLS although its parameters ask for TLS. The reading of version
