@@ -1,7 +1,9 @@
 //! The recovery and the warning about overdue requests, beside records that can't be read.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use redlock_core::Redlock;
 use redlock_tests::{Fleet, HANG, Log, Postgres, eventually, own_process};
 use sqlx::{AnyPool, AssertSqlSafe};
@@ -55,11 +57,28 @@ async fn damaged_redis(fleet: &Fleet) -> RedisRecords {
     store
 }
 
+/// The warnings of the recovery about this number of damaged records.
+fn warnings(log: &Log, damaged: usize) -> Vec<String> {
+    let mut warnings = log.lines(&format!("damaged={damaged} "));
+    warnings.retain(|line| line.contains("recovering"));
+    warnings
+}
+
+/// Each pass warns once, and then calls the closure for the sound request. On a slow machine that
+/// call can time out, so the number of passes is open.
 async fn assert_recovered(store: impl RecordStore + Clone, damaged: usize, first: &str) {
-    let log = Log::listen(tracing::Level::WARN);
+    let log = Arc::new(Log::listen(tracing::Level::WARN));
+    let warnings_at_calls = Arc::new(Mutex::new(Vec::new()));
     let recovery = IdempotencyLayer::new(Redlock::in_memory(), store.clone()).recovery();
-    let run = recovery.clone().run(Duration::ZERO, async |recovery, id| {
-        recovery.lock(&id).await?.ok_or("locked")?.complete_with("paid").await.map(drop)
+    let run = recovery.clone().run(Duration::ZERO, {
+        let log = Arc::clone(&log);
+        let warnings_at_calls = Arc::clone(&warnings_at_calls);
+        move |recovery, id| {
+            warnings_at_calls.lock().push(warnings(&log, damaged).len());
+            async move {
+                recovery.lock(&id).await?.ok_or("locked")?.complete_with("paid").await.map(drop)
+            }
+        }
     });
     // The span tells the warning of the recovery from that of the count of overdue requests.
     let task = tokio::spawn(run.instrument(tracing::warn_span!("recovering")));
@@ -68,9 +87,11 @@ async fn assert_recovered(store: impl RecordStore + Clone, damaged: usize, first
     })
     .await;
     task.abort();
-    let mut warnings = log.lines(&format!("damaged={damaged} "));
-    warnings.retain(|line| line.contains("recovering"));
-    assert!(warnings.len() == 1 && warnings[0].contains(first), "{}", log.text());
+
+    let counts = warnings_at_calls.lock().clone();
+    let one_more_in_each_pass: Vec<usize> = (1..=counts.len()).collect();
+    assert_eq!(counts, one_more_in_each_pass, "{}", log.text());
+    assert!(warnings(&log, damaged).iter().all(|line| line.contains(first)), "{}", log.text());
     // A caller of these must not take a damaged record for a missing one.
     assert!(recovery.unfinished(9).await.is_err());
     assert!(store.find(&id(1)).await.is_err());
