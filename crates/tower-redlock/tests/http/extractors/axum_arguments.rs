@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tower::ServiceExt;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, key};
 
+use crate::is_held;
 use crate::support::{Gate, problem, send, text};
 
 #[derive(Deserialize)]
@@ -57,10 +58,6 @@ impl<const HEADER: char> LockResource for Named<HEADER> {
     fn lock_key(&self) -> Key {
         Key::hashed(&self.0)
     }
-}
-
-async fn is_held(redlock: &Redlock, key: &str) -> bool {
-    redlock.inspect(key).await.unwrap().held
 }
 
 fn json(body: Body) -> Request<Body> {

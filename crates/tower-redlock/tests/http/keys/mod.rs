@@ -1,5 +1,6 @@
 //! The keys that a request locks, and who may share them.
 
+mod key_functions;
 mod key_limit;
 mod mismatched_keys;
 mod occupied_keys;
@@ -7,5 +8,6 @@ mod path_params;
 mod path_spellings;
 mod permits;
 mod readers_and_writers;
+mod selected_methods;
 mod several_keys;
 mod tenants;

@@ -17,14 +17,11 @@ use tower::{Layer, Service, ServiceExt};
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_redlock::{Disconnect, Hold, LockScope, Lost, RedlockLayer, RejectionKind};
 
+use crate::is_held;
 use crate::support::{Gate, problem, send};
 
 fn locking(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), |_: &http::request::Parts| "k")
-}
-
-async fn is_held(redlock: &Redlock, key: &str) -> bool {
-    redlock.inspect(key).await.unwrap().held
 }
 
 /// Deletes the key, as an operator or a server that lost its data would.

@@ -2,9 +2,11 @@
 
 mod abandoned_handlers;
 mod checked_writes;
+mod contention;
 mod continued_handlers;
 mod end_of_lock;
 mod hanging_handlers;
+mod invalid_times;
 mod late_handlers;
 mod nested_limits;
 mod setting_combinations;

@@ -4,20 +4,22 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
+use axum::extract::Path;
 use axum::response::Html;
-use axum::routing::post;
+use axum::routing::{any, post};
 use axum::{Json, Router};
 use futures_util::stream;
-use http::{Request, StatusCode};
+use http::{Method, Request, StatusCode};
 use redlock_core::Redlock;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{
-    FenceLayer, MemoryFences, ReadBodyLayer, RedlockLayer, Rejection, RejectionKind,
+    FenceLayer, Locked, MemoryFences, ReadBodyLayer, RedlockLayer, Rejection, RejectionKind,
     RejectionResponse, key,
 };
 
-use crate::support::{Client, serve};
+use crate::support::{Client, send, serve};
+use crate::{AccountId, keyed, with_key};
 
 /// An application whose four routes reject every request, each by another layer of this crate.
 struct Layers {
@@ -163,4 +165,22 @@ async fn every_layer_answers_grpc_requests_with_a_grpc_status() {
             assert!(response.body().is_empty(), "{path}");
         }
     }
+}
+
+#[tokio::test]
+async fn on_rejection_answers_for_the_layer_and_for_extractors() {
+    let redlock = Redlock::in_memory();
+    let _held = redlock.lock("header:idempotency-key:k").await.unwrap();
+    let _account = redlock.lock("account:7").await.unwrap();
+    let layer = keyed(&redlock).methods([Method::POST]).on_rejection(|rejection| {
+        let status = match rejection.kind() {
+            RejectionKind::Locked => StatusCode::CONFLICT,
+            _ => rejection.status(),
+        };
+        (status, "busy")
+    });
+    let app = Router::new().route("/{id}", any(|_: Locked<Path<AccountId>>| async {})).layer(layer);
+
+    assert_eq!(send(app.clone(), with_key("/7", "k")).await.status(), StatusCode::CONFLICT);
+    assert_eq!(send(app, Request::get("/7")).await.status(), StatusCode::CONFLICT);
 }

@@ -19,7 +19,8 @@ use tokio::time::timeout;
 use tower_redlock::{LockScope, RedlockLayer, Rejection, key};
 use tracing::Level;
 
-use crate::support::{Client, Gate, send};
+use crate::support::{Client, Gate, problem, send};
+use crate::{keyed, with_key};
 
 const FOREVER: Duration = Duration::from_secs(3_600);
 
@@ -362,4 +363,19 @@ async fn scheduled_jobs_are_refused_only_while_all_servers_are_stopping() {
     gate.open();
     assert_eq!(transfer.await.unwrap(), StatusCode::OK);
     tokio::join!(api.ended(), metrics.ended(), next.ended());
+}
+
+#[tokio::test]
+async fn a_request_to_a_closed_lock_service_is_503() {
+    let redlock = Redlock::in_memory();
+    redlock.close(Duration::ZERO).await;
+    let app = Router::new().route("/", post(|| async {})).layer(keyed(&redlock));
+
+    let refused = send(app, with_key("/", "k")).await;
+    assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(refused.headers()["retry-after"], "1");
+
+    let body = problem(refused).await;
+    assert_eq!(body["type"], "https://docs.rs/tower-redlock/#closing");
+    assert!(!body["detail"].to_string().contains("reached"), "{body}");
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use axum::routing::any;
 use axum::{Extension, Router};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use redlock_core::Redlock;
+use tower_redlock::KeyRejection;
 use tower_redlock::idempotency::{
     Attempt, CREDENTIAL_HEADERS, Entry, Existing, Fingerprint, IdempotencyLayer, PendingRecord,
     Record, RecordId, RecordStore, Unfinished,
@@ -290,4 +291,35 @@ async fn the_functions_of_an_application_get_the_credentials_as_they_were_sent()
         assert_eq!(answer.status(), StatusCode::CREATED);
         assert_eq!(is_replayed(&answer), replayed);
     }
+}
+
+#[tokio::test]
+async fn keys_are_separate_for_each_tenant_method_and_path() {
+    let work = Work::ungated();
+    let tenant = |parts: &Parts| {
+        let tenant = parts.headers.get("tenant").and_then(|tenant| tenant.to_str().ok());
+        tenant
+            .map(str::to_owned)
+            .ok_or_else(|| KeyRejection::new(StatusCode::UNAUTHORIZED, "sign in first"))
+    };
+    let app = work.app(once(&Store::default()).caller(tenant));
+    let of = |method: Method, path: &str, tenant: &str| {
+        Request::builder()
+            .method(method)
+            .uri(path)
+            .header("idempotency-key", "k")
+            .header("tenant", tenant)
+    };
+
+    for request in [
+        of(Method::POST, "/", "a"),
+        of(Method::POST, "/", "b"),
+        of(Method::PATCH, "/", "a"),
+        of(Method::POST, "/other", "a"),
+    ] {
+        assert!(!is_replayed(&send(&app, request, "").await));
+    }
+    assert!(is_replayed(&send(&app, of(Method::POST, "/", "b"), "").await));
+    assert_eq!(work.times(), 4);
+    assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::UNAUTHORIZED);
 }

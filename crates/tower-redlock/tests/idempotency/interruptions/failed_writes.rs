@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use axum::Router;
-use axum::routing::post;
+use axum::routing::{any, post};
 use futures_util::future::join_all;
 use http::request::{Builder, Parts};
 use http::{Response, StatusCode};
@@ -418,4 +418,30 @@ async fn a_database_that_refuses_an_attempt_still_returns_the_response_of_a_dupl
     let found = store.find_or_begin(&paid, attempt, None).await;
     assert!(matches!(found, Ok(Begun::Found(Entry::Finished(_)))), "{found:?}");
     store.find_or_begin(&new, attempt, None).await.unwrap_err();
+}
+
+/// The second handler finds the work of the first one done, and may refuse it.
+#[tokio::test]
+async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() {
+    let store = Arc::new(TestStore::default());
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer = layer.on_unfinished(Rerun);
+    let inside = Arc::clone(&store);
+    // The transaction of the first request is committed while its retry runs.
+    let withdraw = async move || {
+        if inside.finds_nothing.swap(false, SeqCst) {
+            StatusCode::PAYMENT_REQUIRED
+        } else {
+            StatusCode::CREATED
+        }
+    };
+    let app = Router::new().route("/", any(withdraw)).layer(layer);
+
+    assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
+
+    store.finds_nothing.store(true, SeqCst);
+    let retry = send(&app, keyed("k"), "").await;
+    assert!(!store.finds_nothing.load(SeqCst), "its handler has run");
+    assert_eq!(retry.status(), StatusCode::CREATED);
+    assert!(is_replayed(&retry));
 }

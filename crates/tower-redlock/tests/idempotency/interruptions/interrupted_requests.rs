@@ -10,12 +10,14 @@ use axum::routing::any;
 use http::request::Parts;
 use http::{Request, StatusCode};
 use redlock_core::{Config, Redlock, Safety};
+use redlock_tests::{HANG, eventually};
 use tower_redlock::RedlockLayer;
 use tower_redlock::idempotency::{
     EXPIRES_IN, IdempotencyLayer, PendingRecord, Unfinished, WriteResult,
 };
 
-use crate::support::{problem, text};
+use super::interruptible;
+use crate::support::{Gate, problem, text};
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
@@ -202,4 +204,124 @@ async fn without_fencing_tokens_the_retry_of_a_request_that_had_one_is_refused()
 
     let plain = Work::ungated().app(layer(Safety::Plain));
     assert_eq!(send(&plain, keyed("k"), "").await.status(), StatusCode::CONFLICT);
+}
+
+/// Sends a request and disconnects while its handler waits at the gate.
+async fn interrupt(work: &Work, app: &Router) {
+    let gone = app.clone();
+    let request = tokio::spawn(async move { send(&gone, keyed("k"), "").await });
+    work.gate.entered().await;
+    request.abort();
+    work.gate.dropped().await;
+}
+
+#[tokio::test]
+async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
+    for (policy, status, times) in [
+        (Unfinished::default(), 409, 0),
+        (Unfinished::Refuse, 409, 0),
+        (Unfinished::PassToHandler, 201, 1),
+        (Unfinished::Rerun, 201, 1),
+    ] {
+        for safety in [Safety::Guarded, Safety::Plain] {
+            let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
+            let layer = IdempotencyLayer::new(redlock, Store::default()).on_unfinished(policy);
+            let work = Work::default();
+            let app = work.app(interruptible(layer));
+
+            interrupt(&work, &app).await;
+            work.gate.open();
+            for _ in 0..2 {
+                let retry = send(&app, keyed("k"), "").await;
+                assert_eq!(retry.status().as_u16(), status, "{policy:?}, {safety:?}");
+            }
+            let other = send(&app, keyed("k"), "another payload").await;
+
+            assert_eq!(other.status(), StatusCode::UNPROCESSABLE_ENTITY);
+            assert_eq!(work.times(), times, "{policy:?}, {safety:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_interrupted_attempt_stays_recorded_after_retries_without_any_work() {
+    let gate = Gate::default();
+    let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let inside = gate.clone();
+    let see = Arc::clone(&seen);
+    let handler = move |record: PendingRecord| async move {
+        see.lock().push(record.unfinished_since());
+        if record.unfinished_since().is_none() {
+            inside.pass().await;
+        }
+        record.discard(StatusCode::SERVICE_UNAVAILABLE.into_response())
+    };
+    let layer = interruptible(once(&Store::default())).on_unfinished(Unfinished::PassToHandler);
+    let app = Router::new().route("/", any(handler)).layer(layer);
+    let work = Work { gate, ..Work::default() };
+
+    interrupt(&work, &app).await;
+    for _ in 0..2 {
+        let retry = send(&app, keyed("k"), "").await;
+        assert_eq!(retry.status(), StatusCode::SERVICE_UNAVAILABLE);
+    }
+    let seen = seen.lock().clone();
+
+    assert_eq!(seen.len(), 3);
+    assert_eq!(seen[0], None);
+    assert!(seen[1].is_some() && seen[1] == seen[2], "{seen:?}");
+}
+
+#[tokio::test]
+async fn a_recovered_request_gets_its_response_or_is_handled_again() {
+    let work = Work::default();
+    let layer = interruptible(once(&Store::default()));
+    let app = work.app(layer.clone());
+    let recovery = layer.recovery();
+
+    for is_done in [false, true] {
+        interrupt(&work, &app).await;
+        let unfinished = recovery.unfinished(10).await.unwrap();
+        let [(id, _)] = unfinished[..] else { panic!("{unfinished:?}") };
+        let attempt = eventually(HANG, "the lock is released", async || {
+            recovery.lock(&id.to_string().parse().unwrap()).await.unwrap()
+        })
+        .await;
+        let written = if is_done {
+            attempt.complete(http::Response::new("recovered")).await
+        } else {
+            attempt.abort().await
+        };
+
+        assert_eq!(written.unwrap(), WriteResult::Stored);
+        assert!(recovery.unfinished(10).await.unwrap().is_empty());
+        assert!(recovery.lock(&id).await.unwrap().is_none(), "nothing is left to recover");
+    }
+
+    let retry = send(&app, keyed("k"), "").await;
+    assert!(is_replayed(&retry));
+    assert_eq!(text(retry).await, "recovered");
+    assert_eq!(work.times(), 0);
+}
+
+#[tokio::test]
+async fn a_retry_of_a_request_that_its_handler_left_unfinished_is_409_or_passed_to_the_handler() {
+    for (policy, first, retry) in
+        [(Unfinished::Refuse, "new", "409"), (Unfinished::PassToHandler, "new", "repeated")]
+    {
+        let handler = async |record: PendingRecord| {
+            let earlier = record.unfinished_since();
+            let attempt = if earlier.is_some() { "repeated" } else { "new" };
+            record.leave_unfinished((StatusCode::GATEWAY_TIMEOUT, attempt).into_response())
+        };
+        let layer = once(&Store::default()).on_unfinished(policy);
+        let recovery = layer.recovery();
+        let app = Router::new().route("/", any(handler)).layer(layer);
+
+        for expected in [first, retry, retry] {
+            let answer = text(send(&app, keyed("k"), "").await).await;
+            assert!(answer.contains(expected), "{policy:?}: {answer}");
+            assert_eq!(recovery.unfinished(9).await.unwrap().len(), 1);
+        }
+    }
 }

@@ -4,10 +4,31 @@
 mod crashes;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]
 mod damaged_records;
+mod early_ends;
 mod failed_writes;
 mod interrupted_requests;
 mod lock_release;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]
 mod operator_steps;
+mod outages;
 mod recovery_task;
 mod slow_removals;
+
+use axum::response::Response;
+use http::StatusCode;
+use redlock_tests::HANG;
+use tower_redlock::Disconnect;
+use tower_redlock::idempotency::{IdempotencyLayer, RecordStore};
+
+use crate::support::problem;
+
+/// A layer that drops the handler when the client disconnects. A retry waits until the lock is
+/// released.
+fn interruptible<T: RecordStore>(layer: IdempotencyLayer<T>) -> IdempotencyLayer<T> {
+    layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).wait(HANG))).unwrap()
+}
+
+async fn is_outcome_unknown(response: Response) -> bool {
+    response.status() == StatusCode::CONFLICT
+        && problem(response).await["type"] == "https://docs.rs/tower-redlock/#outcome-unknown"
+}

@@ -114,3 +114,28 @@ async fn the_rejection_of_a_reused_key_does_not_suggest_a_new_key_for_a_retry() 
     assert!(!detail.contains("send a new"), "{detail}");
     assert!(detail.contains("exactly the same") && detail.contains("new operation"), "{detail}");
 }
+
+#[tokio::test]
+async fn a_key_with_another_payload_is_422() {
+    let work = Work::ungated();
+    let app = work.app(once(&Store::default()).fingerprint_headers([header::CONTENT_LANGUAGE]));
+    let language = |of: &str| keyed("k").header(header::CONTENT_LANGUAGE, of);
+
+    assert_eq!(send(&app, language("de"), "body").await.status(), StatusCode::CREATED);
+
+    let query = Request::post("/?a=1").header("idempotency-key", "k");
+    for (request, body) in [
+        (language("de"), "other"),
+        (language("en"), "body"),
+        (query.header(header::CONTENT_LANGUAGE, "de"), "body"),
+    ] {
+        let refused = send(&app, request, body).await;
+        assert_eq!(refused.status(), StatusCode::UNPROCESSABLE_ENTITY);
+        let problem = problem(refused).await;
+        assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#idempotency-key-reused");
+    }
+
+    let again = send(&app, language("de").header("user-agent", "another"), "body").await;
+    assert!(is_replayed(&again));
+    assert_eq!(work.times(), 1);
+}

@@ -1,15 +1,19 @@
 //! Which requests get the status of `IdempotencyLayer::in_progress`.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::Router;
 use axum::extract::Path;
 use axum::routing::post;
 use http::request::{Builder, Parts};
-use http::{HeaderName, StatusCode};
+use http::{HeaderName, StatusCode, header};
 use redlock_core::{Key, Redlock};
 use tower_redlock::idempotency::{EventId, IdempotencyLayer, Unfinished};
 use tower_redlock::{LockResource, LockScope, Locked, Rejection};
 
-use crate::{Store, Work, keyed, once, send};
+use crate::support::{problem, text};
+use crate::{Store, Work, is_replayed, keyed, once, send};
 
 #[derive(serde::Deserialize)]
 struct Account(String);
@@ -112,4 +116,35 @@ async fn another_caller_with_the_same_key_is_no_duplicate() {
     let of_bob = keyed("k").header("is-bob", "yes");
 
     assert_eq!(status_beside_the_first(with_added_caller(), of_bob, "5").await, 423);
+}
+
+#[tokio::test]
+async fn a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_response() {
+    let work = Work::default();
+    let store = Store::default();
+    let redlock = Redlock::in_memory();
+    let layer = || IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
+    let app = work.app(layer());
+    let first = tokio::spawn(async move { send(&app, keyed("k"), "").await });
+    work.gate.entered().await;
+    let locked = send(&work.app(layer()), keyed("k"), "").await;
+    assert_eq!(locked.status(), StatusCode::LOCKED);
+    assert!(locked.headers().contains_key(header::RETRY_AFTER));
+    assert_eq!(problem(locked).await["status"], 423);
+
+    let conflict = send(&work.app(layer().in_progress(StatusCode::CONFLICT)), keyed("k"), "").await;
+    assert_eq!(conflict.status(), StatusCode::CONFLICT);
+    assert!(conflict.headers().contains_key(header::RETRY_AFTER));
+    assert_eq!(problem(conflict).await["status"], 409);
+
+    let waits = layer().lock(|lock| Ok(lock.wait(Duration::from_secs(60)))).unwrap();
+    let app = work.app(waits);
+    let waiting = tokio::spawn(async move { send(&app, keyed("k"), "").await });
+    tokio::task::yield_now().await;
+    work.gate.open();
+    assert_eq!(text(first.await.unwrap()).await, "1");
+    let waited = waiting.await.unwrap();
+    assert!(is_replayed(&waited));
+    assert_eq!(text(waited).await, "1");
+    assert_eq!(work.times(), 1);
 }

@@ -1,6 +1,7 @@
 //! Which responses are stored, and what a retry gets.
 
 mod after_work;
+mod expiry;
 mod framing;
 mod grpc_frames;
 mod refused_locks;

@@ -10,7 +10,7 @@ use axum::body::{Body, Bytes};
 use axum::response::Response;
 use axum::routing::any;
 use futures_util::{FutureExt, Stream, StreamExt, stream};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Request, StatusCode};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::client::conn::{http1, http2};
@@ -19,7 +19,7 @@ use redlock_tests::HANG;
 use tokio::net::{TcpListener, TcpStream};
 use tower_http::catch_panic::CatchPanicLayer;
 
-use crate::support::text;
+use crate::support::{problem, text};
 use crate::{Store, is_replayed, keyed, once, send};
 
 fn app<S>(
@@ -154,7 +154,7 @@ async fn trailers_of_a_replayed_response_are_sent_over_http_1_and_http_2() {
 
     let connections = connections.into_iter().chain([tokio::spawn(connection.map(drop))]);
     for round in 0..4 {
-        let request = http::Request::post(format!("http://{address}/"))
+        let request = Request::post(format!("http://{address}/"))
             .header("host", "localhost")
             .header("te", "trailers")
             .header("idempotency-key", "k")
@@ -173,4 +173,38 @@ async fn trailers_of_a_replayed_response_are_sent_over_http_1_and_http_2() {
     }
     connections.for_each(|connection| connection.abort());
     server.abort();
+}
+
+#[tokio::test]
+async fn a_response_that_is_too_large_to_store_is_sent_and_its_duplicates_are_410() {
+    let done = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&done);
+    let handler = move |request: Request<Body>| async move {
+        count.fetch_add(1, Ordering::SeqCst);
+        let body = if request.headers().contains_key("stream") {
+            Body::from_stream(stream::iter([Ok::<_, io::Error>("12345")]))
+        } else {
+            Body::from("12345")
+        };
+        (StatusCode::CREATED, body)
+    };
+    let app =
+        Router::new().route("/", any(handler)).layer(once(&Store::default()).max_response_body(4));
+
+    for (number, request) in
+        [keyed("large"), keyed("unknown").header("stream", "1")].into_iter().enumerate()
+    {
+        let key = request.headers_ref().unwrap()["idempotency-key"].clone();
+        let first = send(&app, request, "").await;
+        assert_eq!(first.status(), StatusCode::CREATED);
+        assert!(text(first).await.starts_with("12"));
+
+        let again = send(&app, keyed(key.to_str().unwrap()), "").await;
+        assert_eq!(again.status(), StatusCode::GONE);
+
+        let problem = problem(again).await;
+        assert_eq!(problem["type"], "https://docs.rs/tower-redlock/#response-not-stored");
+        assert!(problem["detail"].as_str().unwrap().contains("201"));
+        assert_eq!(done.load(Ordering::SeqCst), number + 1);
+    }
 }

@@ -10,7 +10,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::Path;
 use axum::response::Response;
 use axum::routing::{any, post};
-use http::{Request, StatusCode};
+use http::{Request, StatusCode, header};
 use redlock_core::{Key, Redlock};
 use redlock_tests::{HANG, eventually};
 use tokio::sync::Semaphore;
@@ -18,7 +18,7 @@ use tower::limit::GlobalConcurrencyLimitLayer;
 use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::fencing::MemoryFences;
-use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, REPLAYED};
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, PendingRecord, REPLAYED};
 use tower_redlock::{
     Disconnect, FenceLayer, LockResource, LockScope, Locked, Lost, RedlockLayer, Rejection,
 };
@@ -523,4 +523,39 @@ async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
         let answer = plain.clone().oneshot(keyed("k").body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(answer.headers().contains_key(REPLAYED), replayed);
     }
+}
+
+#[tokio::test]
+async fn successes_and_errors_are_replayed() {
+    let work = Work::ungated();
+    let app = work.app(once(&Store::default()).shared_between_callers());
+
+    for status in [
+        "200", "201", "303", "400", "401", "402", "403", "404", "408", "409", "413", "422", "423",
+        "425", "429", "500", "502", "503", "504",
+    ] {
+        let request = || keyed(status).header("answer", status);
+
+        let first = send(&app, request(), "").await;
+        let again = send(&app, request(), "").await;
+
+        assert_eq!((first.status().as_str(), again.status().as_str()), (status, status));
+        assert_eq!(first.headers()["number"], again.headers()["number"]);
+        assert!(!is_replayed(&first) && is_replayed(&again), "{status}");
+        assert!(first.headers().contains_key(header::SET_COOKIE));
+        assert!(!again.headers().contains_key(header::SET_COOKIE), "credentials are not replayed");
+        assert_eq!(text(first).await, text(again).await);
+    }
+
+    let done = work.times();
+    let successes =
+        work.app(once(&Store::default()).record_if(|answer| answer.status.is_success()));
+
+    for _ in 0..2 {
+        let answer = send(&successes, keyed("k").header("answer", "500"), "").await;
+        assert!(!is_replayed(&answer));
+        assert!(!answer.headers().contains_key(EXPIRES_IN));
+    }
+
+    assert_eq!(work.times(), done + 2);
 }
