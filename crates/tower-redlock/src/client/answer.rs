@@ -4,12 +4,13 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, DATE, RETRY_AFTER};
+use http::header::{DATE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, Response, StatusCode};
 use http_body::Body;
 use serde_json::Value;
 
 use super::body::ResponseBody;
+use super::media_type::has_media_type;
 use crate::BoxError;
 use crate::idempotency::{EXPIRES_IN, REPLAYED};
 
@@ -88,9 +89,7 @@ async fn problem<B>(response: &mut Response<ResponseBody<B>>) -> Result<Value, B
 where
     B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    let content_type = response.headers().get(CONTENT_TYPE);
-    if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/problem+json"))
-    {
+    if !has_media_type(response.headers(), "application/problem+json") {
         return Ok(Value::Null);
     }
     let text = response.body_mut().peek(MAX_PROBLEM).await.map_err(Into::into)?;

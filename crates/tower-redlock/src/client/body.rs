@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::CONTENT_LENGTH;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::time::timeout;
 
+use super::media_type::has_media_type;
 use crate::BoxError;
 use crate::idempotency::framing;
 
@@ -24,7 +25,7 @@ const MAX_SMALL: usize = 64 * 1024;
 const UNKNOWN_LENGTH_WAIT: Duration = Duration::from_millis(250);
 
 /// The content types of bodies that are streams.
-const STREAMS: [&[u8]; 2] = [b"text/event-stream", b"application/x-ndjson"];
+const STREAMS: [&str; 2] = ["text/event-stream", "application/x-ndjson"];
 
 /// Buffers a small response body for up to `limit`, so that the request can be retried if the
 /// connection breaks within the body. Returns `true` if a body of known, small length did not
@@ -39,11 +40,10 @@ where
     let headers = response.headers();
     let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
     let length = response.body().size_hint().exact().or_else(declared);
-    let kind = headers.get(CONTENT_TYPE).map_or(&[][..], |kind| kind.as_bytes());
     let limit = match length {
         Some(length) if length > MAX_SMALL as u64 => return Ok(false),
         Some(_) => limit,
-        None if STREAMS.iter().any(|stream| kind.starts_with(stream)) => return Ok(false),
+        None if STREAMS.iter().any(|stream| has_media_type(headers, stream)) => return Ok(false),
         None => limit.min(UNKNOWN_LENGTH_WAIT),
     };
     // The size limit for `peek` is twice `MAX_SMALL`, because `peek` counts one extra byte for each

@@ -41,6 +41,7 @@ mod answer;
 mod body;
 mod error;
 mod layer;
+mod media_type;
 mod sender;
 
 use http::HeaderValue;

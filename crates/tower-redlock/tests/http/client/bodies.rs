@@ -1,4 +1,4 @@
-//! Responses whose body is cut or late, and pauses with a fraction.
+//! Responses whose body is cut or late, problem details, and pauses with a fraction.
 
 use std::io;
 use std::sync::Arc;
@@ -100,6 +100,7 @@ async fn a_response_that_is_large_or_late_is_returned_with_the_rest_unread() {
     for (header, millis) in [
         (("content-length", "65537"), 0),
         (("content-type", "text/event-stream"), 0),
+        (("content-type", "Text/Event-Stream; charset=utf-8"), 0),
         (("content-type", "application/x-ndjson"), 0),
         (("content-type", "application/json"), 250),
         (("content-length", "7"), 60_000),
@@ -150,4 +151,25 @@ async fn a_pause_may_have_a_fraction() {
         assert_eq!(answer.tries, 2, "{value}");
         assert_eq!(began.elapsed().as_millis(), millis, "{value}");
     }
+}
+
+/// Returns the number of tries if the first response is this problem, with capitals in its media
+/// type.
+async fn tries_after_problem(status: u16, kind: &'static str) -> u32 {
+    let problem = move || {
+        let response = Response::builder().status(status);
+        let response = response.header("content-type", "Application/Problem+JSON; charset=utf-8");
+        response.body(format!(r#"{{"type":"https://a/#{kind}"}}"#).into()).unwrap()
+    };
+    send(RetryLayer::new().layer(first(problem)), Request::post("/"), "").await.unwrap().tries
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_lock_is_retried_in_any_letter_case_of_the_media_type() {
+    assert_eq!(tries_after_problem(500, "lock-lost").await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_outcome_is_final_in_any_letter_case_of_the_media_type() {
+    assert_eq!(tries_after_problem(409, "outcome-unknown").await, 1);
 }
