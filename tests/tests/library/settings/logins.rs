@@ -116,14 +116,27 @@ fn a_url_that_asks_for_tls_in_a_parameter_is_told_the_scheme_for_tls() {
         "redis://h?secure=true",
         "valkey://h?ssl_cert_reqs=required",
         "redis://h?timeout=5&ssl=true",
+        "redis://:s3cret@h?scheme=tls",
+        "redis://h?timeout=5&Scheme=REDISS",
+        "redis://h?verify_peer=true",
+        "redis://h?ca_certs=/ca.pem",
+        "redis://h?insecure=true",
         "redis+cluster://a,b?tls=true",
+        "redis+cluster://a,b?scheme=tls",
+        "redis+sentinel://a,b,c/main?scheme=tls",
         "redis+sentinel://a,b,c/main?ssl=true",
         "redis+sentinel://a,b,c/main?sentinel_ssl=true",
     ] {
         let error = refusal(url);
         assert!(error.contains("write rediss://") && !error.contains("s3cret"), "{url}: {error}");
     }
-    for url in ["rediss://h?ssl=True", "rediss+cluster://a,b?tls=true", "redis://h?name=ssl"] {
+    for url in [
+        "rediss://h?ssl=True",
+        "rediss+cluster://a,b?tls=true",
+        "redis://h?name=ssl",
+        "rediss://h?scheme=tls",
+        "redis://h?scheme=tcp",
+    ] {
         let error = refusal(url);
         assert!(error.contains("the only parameters"), "{url}: {error}");
     }

@@ -67,7 +67,7 @@ const PARAMETERS_FIX: &str = "the only parameters after the database are ca, cer
     others, and write ? and # in a password as %3F and %23";
 
 const TLS_FIX: &str = "only the scheme turns TLS on: for TLS, write rediss:// (or rediss+cluster:// or \
-                       rediss+sentinel://), and leave out parameters such as ssl and tls";
+                       rediss+sentinel://), and leave out parameters such as ssl, tls and scheme";
 
 impl From<&str> for Server {
     fn from(url: &str) -> Self {
@@ -312,11 +312,15 @@ fn parameters(url: &Url) -> Result<Vec<(String, String)>, String> {
     Ok(parameters)
 }
 
-/// Whether a parameter has a name with which other clients set TLS up, such as `ssl`, `useTls` or
-/// `ssl_cert_reqs`.
+/// Whether the URL has a parameter with which other clients set TLS up, such as `useTls`,
+/// `verify_peer` or `scheme=tls`.
 fn has_tls_parameter(url: &Url) -> bool {
-    let mut names = url.query_pairs().map(|(name, _)| name.to_ascii_lowercase());
-    names.any(|name| name.contains("ssl") || name.contains("tls") || name == "secure")
+    url.query_pairs().any(|(name, value)| match &*name.to_ascii_lowercase() {
+        "scheme" => matches!(&*value.to_ascii_lowercase(), "tls" | "rediss"),
+        // This parameter is valid with TLS, so it has an error that does not say to leave it out.
+        "cert" => false,
+        name => ["ssl", "tls", "secure", "cert", "verify"].iter().any(|word| name.contains(word)),
+    })
 }
 
 /// Parses the path of a file. A relative path is refused, because it may be a misplaced password,
