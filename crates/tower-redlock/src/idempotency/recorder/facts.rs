@@ -22,9 +22,11 @@ impl Route {
     /// as matched.
     #[cfg(feature = "axum")]
     pub(super) fn of(request: &Extensions) -> Self {
-        use axum::extract::{MatchedPath, OriginalUri};
+        use axum::extract::OriginalUri;
 
-        let path = request.get::<MatchedPath>().map(|path| path.as_str().to_owned());
+        use crate::idempotency::warnings::matched_path;
+
+        let path = matched_path(request).map(str::to_owned);
         let is_matched = path.is_some() || request.get::<OriginalUri>().is_none();
         Self { path, is_matched }
     }

@@ -5,15 +5,15 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::post;
 use http::request::Parts;
-use http::{HeaderName, Method, Request};
+use http::{HeaderName, Method, Request, StatusCode};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, Log, own_process};
-use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords};
+use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords, Unfinished};
 use tracing::Level;
 
 use crate::callers::default_callers::interrupt;
 use crate::support::send;
-use crate::{Store, Work, keyed, once};
+use crate::{Store, Work, is_replayed, keyed, once};
 
 #[tokio::test]
 async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_the_next_step() {
@@ -61,6 +61,36 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
     }
 
     assert_eq!(log.lines(" tower_redlock::idempotency::entries::matching: ").len(), 1);
+}
+
+#[tokio::test]
+async fn a_layer_that_the_layer_of_its_router_overrules_is_logged_once_for_each_route() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let by_user = || once(&Store::default()).caller(|_: &Parts| "alice");
+    let fails = || post(async || StatusCode::INTERNAL_SERVER_ERROR);
+    let only_successes = by_user()
+        .record_if(|response| response.status.as_u16() < 400)
+        .on_unfinished(Unfinished::Rerun);
+    let app = Router::new()
+        .route("/pay/{card}", fails().layer(by_user()))
+        .nest("/api", Router::new().route("/refund", fails().layer(by_user())))
+        .route("/comment", fails())
+        .fallback(fails().layer(by_user()))
+        .layer(only_successes);
+
+    for path in ["/pay/s3cret", "/pay/s3cret2", "/api/refund", "/comment", "/s3cret", "/s3cret2"] {
+        for _ in 0..2 {
+            let response = send(app.clone(), keyed("k").uri(path)).await;
+            assert_eq!(response.status(), 500);
+            assert!(!is_replayed(&response), "the outer layer decides");
+        }
+    }
+
+    let lines = log.lines(" tower_redlock::idempotency::entries::matching: ");
+    let routes: Vec<_> = lines.iter().map(|line| line.split(" route=").nth(1)).collect();
+    assert_eq!(routes, [Some("\"/pay/{card}\""), Some("\"/api/refund\""), None]);
+    assert!(!log.text().contains("s3cret"), "{}", log.text());
 }
 
 #[tokio::test]
