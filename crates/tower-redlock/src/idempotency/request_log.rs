@@ -5,6 +5,7 @@ use http::request::Parts;
 use redlock_core::Key;
 
 use super::identity::caller::Callers;
+use super::identity::key_hash::KeyHash;
 use super::identity::record_id::RecordId;
 use super::settings::{Settings, Unfinished};
 use crate::key::normalized_path;
@@ -38,9 +39,11 @@ impl RequestLog {
 
     /// Logs the request. This has to happen before the attempt is sent to the store, because the
     /// process may be killed as soon as the store has the attempt.
-    pub(super) fn write(self, id: RecordId) {
+    pub(super) fn write(self, id: RecordId, key_hash: Option<KeyHash>) {
+        // Scripts match the end of the line, so a new field belongs before `method`.
         tracing::info!(
             %id,
+            key_hash = key_hash.map(tracing::field::display),
             method = %self.method,
             path = %self.path,
             caller = self.caller.as_ref().map(escaped).map(tracing::field::display),

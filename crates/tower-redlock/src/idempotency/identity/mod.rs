@@ -5,6 +5,7 @@ pub(super) mod caller;
 pub(super) mod credentials;
 pub(super) mod fingerprint;
 mod json;
+pub(super) mod key_hash;
 pub(super) mod key_source;
 mod multipart;
 pub(super) mod record_id;

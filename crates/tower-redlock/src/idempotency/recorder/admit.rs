@@ -54,7 +54,7 @@ impl Recording {
             self.record_ids = record_ids;
             let mut log = self.log.take();
             let Self { settings, store, record_ids, work, scope, .. } = &*self;
-            let Identity { id, fingerprint, owner, .. } = identity;
+            let Identity { id, fingerprint, owner, key_hash, .. } = identity;
             let token = scope.token(&id.lock_key());
             let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
             let note = owner.and_then(Owner::note);
@@ -72,7 +72,7 @@ impl Recording {
             // read the entry and to store its attempt. That saves a round trip.
             let found = if is_new && stores_attempts && token.is_some() {
                 if let Some(log) = log.take() {
-                    log.write(id);
+                    log.write(id, key_hash);
                 }
                 let begun = begin_in_time(store, &record, Lookup::WithWrite, scope).await;
                 match available(settings, begun)? {
@@ -90,7 +90,7 @@ impl Recording {
                 return refuse(settings, refusal);
             }
             if let Some(log) = log {
-                log.write(id);
+                log.write(id, key_hash);
             }
             let after_attempt = match record_ids.before_attempt(&**store, &record, scope).await {
                 Ok(after_attempt) => after_attempt,

@@ -1,14 +1,15 @@
 //! The event of `IdempotencyLayer::log_requests`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::Router;
-use http::Request;
 use http::request::{Builder, Parts};
+use http::{HeaderName, Request};
 use redlock_core::{Key, Redlock};
 use redlock_tests::{HANG, Log, own_process};
 use tower::ServiceExt;
-use tower_redlock::idempotency::{IdempotencyLayer, Unfinished};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer, Unfinished};
 use tracing::Level;
 
 use crate::support::Gate;
@@ -16,6 +17,11 @@ use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
 const EVENT: &str = "a request begins";
+
+/// The field for the key `k`. The digits are the output of `printf %s k | sha256sum | cut -c1-16`.
+const KEY_HASH: &str = "key_hash=8254c329a92850f6";
+
+type Setting = fn(IdempotencyLayer<Store>) -> IdempotencyLayer<Store>;
 
 fn logging(store: &Store) -> IdempotencyLayer<Store> {
     once(store).caller(|_: &Parts| "alice").log_requests(true)
@@ -40,7 +46,8 @@ async fn unfinished_id(store: &Store) -> String {
 }
 
 #[tokio::test]
-async fn the_event_has_the_listed_id_the_method_the_whole_path_and_the_caller() {
+async fn the_event_has_the_listed_id_the_hash_of_the_key_the_method_the_whole_path_and_the_caller()
+{
     own_process!();
     let log = Log::listen(Level::INFO);
     let store = Store::default();
@@ -49,7 +56,64 @@ async fn the_event_has_the_listed_id_the_method_the_whole_path_and_the_caller() 
     interrupt(&app, Request::patch("/api/other?token=secret").header("idempotency-key", "k")).await;
 
     let id = unfinished_id(&store).await;
-    assert_eq!(events(&log), [format!("id={id} method=PATCH path=/api/other caller=alice")]);
+    let event = format!("id={id} {KEY_HASH} method=PATCH path=/api/other caller=alice");
+    assert_eq!(events(&log), [event]);
+}
+
+#[tokio::test]
+async fn a_key_has_the_same_hash_from_each_source() {
+    own_process!();
+    const HEADER: HeaderName = HeaderName::from_static("x-key");
+    let cases: [(Setting, _, _); 6] = [
+        (|layer| layer, keyed("\"k\";a=1"), ""),
+        (|layer| layer.key_header(HEADER), keyed("other").header(HEADER, "k"), ""),
+        (|layer| layer.key_field("key"), keyed("other"), r#"{"key":"\u006b"}"#),
+        (|layer| layer.key_from("the key", |_, _| Some("k".into())), keyed("other"), ""),
+        (|layer| layer.webhooks(EventId::header(HEADER)), keyed("other").header(HEADER, "k"), ""),
+        (|layer| layer.webhooks(EventId::field("id")), keyed("other"), r#"{"id":"k"}"#),
+    ];
+
+    for (setting, request, body) in cases {
+        let log = Log::listen(Level::INFO);
+        let layer = setting(once(&Store::default()).shared_between_callers());
+
+        send(&Work::ungated().app(layer.log_requests(true)), request, body).await;
+
+        assert!(events(&log)[0].contains(KEY_HASH), "{}", log.text());
+    }
+}
+
+#[tokio::test]
+async fn a_key_function_is_called_once_and_its_key_is_not_logged() {
+    own_process!();
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    let log = Log::listen(Level::TRACE);
+    let layer = logging(&Store::default()).key_from("the key", |_, _| {
+        CALLS.fetch_add(1, Ordering::SeqCst);
+        Some("s3cret".into())
+    });
+
+    send(&Work::ungated().app(layer), Request::post("/"), "").await;
+
+    assert_eq!(CALLS.load(Ordering::SeqCst), 1);
+    assert!(events(&log)[0].contains(" key_hash="), "{}", log.text());
+    assert!(!log.text().contains("s3cret"), "{}", log.text());
+}
+
+#[tokio::test]
+async fn a_retry_that_keeps_the_id_of_a_guessed_caller_has_no_hash_of_its_key() {
+    own_process!();
+    let store = Store::default();
+    let request = || keyed("k").header("authorization", "Bearer secret");
+    interrupt(&Work::ungated().app(once(&store)), request()).await;
+    let id = unfinished_id(&store).await;
+    let layer = logging(&store).previously_without_caller();
+    let app = Work::ungated().app(layer.on_unfinished(Unfinished::PassToHandler));
+    let log = Log::listen(Level::INFO);
+
+    assert_eq!(send(&app, request(), "").await.status(), 201);
+
+    assert_eq!(events(&log), [format!("id={id} method=POST path=/ caller=alice")]);
 }
 
 #[tokio::test]
@@ -118,22 +182,25 @@ async fn the_retry_of_an_interrupted_request_is_logged_only_if_it_runs() {
 
         assert_eq!(send(&app, keyed("k"), "").await.status(), status);
 
-        assert_eq!(events(&log), vec![format!("id={id} method=POST path=/ caller=alice"); runs]);
+        let event = format!("id={id} {KEY_HASH} method=POST path=/ caller=alice");
+        assert_eq!(events(&log), vec![event; runs]);
     }
 }
 
 #[tokio::test]
 async fn a_request_with_several_ids_is_logged_once_with_the_listed_id_and_no_credentials() {
     own_process!();
-    type Setting = fn(IdempotencyLayer<Store>) -> IdempotencyLayer<Store>;
+    let guessed = "method=POST path=/";
+    let shared = format!("{KEY_HASH} method=POST path=/");
+    let named = format!("{KEY_HASH} method=POST path=/ caller=alice");
     let cases: [(Setting, &str); 4] = [
-        (|layer| layer, ""),
-        (|layer| layer.caller(|_: &Parts| None::<String>), ""),
-        (IdempotencyLayer::shared_between_callers, ""),
-        (|layer| layer.caller(|_: &Parts| "alice").previously_without_caller(), " caller=alice"),
+        (|layer| layer, guessed),
+        (|layer| layer.caller(|_: &Parts| None::<String>), guessed),
+        (IdempotencyLayer::shared_between_callers, &shared),
+        (|layer| layer.caller(|_: &Parts| "alice").previously_without_caller(), &named),
     ];
 
-    for (setting, caller) in cases {
+    for (setting, fields) in cases {
         let log = Log::listen(Level::INFO);
         let store = Store::default();
         let app = Work::ungated().app(setting(once(&store)).log_requests(true));
@@ -142,7 +209,7 @@ async fn a_request_with_several_ids_is_logged_once_with_the_listed_id_and_no_cre
         interrupt(&app, request.header("cookie", "session=secret")).await;
 
         let id = unfinished_id(&store).await;
-        assert_eq!(events(&log), [format!("id={id} method=POST path=/{caller}")]);
+        assert_eq!(events(&log), [format!("id={id} {fields}")]);
     }
 }
 
