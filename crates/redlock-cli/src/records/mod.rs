@@ -4,16 +4,15 @@
 mod columns;
 mod ids;
 mod interruption;
+mod older_than;
 mod reference;
 mod settle;
 mod store;
 mod view;
 
-use std::time::Duration;
-
 use clap::{Args, Subcommand};
-use humantime::parse_duration;
 
+use self::older_than::OlderThan;
 use self::reference::Name;
 use self::settle::Settle;
 pub(crate) use self::store::{Backend, StoreOptions, VARIABLE, without_aliases};
@@ -42,15 +41,17 @@ enum Action {
     /// with 69. With --json, the field `complete` is false if a record is damaged, or if --limit
     /// has cut the list.
     ///
-    /// With --json, an empty list gives a message only if the lock servers don't know the key
-    /// prefix, and other prefixes are in use. There is no such message for a wrong --store or
-    /// --store-prefix, or a wrong prefix in the plain mode. So check the settings of a script once
-    /// without --json, which names the store and searches Redis for other prefixes.
+    /// With --json, an empty list gives a message about the settings only if the lock servers don't
+    /// know the key prefix, and other prefixes are in use. There is no such message for a wrong
+    /// --store or --store-prefix, or a wrong prefix in the plain mode. So check the settings of a
+    /// script once without --json, which names the store and searches Redis for other prefixes.
     #[command(visible_alias = "ls")]
     List {
         /// List only requests whose first attempt began at least this long ago, such as 15m
-        #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-        older_than: Option<Duration>,
+        ///
+        /// The unit m means minutes, and M means months.
+        #[arg(long, value_name = "TIME", value_parser = OlderThan::parse)]
+        older_than: Option<OlderThan>,
         /// Maximum number of requests
         #[arg(long, value_name = "NUMBER", default_value_t = 10_000)]
         limit: usize,
@@ -68,7 +69,8 @@ enum Action {
         /// The id of the record: the member `record_id` of a 409, or the field `id` in the
         /// service's log
         ///
-        /// For an unfinished request, the first 32 digits are enough.
+        /// For an unfinished request, the first 32 digits are enough. A client's idempotency key is
+        /// not an id, even if it looks like one.
         #[arg(value_parser = Name::parse)]
         id: Name,
         #[command(flatten)]

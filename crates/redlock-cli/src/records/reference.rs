@@ -12,6 +12,11 @@ use crate::failure::Failure;
 
 const DIGITS: usize = 32;
 
+/// The end of the answer for a name that finds no request. The keys of many clients have 32 or 64
+/// digits too, so an operator can take that answer for the state of a client's request.
+pub(super) const NOT_A_KEY: &str =
+    "A client's idempotency key is neither an id nor a reference: find its id in the service's log";
+
 /// The id or the reference by which an operator names a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Name {
@@ -64,7 +69,8 @@ impl Named {
             [] => Err((
                 UNMATCHED,
                 format!(
-                    "{name} matches no unfinished request in {store}: the request may have finished"
+                    "{name} matches no unfinished request in {store}: the request may have \
+                     finished. {NOT_A_KEY}"
                 ),
             )),
             ids => {

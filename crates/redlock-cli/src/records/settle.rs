@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args};
 use http::StatusCode;
-use humantime::{format_duration, parse_duration};
+use humantime::format_duration;
 use redlock_core::{Config, LockError, Redlock, Safety};
 use serde_json::{Value, json};
 use tower_redlock::idempotency::{
@@ -15,6 +15,7 @@ use tower_redlock::idempotency::{
 
 use super::columns::Contradictions;
 use super::interruption::Interruption;
+use super::older_than::OlderThan;
 use super::reference::{Name, Named, Resolver};
 use super::store::Store;
 use super::{ids, view};
@@ -52,6 +53,9 @@ Exit codes, and the `result` of an id with --json:
 
 /// Without `--older-than`, the command warns if it removes an attempt that is younger than this.
 const YOUNG: Duration = Duration::from_secs(15 * 60);
+
+/// The result of a request that `--older-than` has left out.
+const RECENT: &str = "recent";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("outcome").args(["done", "not_done"]).required(true))]
@@ -100,7 +104,7 @@ pub(super) struct Settle {
     ///
     /// The time has to reach back to before your search at the provider. If that search began 20
     /// minutes ago, and a charge can take 15 minutes to appear in it, pass 35m or more. Raise the
-    /// time if you repeat the command later.
+    /// time if you repeat the command later. The unit m means minutes, and M means months.
     ///
     /// Other requests stay unfinished, and get the result `recent`. If the time of the latest
     /// attempt is unknown, the command assumes the latest time that is possible.
@@ -108,7 +112,7 @@ pub(super) struct Settle {
     /// Only requests count as attempts. The runs of a recovery task do not count. If your recovery
     /// task sends charges, stop it first, and wait until its last charge can appear in your search.
     #[arg(long, value_name = "TIME", value_parser = age, conflicts_with = "done")]
-    older_than: Option<Duration>,
+    older_than: Option<OlderThan>,
     /// Do not ask for confirmation. With this option you declare that your search has covered every
     /// call to the provider, and that no call is still on its way
     #[arg(long, short)]
@@ -188,6 +192,11 @@ impl Settle {
             None
         };
         view::tell_if_nothing_was_found(&results, store).await;
+        if let Some(older_than) = self.older_than
+            && results.contains(&RECENT)
+        {
+            older_than.tell_if_ambiguous();
+        }
         match (interruption.signal(), failure.or(printed)) {
             (Some(signal), failure) => {
                 // If standard output is a pipe, name the settled requests on standard error too.
@@ -330,10 +339,10 @@ impl Settle {
         // seconds. The running time of this command is subtracted too, because `--older-than`
         // counts from its start.
         let margin = Duration::from_secs(1) + self.started.elapsed();
-        (idle.saturating_sub(margin) < self.older_than?).then(|| {
+        (idle.saturating_sub(margin) < self.older_than?.age).then(|| {
             let idle = format_duration(idle);
             let text = format!("{id} is recent: its latest attempt may have begun only {idle} ago");
-            Outcome::unchanged(LOCKED, ("recent", text))
+            Outcome::unchanged(LOCKED, (RECENT, text))
         })
     }
 }
@@ -413,14 +422,15 @@ fn failure(error: Box<dyn Error + Send + Sync>) -> Failure {
     }
 }
 
-fn age(text: &str) -> Result<Duration, String> {
-    match parse_duration(text).map_err(|error| error.to_string())? {
-        Duration::ZERO => Err(
+fn age(text: &str) -> Result<OlderThan, String> {
+    let older_than = OlderThan::parse(text).map_err(|error| error.to_string())?;
+    if older_than.age.is_zero() {
+        return Err(
             "this would protect no attempt: give a time that reaches back to before your search"
                 .into(),
-        ),
-        age => Ok(age),
+        );
     }
+    Ok(older_than)
 }
 
 fn status(text: &str) -> Result<StatusCode, &'static str> {

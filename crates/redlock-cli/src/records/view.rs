@@ -6,7 +6,8 @@ use humantime::{format_duration, format_rfc3339_seconds};
 use serde_json::{Value, json};
 use tower_redlock::idempotency::{Attempt, DamagedRecord, Entry, Listing, RecordId};
 
-use super::reference::{Name, Resolver, UNMATCHED};
+use super::older_than::OlderThan;
+use super::reference::{NOT_A_KEY, Name, Resolver, UNMATCHED};
 use super::store::Store;
 use crate::failure::{Failure, NO_REQUEST, UNAVAILABLE};
 use crate::report::{Format, Report, print_message};
@@ -26,14 +27,15 @@ pub(crate) fn age(attempt: &Attempt) -> Duration {
 /// list can be piped into `settle`.
 pub(super) async fn list(
     store: &Store,
-    older_than: Duration,
+    older_than: OlderThan,
     limit: usize,
     format: &Format,
 ) -> Result<u8, Failure> {
     let Listing { attempts: mut requests, damaged, .. } =
         store.list(limit.saturating_add(1)).await?;
     let all = requests.len();
-    requests.retain(|(_, attempt)| age(attempt) >= older_than);
+    requests.retain(|(_, attempt)| age(attempt) >= older_than.age);
+    let has_younger = requests.len() < all;
     let has_more = requests.len() + damaged.len() > limit;
     requests.truncate(limit);
     let line = |(id, attempt): &(RecordId, Attempt)| {
@@ -63,7 +65,7 @@ pub(super) async fn list(
             _ if has_more => ", and more beyond --limit".into(),
             _ if !damaged.is_empty() => ", without the damaged records".into(),
             0 => format!(". {}", store.keyspace_advice().await),
-            _ if all > requests.len() => ". --older-than has left out younger ones".into(),
+            _ if has_younger => ". --older-than has left out younger ones".into(),
             _ => String::new(),
         };
         print_message(&format!("{count} in {store}{more}"));
@@ -74,6 +76,9 @@ pub(super) async fn list(
         // With `--json`, print a message about an empty list only if the key prefix is probably
         // wrong. The caller is probably a script, and cron sends a mail for each message.
         print_message(&format!("0 unfinished requests in {store}. {advice}"));
+    }
+    if has_younger {
+        older_than.tell_if_ambiguous();
     }
     Ok(code)
 }
@@ -134,7 +139,7 @@ pub(super) fn describe(
     store: &Store,
 ) -> (&'static str, String) {
     let (state, text) = match entry {
-        None => (MISSING, format!("has no record in {store}")),
+        None => (MISSING, format!("has no record in {store}. {NOT_A_KEY}")),
         Some(Entry::Unfinished(attempt)) => match attempt.alias_of() {
             Some(request) => {
                 ("alias", format!("is only an alias: its request has the id {request}"))

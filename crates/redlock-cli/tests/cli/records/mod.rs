@@ -1,10 +1,12 @@
 //! `redlock records` on the records of a service.
 
+mod client_keys;
 mod columns;
 mod doctor;
 #[cfg(target_os = "linux")]
 mod interruptions;
 mod listings;
+mod months;
 mod recent_attempts;
 mod references;
 
