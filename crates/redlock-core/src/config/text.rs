@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_no_reader_can_mean_has_a_cause() {
+    fn a_text_that_no_reader_can_mean_has_a_flaw() {
         for (text, flaw) in [
             ("shop: # the shop", Comment),
             ("\"shop:\" # the shop", Comment),
