@@ -14,8 +14,8 @@ const DIGITS: usize = 32;
 
 /// The end of the answer for a name that finds no request. The keys of many clients have 32 or 64
 /// digits too, so an operator can take that answer for the state of a client's request.
-pub(super) const NOT_A_KEY: &str =
-    "A client's idempotency key is neither an id nor a reference: find its id in the service's log";
+pub(super) const NOT_A_KEY: &str = "A client's idempotency key is neither an id nor a reference: \
+                                    find its id by the field `key_hash` in the service's log";
 
 /// The id or the reference by which an operator names a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

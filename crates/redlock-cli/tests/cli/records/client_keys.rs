@@ -50,6 +50,7 @@ async fn the_commands_of_the_guide_lead_from_a_key_to_a_paid_or_an_interrupted_p
         (&format!("\"{}\"", &digits[..32]), 504, "is unfinished"),
         (&digits, 504, "is unfinished"),
         ("\"-n 100%s $HOME\"", 504, "is unfinished"),
+        ("a';exit;'$(exit)", 504, "is unfinished"),
     ];
 
     for (header, status, state) in payments {
