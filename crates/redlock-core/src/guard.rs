@@ -167,7 +167,14 @@ impl Guard {
         let released = match lock.released() {
             _ if is_lost => Released::AlreadyExpired,
             Some(round) => {
-                let ours = round.ours().await;
+                let mut ours = round.ours().await;
+                // The standby may have deleted the key first.
+                if ours == Majority::No
+                    && let Some(on_standby) = lock.released_on_standby()
+                    && on_standby.ours().await == Majority::Yes
+                {
+                    ours = Majority::Yes;
+                }
                 if ours != Majority::Yes {
                     self.context.unnoticed_losses.check(lock, round);
                 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::cmd;
 use redlock_core::{Config, Redlock};
-use redlock_tests::{HANG, Log, RedisServer, eventually, own_process, provision};
+use redlock_tests::{HANG, Log, Proxy, RedisServer, eventually, own_process, provision};
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -181,4 +181,35 @@ fn a_key_is_renewed_after_a_shutdown_and_the_end_of_the_runtime_while_its_guard_
         let now = server.pttl("order").await.expect("the key does not expire");
         now > replace(&mut left, now)
     }));
+}
+
+#[test]
+fn closing_counts_the_release_behind_a_renewal_that_the_server_has_not_answered() {
+    let servers = Runtime::new().unwrap();
+    let server = servers.block_on(RedisServer::start());
+    let address = servers.block_on(Proxy::in_front_of(&server));
+    let of_standby = servers.block_on(Proxy::in_front_of(&server));
+    let config = Config::servers([address.url()]).ttl(TTL).server_deadline(Duration::from_secs(3));
+
+    Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        let redlock = Redlock::new(config.build().unwrap());
+        provision(&redlock).await;
+        redlock.lock("first").renew(false).wait(HANG).await.unwrap().release().await;
+        address.lead_new_connections_to_ports(&[of_standby.port()]);
+        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        let valid_until = guard.valid_until();
+        let hold_a_renewal = async || {
+            let is_renewed = async || guard.valid_until() > valid_until + TTL / 8;
+            eventually(HANG, "a renewal", is_renewed).await;
+            of_standby.delay_handshakes(HANG);
+            of_standby.hold_open_connections();
+            eventually(HANG, "the next renewal", async || of_standby.held_requests() > 0).await;
+        };
+        // This blocks the runtime of the lock, so that the standby renews it.
+        thread::scope(|scope| drop(scope.spawn(|| servers.block_on(hold_a_renewal()))));
+
+        guard.release().await;
+
+        assert!(redlock.close(Duration::ZERO).await.unreleased > 0);
+    });
 }

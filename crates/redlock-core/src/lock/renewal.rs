@@ -10,7 +10,6 @@ use tokio::time::sleep;
 use crate::error::LockError;
 use crate::lock::held::HeldLock;
 use crate::node::round::Round;
-use crate::protocol::op::Op;
 use crate::protocol::validity::{Extension, LostReason};
 use crate::protocol::votes::{Majority, ServerAnswer, Verdict};
 
@@ -69,29 +68,9 @@ impl HeldLock {
         // Enqueue the renewal while `validity` is locked, so that it is never enqueued after the
         // release.
         let round = self.claim.renew_on_standby(extension.ttl(), lease_end, safety);
+        self.late_reclaims.note(&round, now);
         drop(validity);
-        let lock = Arc::clone(self);
-        let answers = self.answers(extension, round);
-        Some(async move {
-            let extended = answers.await;
-            lock.undo_late_reclaim(&extended.round);
-            extended
-        })
-    }
-
-    /// Releases the key once more if the lock was released while the standby's `Op::Reclaim` was in
-    /// flight. The release and the reclaim use different connections, so the reclaim may have
-    /// arrived last and set the key again. Nobody could then lock the key until it expires.
-    fn undo_late_reclaim(&self, round: &Round) {
-        // A release is enqueued while `validity` is locked. So if no release is visible here, any
-        // later release is sent after the reclaim has been answered, and deletes the key by itself.
-        let validity = self.validity.lock();
-        let is_released = self.released().is_some();
-        drop(validity);
-        if is_released && matches!(round.request.op, Op::Reclaim { .. }) {
-            self.note_other_release();
-            self.claim.group.post_on_standby(Op::Release, self.claim.full_key(), self.token());
-        }
+        Some(self.answers(extension, round))
     }
 
     fn answers(
@@ -214,32 +193,5 @@ mod tests {
         assert_eq!(sends(), [true, true]);
         lock.release();
         assert_eq!(sends(), [false, false]);
-    }
-
-    #[cfg(feature = "test-util")]
-    #[tokio::test(start_paused = true)]
-    async fn a_reclaim_of_the_standby_that_arrives_after_the_release_leaves_no_key() {
-        const SECOND: Duration = Duration::from_secs(1);
-        let cluster = crate::testing::Cluster::new(1);
-        let redlock = cluster.redlock();
-        let server = cluster.server(0);
-        let guard = redlock.lock("order").renew(true).await.unwrap();
-        let lock = Arc::clone(&guard.lease().0);
-
-        server.restart_empty();
-        sleep(SECOND).await;
-
-        // The standby has to connect first, so the release overtakes its reclaim.
-        server.delay(SECOND / 200);
-        // The first poll moves the clock, and no other task runs before the renewal is overdue.
-        futures_util::FutureExt::now_or_never(tokio::time::advance(6 * SECOND));
-        let renewal = lock.renew_on_standby().unwrap();
-        guard.release().await;
-        sleep(SECOND).await;
-        assert_eq!(server.holder("order").as_ref(), Some(lock.token()));
-
-        renewal.await;
-        sleep(SECOND).await;
-        assert_eq!(server.holder("order"), None);
     }
 }

@@ -5,7 +5,8 @@
 //! of a connection. So the standby has its own thread and its own connections, on which it renews a
 //! lease whose renewal is overdue. Like the renewer, it sets the key again if the only server of a
 //! group has lost its data. Acquisitions never use these connections, because a release has to
-//! follow its acquisition on the same connection.
+//! follow its acquisition on the same connection. A release uses them only to
+//! [follow a renewal](super::late_reclaims) that may arrive late.
 //!
 //! The standby connects as soon as this process holds its first lock with renewal, and stays
 //! connected. Connecting only when a renewal is overdue could fail, because by then the server may

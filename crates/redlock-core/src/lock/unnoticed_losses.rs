@@ -85,25 +85,28 @@ mod tests {
     #[cfg(feature = "test-util")]
     #[tokio::test(start_paused = true)]
     async fn a_key_that_the_standby_has_released_first_is_no_loss() {
-        let cluster = crate::testing::Cluster::new(1);
-        let server = cluster.server(0);
-        let guard = cluster.redlock().lock("order").renew(true).await.unwrap();
-        let lock = &guard.lease().0;
-        // The first poll moves the clock, and no other task runs before the renewal is overdue.
-        futures_util::FutureExt::now_or_never(tokio::time::advance(6 * SECOND));
-        let renewal = lock.renew_on_standby().unwrap();
-        sleep(SECOND).await;
+        for is_loss in [false, true] {
+            let cluster = crate::testing::Cluster::new(1);
+            let redlock = cluster.redlock();
+            let guard = redlock.lock("order").await.unwrap();
+            if is_loss {
+                redlock.unlock("order", guard.token()).await.unwrap();
+            }
+            let lock = &guard.lease().0;
+            let now = lock.config.clock.now();
+            let lease_end = now + lock.remaining();
+            let safety = lock.config.settings.safety;
+            let reclaim = lock.claim.renew_on_standby(lock.config.ttl, lease_end, safety);
+            lock.late_reclaims.note(&reclaim, now);
 
-        // The release of the holder is slow, so that of the standby overtakes it.
-        server.delay(SECOND / 50);
-        lock.release();
-        sleep(SECOND / 1000).await;
-        server.delay(Duration::ZERO);
-        renewal.await;
+            // The release of the holder is slow, so that of the standby overtakes it.
+            cluster.server(0).deliver_late(SECOND / 50);
+            lock.release();
 
-        let release = lock.released().unwrap();
-        assert_eq!(release.ours().await, Majority::No);
-        assert!(lock.validity.lock().would_be_valid_without_release(lock.config.clock.now()));
-        assert!(!was_lost(lock, release));
+            let release = lock.released().unwrap();
+            assert_eq!(release.ours().await, Majority::No);
+            assert!(lock.validity.lock().would_be_valid_without_release(lock.config.clock.now()));
+            assert_eq!(was_lost(lock, release), is_loss);
+        }
     }
 }
