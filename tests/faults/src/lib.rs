@@ -174,6 +174,7 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let copied_lately = injected.iter().filter(|done| done.has_copied(options.ttl));
     let exempt = Exempt {
         labels: finished.left_by,
+        tokens: finished.unadopted,
         servers: copied_lately.map(|done| done.fault.server).collect(),
         ended: finished.ended,
         ttl: options.ttl,
@@ -267,9 +268,9 @@ pub async fn run_client(job: &str) {
         let job = Arc::clone(&job);
         async move { growth::measure(&job.options, Sample::of_this_client).await }
     });
-    let mut tally = match job.options.client {
+    let (mut tally, unadopted) = match job.options.client {
         Client::Locks => locks::lock(&redlock, &job, &stop).await,
-        Client::Http => service::serve(&redlock, &job, stop.subscribe()).await,
+        Client::Http => (service::serve(&redlock, &job, stop.subscribe()).await, Vec::new()),
     };
     if job.options.may_leave_locks() {
         orphans::wait_for_slow_servers(&redlock).await;
@@ -277,6 +278,6 @@ pub async fn run_client(job: &str) {
     let closed = redlock.close(Duration::from_secs(10)).await;
     tally.add(report::UNRELEASED, closed.unreleased);
     let at = Stamp::now();
-    let ended = Ended { tally, at, samples: measured.await.expect("samples") };
+    let ended = Ended { tally, at, samples: measured.await.expect("samples"), unadopted };
     println!("{}", serde_json::to_string(&ended).expect("JSON"));
 }

@@ -42,8 +42,13 @@ const LEFT_INTERVAL: Duration = Duration::from_millis(25);
 /// The outcome of renewed locks that were lost.
 pub(crate) const LOST_RENEWED: &str = "renewed and lost";
 
-/// Locks and unlocks until `stop` is set.
-pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender<bool>) -> Tally {
+/// Locks and unlocks until `stop` is set. Returns the outcomes, and the tokens that were handed off
+/// and not adopted.
+pub(crate) async fn lock(
+    redlock: &Redlock,
+    job: &Arc<Job>,
+    stop: &watch::Sender<bool>,
+) -> (Tally, Vec<String>) {
     println!("{READY}");
     let history = job.folder.join(HISTORY).join(&job.name);
     let history = Arc::new(History::to_file(&history).expect("a history"));
@@ -59,6 +64,7 @@ pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender
         keys: if number % HOT_SHARE == 0 { hot } else { keys },
         random: Rng::with_seed(job.seed.wrapping_mul(tasks + 1).wrapping_add(number)),
         tally: Tally::default(),
+        unadopted: Vec::new(),
     };
     let holders = (0..tasks).map(|number| tokio::spawn(holder(number).run(stop.subscribe())));
     let mut running: Vec<_> = holders.collect();
@@ -70,10 +76,13 @@ pub(crate) async fn lock(redlock: &Redlock, job: &Arc<Job>, stop: &watch::Sender
         running.push(tokio::spawn(holder(tasks + 1).leave_entries(stop.subscribe())));
     }
     let mut tally = Tally::default();
+    let mut unadopted = Vec::new();
     for task in running {
-        tally.merge(&task.await.expect("a holder"));
+        let holder = task.await.expect("a holder");
+        tally.merge(&holder.tally);
+        unadopted.extend(holder.unadopted);
     }
-    tally
+    (tally, unadopted)
 }
 
 /// Waits until each of the first clients has begun its history, or until `stop` is set. On a busy
@@ -94,10 +103,12 @@ struct Holder {
     keys: usize,
     random: Rng,
     tally: Tally,
+    /// The tokens whose adoption has failed.
+    unadopted: Vec<String>,
 }
 
 impl Holder {
-    async fn run(mut self, mut stop: watch::Receiver<bool>) -> Tally {
+    async fn run(mut self, mut stop: watch::Receiver<bool>) -> Self {
         while !*stop.borrow_and_update() {
             if let Err(error) = self.lock_once(&mut stop).await {
                 match error.kind() {
@@ -110,7 +121,7 @@ impl Holder {
                 }
             }
         }
-        self.tally
+        self
     }
 
     async fn lock_once(&mut self, stop: &mut watch::Receiver<bool>) -> Result<(), LockError> {
@@ -191,7 +202,7 @@ impl Holder {
     }
 
     /// Leaves entries that no release removes, and that fill a server unless they are swept.
-    async fn leave_entries(mut self, stop: watch::Receiver<bool>) -> Tally {
+    async fn leave_entries(mut self, stop: watch::Receiver<bool>) -> Self {
         while !*stop.borrow() {
             let key = format!("{:0LEFT_KEY_BYTES$}", self.random.u64(..));
             if let Ok(guard) = self.redlock.try_lock(key).renew(false).label(ABANDONED).await {
@@ -200,11 +211,11 @@ impl Holder {
             }
             sleep(LEFT_INTERVAL).await;
         }
-        self.tally
+        self
     }
 
     /// Stands for election until the load stops, and records the terms.
-    async fn lead(mut self, mut stop: watch::Receiver<bool>) -> Tally {
+    async fn lead(mut self, mut stop: watch::Receiver<bool>) -> Self {
         while !*stop.borrow_and_update() {
             let requested = Stamp::now();
             let longest = self.share_of(6 * self.job.options.hold());
@@ -237,7 +248,7 @@ impl Holder {
                 None => {}
             }
         }
-        self.tally
+        self
     }
 
     fn record_acquired(&self, key: &str, lease: &Lease, requested: Stamp) -> RecordedHold {
@@ -302,14 +313,16 @@ impl Holder {
     /// Adopts a lock whose recorded hold has ended, as another process would, and holds it until
     /// `until`.
     async fn hold_adopted(
-        &self,
+        &mut self,
         guard: Guard,
         until: Instant,
         stop: watch::Receiver<bool>,
     ) -> Result<Option<LostReason>, LockError> {
         let key = Sharing::Exclusive.locked_key(&guard);
         let requested = Stamp::now();
-        let adopted = self.redlock.adopt(&key, &guard.into_token()).await?;
+        let token = guard.into_token();
+        let adopted = self.redlock.adopt(&key, &token).await;
+        let adopted = adopted.inspect_err(|_| self.unadopted.push(token.to_string()))?;
         let mut recorded = self.record_acquired(&key, &adopted, requested);
         Ok(self.hold(&adopted, &mut recorded, Some(until), stop).await)
     }

@@ -35,6 +35,9 @@ pub struct Orphan {
 pub(crate) struct Exempt {
     /// The labels of clients that were killed or left locks on purpose.
     pub(crate) labels: Vec<String>,
+    /// Tokens that were handed off and not adopted. No guard is left to release their keys, and a
+    /// renewal from before the hand-off may set such a key again after the failed adoption.
+    pub(crate) tokens: Vec<String>,
     /// Servers that copied the data of another server. A lock may have been released during the
     /// copy, on this server before the copy and on the other one after it. Its key stays until it
     /// expires. A guarded lock does not use such a server until then.
@@ -110,7 +113,8 @@ async fn locks(fleet: &Fleet, exempt: &Exempt) -> BTreeSet<Orphan> {
             let label = token.rsplit_once(':').map_or("", |(label, _)| label).to_owned();
             let asked = Stamp::now();
             let left = server.pttl(&key).await.unwrap_or_default();
-            if !exempt.labels.contains(&label) && !exempt.is_late(&label, asked, left) {
+            let is_exempt = exempt.labels.contains(&label) || exempt.tokens.contains(&token);
+            if !is_exempt && !exempt.is_late(&label, asked, left) {
                 locks.insert(Orphan { server: index, key, label, token });
             }
         }
@@ -143,6 +147,11 @@ mod tests {
 
         let only = (1, "key-1".to_owned(), "c2.1".to_owned());
         assert_eq!(found(&["c1"], &[0]).await, [only]);
+
+        let unadopted = Exempt { tokens: vec!["c1:1".to_owned()], ..Exempt::default() };
+        let orphans = find(&fleet, &unadopted).await;
+        let tokens: Vec<&str> = orphans.iter().map(|orphan| orphan.token.as_str()).collect();
+        assert_eq!(tokens, ["c2.1:1"; 2]);
     }
 
     #[tokio::test]

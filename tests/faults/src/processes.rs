@@ -57,6 +57,9 @@ pub(crate) struct Ended {
     /// When it had released its locks.
     pub(crate) at: Stamp,
     pub(crate) samples: Vec<Sample>,
+    /// The tokens whose adoption has failed. The clients of earlier versions do not report them.
+    #[serde(default)]
+    pub(crate) unadopted: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -91,6 +94,8 @@ pub(crate) struct Finished {
     pub(crate) failed: usize,
     /// The labels of clients whose locks may be left, because the clients were killed.
     pub(crate) left_by: Vec<String>,
+    /// The tokens whose adoption has failed.
+    pub(crate) unadopted: Vec<String>,
     /// When each client had released its locks, by its label.
     pub(crate) ended: HashMap<String, Stamp>,
     /// The measurements of each client.
@@ -236,6 +241,7 @@ impl Finished {
         match reported {
             Some(ended) => {
                 self.tally.merge(&ended.tally);
+                self.unadopted.extend(ended.unadopted);
                 self.ended.insert(client.to_owned(), ended.at);
                 self.samples.insert(client.to_owned(), ended.samples);
             }
