@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Crate and version
-      placeholder: tower-redlock 0.2.22
+      placeholder: tower-redlock 0.2.23
     validations:
       required: true
 

@@ -64,6 +64,7 @@ releases! {
     version_0_2_19: "3e47940c" + exclude_each_other_through_evictions,
     version_0_2_20: "bc13667a" + exclude_each_other_through_evictions,
     version_0_2_21: "ce9669d9" + exclude_each_other_through_evictions,
+    version_0_2_22: "2fbcc8b4" + exclude_each_other_through_evictions,
 }
 
 /// The holds of a process that show that it is at work.
