@@ -18,7 +18,7 @@
 //! - [Callers](crate::guide::without_caller): whose request an `IdempotencyLayer` handles; how to
 //!   choose, change or add a caller, and what the layer guesses without one.
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending
-//!   charges, and what to do about a 409.
+//!   charges, what to do about a 409, and finding a request by its key.
 //! - [A complete payment service](crate::guide::payment_service): a program in which the retry
 //!   finishes a payment after a crash.
 //! - [Receiving webhooks](crate::guide::webhooks): handling each event of Stripe, GitHub or Shopify
@@ -70,8 +70,10 @@
 /// [only-successes]: crate::guide::existing_application#only-successes-are-stored
 /// [orders]: crate::guide#in-the-repository
 /// [own-keys]: crate::guide::existing_application#replacing-your-own-keys
+/// [persistence]: redlock_core::guide::servers#persistence
 /// [redis-records]: crate::guide::redis_records
 /// [reference]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
+/// [save-in]: crate::guide::interrupted_requests#write-the-record-together-with-the-work
 /// [service]: crate::guide::payment_service
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [stored-errors]: crate::guide::existing_application#errors-are-stored
@@ -161,6 +163,7 @@ pub mod grpc {}
 /// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
+/// [bodies]: crate::guide::placement#slow-request-bodies
 /// [disconnects]: crate::guide::placement#disconnects
 /// [idempotency]: crate::idempotency
 /// [more]: crate::guide::more_keys
@@ -187,6 +190,7 @@ pub mod keys {}
 /// [keys]: crate::guide::keys
 /// [kinds]: redlock_core::guide::sharing
 /// [lock-then-load]: crate::guide::keys#lock-then-load
+/// [prefix]: redlock_core::guide::one_server
 /// [quarantine]: redlock_core::guide::default_mode
 /// [transactions]: crate::guide::placement#transactions
 #[doc = include_str!("more_keys.md")]
@@ -199,6 +203,8 @@ pub mod keys {}
 pub mod more_keys {}
 
 /// [410]: crate::guide::client#with-reqwest-or-hyper
+/// [ensure]: crate::guide::keys#check-the-lock-before-a-write
+/// [limit]: crate::guide::placement#a-limit-on-a-route-with-idempotency-keys
 /// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
@@ -252,7 +258,9 @@ pub mod payment_apis {}
 
 /// [authentication]: crate::guide::existing_application#authentication-is-an-extractor
 /// [old clients]: crate::guide::existing_application#old-clients-send-no-key
+/// [once]: crate::guide::charging_once#add-it-to-your-handler
 /// [recipe]: crate::guide::keys#lock-then-load
+/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [sharing]: crate::guide::more_keys#sharing-a-key
 /// [logs]: crate::guide::monitoring#logs
 /// [user]: crate::guide::more_keys#lock-the-signed-in-user
@@ -279,6 +287,8 @@ pub mod recipes {}
 /// [urls]: redlock_core::guide::one_server#which-url-to-use
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
 /// [min replicas]: redlock_core::guide::failovers#where-nothing-protects
+/// [persistence]: redlock_core::guide::servers#persistence
+/// [policy]: redlock_core::guide::eviction#changing-the-policy
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode
 #[doc = include_str!("redis_records.md")]

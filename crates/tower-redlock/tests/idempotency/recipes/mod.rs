@@ -9,6 +9,7 @@ mod checked_writes;
 mod client;
 mod committing_middleware;
 mod common_changes;
+mod concurrency_limit;
 #[cfg(all(feature = "postgres", feature = "serve"))]
 mod existing_application;
 mod failed_begin;
