@@ -51,7 +51,10 @@ async fn withdraw(
 
     // Fail if nothing is locked, or if the lock may end before the write does.
     let lease = lease.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
-    lease.ensure(Duration::from_secs(1)).map_err(Rejection::from)?;
+    if let Err(error) = lease.ensure(Duration::from_millis(500)) {
+        tracing::error!(error = error.to_string(), id, "the lock may end before the write");
+        return Err(Rejection::from(error).into());
+    }
     bank.set_balance(id, balance - 10).await?;
     Ok(())
 }
@@ -148,6 +151,26 @@ async fn a_handler_that_pauses_beyond_its_lock_does_not_write() {
 
         assert!(!has_written, "{name}");
         assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_retry_after_a_failed_check_gets_its_500_again_or_a_409_if_the_lock_was_lost() {
+    let almost_all = LIMIT - Duration::from_millis(250);
+    let cases = [(almost_all, StatusCode::INTERNAL_SERVER_ERROR), (PAUSE, StatusCode::CONFLICT)];
+
+    for (pause, status) in cases {
+        let bank = Bank { pause, ..Bank::default() };
+        let route = post(withdraw).route_layer(scope_only()).route_layer(once());
+        let app = Router::new().route("/{id}", route).with_state(bank.clone());
+        let request = || Request::post("/7").header("idempotency-key", "a");
+
+        let first = send(app.clone(), request()).await;
+        let retry = send(app, request()).await;
+
+        assert_eq!(first.status(), StatusCode::INTERNAL_SERVER_ERROR, "{pause:?}");
+        assert_eq!(retry.status(), status, "{pause:?}");
+        assert_eq!(bank.writes.load(Ordering::SeqCst), 0, "{pause:?}");
     }
 }
 
