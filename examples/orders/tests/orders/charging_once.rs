@@ -45,6 +45,7 @@ fn app(redlock: &Redlock, records: MemoryRecords) -> Result<Router, Box<dyn Erro
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|user: &User| user.0.clone()))
         .wait(Duration::from_secs(10)) // longer than a slow payment
+        .log_requests(true) // paths and callers are logged, so they must hold no secret
         // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
         // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
         .on_unfinished(Unfinished::PassToHandler)

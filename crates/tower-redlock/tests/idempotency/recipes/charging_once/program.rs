@@ -58,12 +58,15 @@ async fn authenticate(mut request: Request, next: Next) -> Result<Response, Stat
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().log_internal_errors(false).init();
     let redlock = Redlock::new(Config::from_env()?.build()?);
+    // In production, use an absolute path on a disk that outlives your deployments. A missing
+    // file is created empty without a warning, so earlier payments are charged again if retried.
     let records = SqlRecords::connect("sqlite://payments.db").await?;
     records.create_table().await?;
 
     let once = IdempotencyLayer::new(redlock.clone(), records)
         .caller(key::extension(|user: &User| user.0.clone()))
         .wait(Duration::from_secs(10)) // longer than a slow payment
+        .log_requests(true) // paths and callers are logged, so they must hold no secret
         // Runs the handler again after a crash. Like `pay`, the handler has to call `begin_work`, check
         // `unfinished_since` and look up the earlier charge. Without the lookup, it would charge twice.
         .on_unfinished(Unfinished::PassToHandler)
