@@ -68,7 +68,10 @@ impl Redlock {
     }
 
     /// Refuses new locks, releases those that are held, and waits up to `grace` until the servers
-    /// have confirmed everything that was sent. [`Duration::MAX`] means no bound.
+    /// have confirmed the commands that were sent. [`Duration::MAX`] means no bound.
+    ///
+    /// A release is awaited only until its key has expired anyway, which is normally about one
+    /// `max_ttl` after the release. From then on, [`Closed::unreleased`] does not count it either.
     ///
     /// Holders have 250 ms to stop, or half of `grace` if that is shorter. Then their keys are
     /// released, even if their guards still exist. If a holder may work for longer, use
