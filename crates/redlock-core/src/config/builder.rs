@@ -337,6 +337,10 @@ impl ConfigBuilder {
     /// always lead to the same server, so you can't use this setting with
     /// [Sentinels](crate::Server::sentinel) or a Redis Cluster.
     ///
+    /// **On a server that has data, set `appendonly` only by the steps of
+    /// [Persistence](crate::guide::servers#persistence).** An edit of the configuration file alone
+    /// deletes that data at the next restart.
+    ///
     /// **Never set it if a replica can take over.** A promoted replica that restarts would get no
     /// quarantine, although it may lack locks that are still held.
     ///
@@ -345,7 +349,8 @@ impl ConfigBuilder {
     ///
     /// A server that [can evict keys](crate::ServerCheck::Eviction) is still in quarantine after
     /// each restart, because a restart resets its count of evicted keys. Give durable servers
-    /// `maxmemory-policy noeviction`.
+    /// `maxmemory-policy noeviction`, although a full server then
+    /// [refuses all new writes](crate::guide::eviction#changing-the-policy).
     ///
     /// Default: `false`.
     pub fn durable(mut self, durable: bool) -> Self {

@@ -167,6 +167,7 @@ pub mod eviction {}
 /// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
 /// [permissions]: crate::guide::servers#permissions
 /// [plain]: crate::guide::default_mode#the-plain-mode
+/// [policy]: crate::guide::eviction#changing-the-policy
 /// [sentinel]: crate::guide::failovers#sentinel
 #[doc = include_str!("services.md")]
 pub mod services {}
@@ -174,6 +175,7 @@ pub mod services {}
 /// [cut-off]: crate::guide::failovers#a-primary-that-is-cut-off
 /// [eviction]: crate::guide::eviction
 /// [growing]: crate::guide::resharding#from-one-server-to-three
+/// [health]: crate::guide::one_server#a-health-check
 /// [naming]: crate::guide::resharding#naming-groups
 /// [one]: crate::guide::one_server
 /// [quarantine]: crate::guide::default_mode

@@ -166,6 +166,14 @@ impl RedisServer {
         self.relaunch(&self.options).await;
     }
 
+    /// Kills the server, and starts it once with these further lines in its `redis.conf`. It finds
+    /// the snapshot and the append-only file that it has written.
+    pub async fn restart_with(&self, lines: &str) {
+        self.kill();
+        let options = self.options.clone().config_file(lines);
+        self.relaunch(&options).await;
+    }
+
     /// Deletes the RDB file, which the next start would load.
     pub(crate) fn delete_snapshot(&self) {
         match std::fs::remove_file(self.dir.path().join("dump.rdb")) {

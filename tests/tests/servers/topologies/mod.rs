@@ -1,5 +1,6 @@
 //! A single server, servers that fail over, and several groups of servers.
 
+mod append_only_file;
 mod haproxy;
 mod one_server;
 mod replaced_primary;
