@@ -123,7 +123,10 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
         CauseKind::Loading => {
             "Wait until the server has loaded its data. `redis-cli INFO persistence` shows the progress."
         }
-        CauseKind::OutOfMemory => "Free memory on the server, or raise its `maxmemory`.",
+        CauseKind::OutOfMemory => {
+            "Free memory on the server by deleting only keys of your cache, or raise its `maxmemory`. A flush would \
+             also delete its locks and idempotency records."
+        }
         CauseKind::DiskError => {
             "The server can't write its files. Free disk space, or correct the permissions of its `dir`."
         }
@@ -151,7 +154,9 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
         CauseKind::OtherSettings => {
             "Use the same servers and settings as the other processes that use this server. If you share no locks \
              with them, use another key prefix. If they have all been stopped, raise your epoch. But if you have \
-             named, added or removed groups, keys move, so follow the guide `resharding` of redlock-core instead."
+             named, added or removed groups, keys move, so follow the guide `resharding` of redlock-core instead. \
+             Change the prefix of a service that is in use only by the steps of \"Changing the servers\" in the \
+             guide `servers`, or its locks can get two holders and its retries are handled again."
         }
         CauseKind::OldEpoch => {
             "Use both the servers and the epoch of your services. If they have moved to another server, changing \

@@ -24,8 +24,7 @@ pub(super) fn summary(memory: MemoryFacts) -> String {
     };
     format!(
         "{used}. The server keeps entries, which are copies of its locks in a key without a TTL. \
-         {effect}. Entries cost CPU time. To turn them off, restart it with `maxmemory-policy \
-         noeviction`."
+         {effect}. Entries cost CPU time."
     )
 }
 
@@ -43,13 +42,16 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
     let percent = memory.percent?;
     let effect = match memory {
         MemoryFacts { evicts: false, .. } => {
-            "At the limit, the server grants no locks. Raise `maxmemory`, or move the locks to a server that is not \
-             used as a cache."
+            "At the limit, the server grants no locks. Raise `maxmemory`. If you have to move the locks instead, \
+             follow \"Changing the servers\" in the guide `servers` of redlock-core, because idempotency records do \
+             not move with them."
         }
         MemoryFacts { evicts_all_keys: true, .. } => {
             "After its first eviction, and whenever it evicts the keys of this library, it grants \
              no locks for --max-ttl. Scheduled jobs then skip their runs. Set `maxmemory-policy \
-             volatile-lru`, which never evicts those keys."
+             volatile-lru`, which never evicts those keys. Follow \"Changing the policy\" in the guide \
+             `eviction` of redlock-core, because a cache without TTLs would make the server refuse \
+             all new writes."
         }
         MemoryFacts { keeps_entries: true, .. } => return None,
         _ => {
@@ -87,14 +89,15 @@ pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
             "It may have evicted locks before its last restart or CONFIG RESETSTAT, which erase \
              the count of evicted keys. A connected service or job ends the quarantine. With \
              `maxmemory-policy noeviction`, a durable server needs no quarantine after later \
-             restarts."
+             restarts, but refuses all new writes when it is full."
                 .into(),
         );
     }
     has_evicted.then(|| {
         "It has evicted keys, which may have included locks. A connected service or job ends the quarantine, and locks \
          are protected against evictions afterwards. If the quarantine begins again, replace an \
-         `allkeys-*` policy by `volatile-lru`."
+         `allkeys-*` policy by `volatile-lru`. Follow \"Changing the policy\" in the guide `eviction` of \
+         redlock-core, because a cache without TTLs would make the server refuse all new writes."
             .into()
     })
 }

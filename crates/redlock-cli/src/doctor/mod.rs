@@ -265,7 +265,9 @@ fn details(
     let mut text: String = findings.iter().map(Finding::text).collect();
     if groups.iter().all(|group| group.servers.len() == 1) && groups.len() > 1 {
         text += "Each key is on one server only. To lock each key on a majority of the servers, \
-                 separate the URLs with commas instead of semicolons.\n";
+                 separate the URLs with commas instead of semicolons. If services already use \
+                 these servers, follow \"Changing the servers\" in the guide `servers` of \
+                 redlock-core.\n";
     }
     text.extend(advice_on_group_names(config));
     text.extend(store.map(NamedStore::text));

@@ -82,17 +82,18 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
 }
 
 #[tokio::test]
-async fn doctor_says_that_a_server_keeps_entries_how_to_end_that_and_whether_they_protect() {
+async fn doctor_says_that_a_server_keeps_entries_and_whether_they_protect_but_advises_no_restart() {
     let options = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
     let fleet = Fleet::start_with(1, options).await;
     let config = Config::servers(fleet.urls()).server_deadline(DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
-    // Whether the text names entries and their end, and the two fields of the JSON.
+    // Whether the text names entries and their cost, and the two fields of the JSON.
     let doctor = async || {
         let text = answered(|| with_servers(&fleet, &["doctor"])).await.stdout;
         let json = answered(|| with_servers(&fleet, &["doctor", "--json"])).await.json();
         let flag = |name: &str| json["servers"][0]["memory"][name] == true;
-        let says = ["keeps entries", "restart it with `maxmemory-policy noeviction`"];
+        assert!(!text.contains("noeviction"), "a full cache would refuse all writes: {text}");
+        let says = ["keeps entries", "Entries cost CPU time"];
         (says.map(|part| text.contains(part)), flag("keeps_entries"), flag("locks_protected"))
     };
     provision(&redlock).await;

@@ -68,7 +68,8 @@ impl Ring {
             tracing::warn!(
                 groups,
                 "the Ketama ring spreads keys unevenly over {MIN_COLLIDING_GROUPS} and more groups; \
-                 use RingScheme::Xxh3 unless Elixir services share these locks"
+                 use RingScheme::Xxh3 unless Elixir services share these locks, and change the ring only by the \
+                 steps of \"Changing the servers\" in the guide `servers` of redlock-core"
             );
         }
     }

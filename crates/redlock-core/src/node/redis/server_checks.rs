@@ -64,7 +64,10 @@ impl ServerInfo {
 
     fn role(&self) -> Option<String> {
         let role = self.field("role").filter(|role| *role != "master")?;
-        Some(format!("its role is {role}; name an independent primary"))
+        Some(format!(
+            "its role is {role}; name an independent primary, and if possible its own, because another server lacks \
+             its locks and records"
+        ))
     }
 
     fn mode(&self) -> Option<String> {
@@ -81,7 +84,7 @@ impl ServerInfo {
         let policy = self.field("maxmemory_policy").filter(|policy| *policy != "noeviction")?;
         Some(format!(
             "it evicts keys when it is full (maxmemory-policy {policy}), including locks; set maxmemory-policy \
-             noeviction"
+             noeviction, although a full server then refuses all new writes"
         ))
     }
 
@@ -98,7 +101,11 @@ impl ServerInfo {
 
     fn persistence(&self) -> Option<String> {
         self.field("aof_enabled").filter(|enabled| *enabled == "0")?;
-        Some("it writes no append-only file; set appendonly yes".into())
+        Some(
+            "it writes no append-only file; set appendonly yes by the steps of \"Persistence\" in the guide `servers` \
+             of redlock-core, because an edit of its configuration alone deletes its data at the next restart"
+                .into(),
+        )
     }
 }
 

@@ -53,7 +53,8 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
             reporter::warn!(
                 target: EVENTS, server, for_ms = millis(*left),
                 cure = "if it had idempotency records, their retries are handled again: keep such records on a \
-                        server with `appendonly yes`",
+                        server with `appendonly yes`, set by the steps under Persistence in the guide `servers` of \
+                        redlock-core, because an edit of its configuration alone deletes its data at the next restart",
                 "server has lost all of its data, and is in quarantine"
             );
         }
@@ -128,11 +129,12 @@ pub(super) fn log_memory(server: &str, has_warned: &AtomicBool, state: &State) {
     let is_nearly_full = memory.is_nearly_full(has_warned.load(Ordering::Relaxed));
     if !has_warned.swap(is_nearly_full, Ordering::Relaxed) && is_nearly_full {
         let cure = match memory.policy {
-            Policy::NoEviction => {
-                Some("raise its maxmemory, or keep the locks on a server without a cache")
-            }
+            Policy::NoEviction => Some("raise its maxmemory"),
             Policy::Volatile => None,
-            Policy::AllKeys => Some("set its maxmemory-policy to volatile-lru"),
+            Policy::AllKeys => Some(
+                "set its maxmemory-policy to volatile-lru as the guide `eviction` of redlock-core describes, because \
+                 a cache without TTLs would then make it refuse all new writes",
+            ),
         };
         reporter::warn!(
             target: EVENTS, server, used_percent = memory.percent(), maxmemory = memory.limit, cure,

@@ -107,7 +107,9 @@ impl Failure {
     pub(super) fn evicts(policy: &str) -> Self {
         let message = format!(
             "Redis has `maxmemory-policy {policy}`, so it may evict records, and their requests \
-             would be handled again: set the policy to `noeviction` or `volatile-lru`"
+             would be handled again: set the policy to `noeviction` or `volatile-lru` by the steps \
+             of \"Changing the policy\" in the guide `eviction` of redlock-core, because a full \
+             server can then refuse all new writes"
         );
         Self::new(Kind::Refused, message)
     }

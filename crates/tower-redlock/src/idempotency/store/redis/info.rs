@@ -71,12 +71,14 @@ impl Info {
             "unchecked records",
             "`RedisRecords` can't check whether Redis evicts records, because `INFO` is forbidden \
              or has no `maxmemory_policy`: make sure that the policy is `noeviction` or \
-             `volatile-*`",
+             `volatile-*`, although a full server can then refuse all new writes",
         ));
         let no_file = (self.field("aof_enabled") != Some("1")).then_some((
             "records without an append-only file",
             "the Redis of `RedisRecords` reports no append-only file, so a restart may lose \
-             records, and their requests would be handled again: set `appendonly yes`",
+             records, and their requests would be handled again: set `appendonly yes` by the \
+             steps of \"Persistence\" in the guide `servers` of redlock-core, because an edit of \
+             its configuration alone deletes its data at the next restart",
         ));
         unknown_policy.into_iter().chain(no_file)
     }
