@@ -78,10 +78,15 @@ enum Action {
     },
     /// Store whether the work of interrupted requests was done
     ///
-    /// First find that out: search the charges at your payment provider for the reference of the
-    /// request. The reference is the first 32 digits of the id, or all 64 if your service sends the
-    /// whole id. Don't search the provider's idempotency keys, because they often expire within a
-    /// day. If you can't find out what happened, change nothing.
+    /// First find that out. If your handler sends a reference to your payment provider, search the
+    /// charges there for the reference of the request. The reference is the first 32 digits of the
+    /// id, or all 64 if your service sends the whole id. Don't search the provider's idempotency
+    /// keys, because they often expire within a day.
+    ///
+    /// If your handler sends no reference, that search finds nothing even if the card was charged.
+    /// Search the logs of all instances for the id instead. With `IdempotencyLayer::log_requests`,
+    /// its line has the time, the path and the user, so check what that user was charged since
+    /// then. If you can't find out what happened, change nothing.
     ///
     /// Also change nothing while a charge is pending, such as a bank debit, an open 3-D Secure
     /// check or an authorization. It can still be paid or fail, so its request has to stay

@@ -12,10 +12,12 @@ use crate::failure::Failure;
 
 const DIGITS: usize = 32;
 
-/// The end of the answer for a name that finds no request. The keys of many clients have 32 or 64
-/// digits too, so an operator can take that answer for the state of a client's request.
+/// The end of the answer for a name that is invalid or finds no request. An operator often has only
+/// the key of a client. Many such keys have 32 or 64 digits too, so the operator can take that
+/// answer for the state of the client's request.
 pub(super) const NOT_A_KEY: &str = "A client's idempotency key is neither an id nor a reference: \
-                                    find its id by the field `key_hash` in the service's log";
+                                    find its id by the field `key_hash` in the service's log, \
+                                    which needs `IdempotencyLayer::log_requests`";
 
 /// The id or the reference by which an operator names a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -26,7 +28,7 @@ pub(super) enum Name {
 
 impl Name {
     /// Parses an id or a reference. It may be in quotes, as in JSON and in an `Idempotency-Key`.
-    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim().trim_matches('"');
         if let Ok(id) = text.parse() {
             return Ok(Self::Id(id));
@@ -36,7 +38,7 @@ impl Name {
         {
             return Ok(Self::Reference(reference));
         }
-        Err("expected an id of 64 hexadecimal digits, or a reference of 32")
+        Err(format!("expected an id of 64 hexadecimal digits, or a reference of 32. {NOT_A_KEY}"))
     }
 }
 

@@ -87,3 +87,17 @@ async fn a_key_that_looks_like_a_reference_or_an_id_is_told_that_it_is_neither()
         assert_eq!(json, serde_json::json!({ "id": key, "state": state }));
     }
 }
+
+#[tokio::test]
+async fn a_uuid_is_a_usage_error_that_says_how_to_find_the_id_of_a_key() {
+    let shop = Shop::start(Safety::Guarded).await;
+
+    for command in [&["show", UUID][..], &["settle", "--done", UUID]] {
+        let told = shop.run(command).await;
+
+        assert_eq!(told.code, Some(64), "{told:?}");
+        assert!(told.stderr.contains("idempotency key is neither"), "{told:?}");
+        assert!(told.stderr.contains("`key_hash`"), "{told:?}");
+        assert!(told.stderr.contains("log_requests"), "{told:?}");
+    }
+}
