@@ -93,6 +93,12 @@ impl Key {
     /// them. `lock("room:Blue Room")` does not hash its string, so it does not exclude
     /// `lock(Key::hashed("room:Blue Room"))`.
     ///
+    /// **Add this function to a running service in two deployments,** or an old and a new process
+    /// can both hold the lock of such a name. First lock both the hashed key and the plain one,
+    /// unless [`new`](Self::new) refuses the plain one. When no old process is left, lock only the
+    /// hashed key. If you store fencing tokens, also read "Changing a key" in the guide `keys` of
+    /// `tower-redlock`.
+    ///
     /// ```
     /// use redlock_core::Key;
     ///
@@ -216,6 +222,9 @@ pub(crate) fn may_become_reserved(prefix: &[u8]) -> bool {
 }
 
 /// The error for a key that is empty, too long or reserved.
+///
+/// [`Key::hashed`] accepts any input. Read its docs before you add it to a running service, because
+/// it also changes some keys that are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidKey(Fault);
 
@@ -226,21 +235,17 @@ enum Fault {
     Reserved,
 }
 
+// The clients of a service can get these messages in a 400, so they have no advice about its code.
 impl fmt::Display for InvalidKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let max = Key::MAX_LEN;
         let reserved = Key::RESERVED;
         match self.0 {
             Fault::Empty => write!(f, "the key is empty: use 1 to {max} bytes"),
-            Fault::TooLong { len } => write!(
-                f,
-                "the key has {len} bytes: use 1 to {max} bytes, or Key::hashed, \
-                 which shortens any input"
-            ),
+            Fault::TooLong { len } => write!(f, "the key has {len} bytes: use 1 to {max} bytes"),
             Fault::Reserved => write!(
                 f,
-                "the key contains {reserved}, which is reserved for the library: leave it out, or use \
-                 Key::hashed, which accepts any input"
+                "the key contains {reserved}, which is reserved for the library: leave it out"
             ),
         }
     }
@@ -343,7 +348,7 @@ mod tests {
 
         let long = Key::new([7; 513]).unwrap_err().to_string();
         assert!(long.contains("513") && long.contains("1 to 512"), "{long}");
-        assert!(long.contains("Key::hashed"), "{long}");
+        assert!(!long.contains("Key::hashed"), "{long}");
     }
 
     #[test]
@@ -414,7 +419,8 @@ mod tests {
     fn a_reserved_key_is_refused_unless_it_is_hashed() {
         for name in ["{redlock}", "{redlock}:node", "app:{redlock}:preflight", "a{redlock}"] {
             let refused = Key::new(name).unwrap_err().to_string();
-            assert!(refused.contains("{redlock}") && refused.contains("Key::hashed"), "{refused}");
+            assert!(refused.contains("{redlock}"), "{refused}");
+            assert!(!refused.contains("Key::hashed"), "{refused}");
             assert!(Key::hashed(name).as_bytes().starts_with(b"sha256:"), "{name}");
         }
         for name in ["redlock:node", "{redlock", "redlock}", "{red{lock}}", "{Redlock}"] {

@@ -105,9 +105,11 @@ impl Cause {
                 Kind::Unsuitable,
                 "; the keys need one slot, so set a `key_prefix` with a hash tag, such as {app}:",
             ),
-            "NOPERM" if details.contains("access") && details.contains("key") => {
-                (Kind::Permission, "; set `key_prefix` to the prefix that this user may use")
-            }
+            "NOPERM" if details.contains("access") && details.contains("key") => (
+                Kind::Permission,
+                "; set `key_prefix` as in the other processes that share these locks, \
+                 and change the ACL only if it refuses that prefix too",
+            ),
             "NOPERM" => (
                 Kind::Permission,
                 "; grant this permission to the user, see the ACL rules in the guide to servers",
@@ -226,7 +228,10 @@ pub(crate) fn wrong_url(server: &CheckedServer) -> String {
         }
         _ => ("HOST:PORT".into(), ""),
     };
-    format!("it runs in cluster mode; use {scheme}+cluster://{address} as the only server{same}")
+    format!(
+        "it runs in cluster mode; use {scheme}+cluster://{address} as the only server{same}; \
+         if the service has idempotency records, keep their key prefix with `RedisRecords::key_prefix`"
+    )
 }
 
 const SIGN_WITH_NAME: &str = "sign it again with the name that you connect to: \

@@ -48,7 +48,7 @@ async fn a_key_of_a_megabyte_is_refused_with_a_short_error_unless_it_is_hashed()
     let error = redlock.lock(&key).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     let shown = format!("{error} {error:?}");
-    assert!(shown.contains("1200000 bytes") && shown.contains("Key::hashed"), "{shown}");
+    assert!(shown.contains("1200000 bytes") && shown.contains("1 to 512"), "{shown}");
     assert!(shown.len() < 1000 && !shown.contains("secret"), "{shown}");
 
     let hashed = Key::hashed(&key);

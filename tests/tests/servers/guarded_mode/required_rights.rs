@@ -113,6 +113,7 @@ async fn the_error_names_a_missing_right_in_the_guarded_mode() {
         .await;
 
         assert!(error.contains("refuses a command that locks need"), "{missing}: {error}");
+        assert_eq!(error.contains("grant +info"), missing == "+info", "{error}");
         assert_eq!(error.contains("REDLOCK_SAFETY=plain"), missing == "+info", "{error}");
     }
 }

@@ -54,7 +54,7 @@ async fn a_missing_right_to_the_keys_is_reported() {
     let other_keys = RedisServer::options().acl("user locker on >s3cret ~other:* +@all");
     let servers = Fleet::start_with(2, other_keys).await;
     let urls = [0, 1].map(|i| as_user(&servers[i], "locker:s3cret"));
-    never_votes(urls, "; set `key_prefix` to the prefix that this user may use").await;
+    never_votes(urls, "; set `key_prefix` as in the other processes that share these locks").await;
 }
 
 #[tokio::test]

@@ -41,6 +41,7 @@ impl ConfigBuilder {
         if !self.all_servers().all(Server::is_cluster) {
             fix += ", after you have stopped all processes that use the other servers with another prefix";
         }
+        fix += "; if the service has idempotency records, keep their key prefix with `RedisRecords::key_prefix`";
         Err(ConfigError::new("key_prefix", format!("\"{}\"", prefix.escape_debug()), fix))
     }
 
@@ -119,6 +120,13 @@ mod tests {
         }
         let variables = [(SERVERS_VARIABLE, CLUSTER), ("REDLOCK_KEY_PREFIX", "app:")];
         assert_eq!(build(&variables).unwrap_err().field(), "REDLOCK_KEY_PREFIX");
+    }
+
+    #[test]
+    fn the_advice_to_change_the_prefix_says_how_records_keep_theirs() {
+        let untagged = one().key_prefix("app:");
+
+        assert_refused(untagged, "key_prefix", "\"app:\"", "`RedisRecords::key_prefix`");
     }
 
     #[test]

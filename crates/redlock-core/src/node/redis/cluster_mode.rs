@@ -89,7 +89,8 @@ mod tests {
         let reason =
             reasons("rediss://s3cret:s3cret@[::1]:7000", "server_mode:cluster\nrole:slave");
         let expected = "it runs in cluster mode; use rediss+cluster://[::1]:7000 as the only server, with the same \
-                        login and parameters";
+                        login and parameters; if the service has idempotency records, keep their key prefix with \
+                        `RedisRecords::key_prefix`";
         assert_eq!(reason[0], expected);
     }
 
