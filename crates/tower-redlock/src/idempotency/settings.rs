@@ -210,7 +210,9 @@ impl Settings {
                 method = %parts.method,
                 methods = ?self.methods,
                 "the {} of a request is ignored because the layer does not apply to its method, \
-                 so every retry is handled again: add the method to `IdempotencyLayer::methods`",
+                 so every retry is handled again: add the method to `IdempotencyLayer::methods`, \
+                 and keep the others in that list (POST and PATCH by default); each request with \
+                 the new method then needs a key",
                 Named(&header)
             );
         }

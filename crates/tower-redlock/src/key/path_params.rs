@@ -49,6 +49,10 @@ use super::{IntoResourceKey, KeyRejection};
 /// a route has matched. The response is 400 if a parameter can't be parsed as its type. It is 500
 /// if the route has a different number of parameters than `T`, or if the layer is applied around
 /// the finished router, as with a `ServiceBuilder`.
+///
+/// This function needs axum 0.8. If your service already runs these layers on axum 0.7,
+/// [read this](crate::guide::existing_application#axum-07) before you upgrade axum, because the
+/// upgrade changes the keys and the record ids of nested routes.
 pub fn path_params<T, F, K>(key_fn: F) -> impl Fn(&Parts) -> Result<K, KeyRejection> + Clone
 where
     Path<T>: FromRequestParts<(), Rejection = PathRejection>,
@@ -88,6 +92,6 @@ fn rejected(parts: &Parts, rejection: &PathRejection) -> KeyRejection {
 
 fn before_the_router() -> KeyRejection {
     let detail = "`key::path_params` sees no matched route, because its layer wraps the router or \
-                  your axum is not 0.8; use axum 0.8, and add the layer with `route_layer`";
+                  your axum is not 0.8; see its docs on `route_layer` and axum 0.8";
     KeyRejection::new(StatusCode::INTERNAL_SERVER_ERROR, detail)
 }

@@ -19,7 +19,8 @@ use crate::idempotency::store::{Attempt, Entry};
 
 const VERSION: &str = "1";
 
-const REPAIR: &str = "find out whether the request was handled, then delete the key of this record";
+const REPAIR: &str = "delete the key of this record only if its request did no work or is no \
+                      longer retried, because a retry is then handled again";
 
 /// The names and values of the Redis hash that stores an entry. Empty if the entry does not exist.
 pub(super) struct Fields(pub(super) Vec<(Vec<u8>, Vec<u8>)>);

@@ -299,7 +299,8 @@ impl Keyspace {
                         "Redis has idempotency records under the key prefix {previous:?}, and \
                          `RedisRecords` uses that of the locks, {:?}: if these records are this \
                          service's, their retries are handled again until you set \
-                         `RedisRecords::key_prefix({previous:?})`",
+                         `RedisRecords::key_prefix({previous:?})`, which in turn hides the newer \
+                         records from their retries",
                         self.prefix
                     );
                 }

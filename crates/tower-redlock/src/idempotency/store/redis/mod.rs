@@ -94,10 +94,11 @@ impl RedisRecords {
     /// # Errors
     ///
     /// The locks are in memory or on several servers. Use [`connect`](Self::connect) to choose the
-    /// server of the records.
+    /// server of the records. If the service has records already, choose the server that has them.
     pub fn from_redlock(redlock: &Redlock) -> Result<Self, ConfigError> {
         let fix = "idempotency records need exactly one server or cluster: pass its URL to \
-                   `RedisRecords::connect`";
+                   `RedisRecords::connect`; if the service has records already, choose the server \
+                   and the database that have them";
         let records = Self::on(&SharedConnection::to_server_of(redlock.config(), fix)?);
         records.inherit_key_prefix(redlock.config().key_prefix());
         Ok(records)
@@ -452,8 +453,9 @@ impl RecordStore for RedisRecords {
             self.prefixed.get_or_init(|| self.unprefixed.with_prefix(&prefix, Origin::Locks));
         if keyspace.origin == Origin::Locks && keyspace.prefix != prefix {
             tracing::warn!(
-                "locks with different key prefixes, {:?} and {prefix:?}, share the records of one \
-                 `RedisRecords`: create a store for each, or choose the prefix with `key_prefix`",
+                "locks with different key prefixes, {0:?} and {prefix:?}, share the records of one \
+                 `RedisRecords`: call `key_prefix({0:?})` on the store, which keeps the records so \
+                 far",
                 keyspace.prefix
             );
         }

@@ -98,8 +98,8 @@ fn with_database_0(mut keyspace: Keyspace, server: Server) -> io::Result<Keyspac
     tracing::warn!(
         "the URL of `RedisRecords` has the parameter `db`, so the store uses that database, but it \
          refuses a request with a record in database 0, because earlier versions ignored the \
-         parameter: put the database in the path instead, and write `/0` to keep the records of \
-         those versions"
+         parameter: put the same database in the path instead, when no client retries the requests \
+         in database 0 any more"
     );
     let database_0 = SharedConnection::to(&server.database(0));
     keyspace.database_0 = Some(Arc::new(database_0.map_err(io::Error::other)?));

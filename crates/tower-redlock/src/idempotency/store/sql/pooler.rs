@@ -300,18 +300,22 @@ async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Interruption> {
     }
 }
 
-/// If PgBouncer refuses a startup parameter that SQLx always sends, extends the error message with
-/// the PgBouncer setting that allows this parameter.
+/// If PgBouncer refuses a startup parameter, extends the error message with the next step.
+///
+/// PgBouncer drops each parameter that it is told to ignore. That is harmless only for
+/// `extra_float_digits`, which SQLx sends by itself.
 pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
     let text = error.to_string();
-    match text.split_once("unsupported startup parameter: ") {
-        Some((_, parameter)) => {
-            let fix =
-                format!("{text}: set `ignore_startup_parameters = {parameter}` in pgbouncer.ini");
-            sqlx::Error::Configuration(fix.into())
-        }
-        None => error,
-    }
+    let Some((_, parameter)) = text.split_once("unsupported startup parameter: ") else {
+        return error;
+    };
+    let fix = if parameter.starts_with("extra_float_digits") {
+        "add `extra_float_digits` to the list `ignore_startup_parameters` in pgbouncer.ini"
+    } else {
+        "if PgBouncer ignores it, the store can lose its `search_path` and miss its records, so \
+         follow \"Failovers, isolation levels and poolers\" in the docs of `SqlRecords`"
+    };
+    sqlx::Error::Configuration(format!("{text}: {fix}").into())
 }
 
 #[cfg(test)]
@@ -322,7 +326,15 @@ mod tests {
     fn the_error_about_a_startup_parameter_names_the_setting_of_the_pooler() {
         let text = "unsupported startup parameter: extra_float_digits";
         let error = explained(sqlx::Error::Protocol(text.into())).to_string();
-        let fix = "`ignore_startup_parameters = extra_float_digits` in pgbouncer.ini";
+        let fix = "add `extra_float_digits` to the list `ignore_startup_parameters`";
         assert!(error.contains(fix), "{error}");
+    }
+
+    #[test]
+    fn the_error_about_the_options_of_a_url_does_not_advise_to_ignore_them() {
+        let text = "unsupported startup parameter: options";
+        let error = explained(sqlx::Error::Protocol(text.into())).to_string();
+        assert!(error.contains("`search_path`"), "{error}");
+        assert!(!error.contains("ignore_startup_parameters"), "{error}");
     }
 }

@@ -234,8 +234,9 @@ where
         decode(&id).map_err(|cause| {
             let id = id.escape_debug();
             let message = format!(
-                "the record {id} in the table `idempotency_records` is damaged ({cause}): find \
-                 out whether the request was handled, then delete this row"
+                "the record {id} in the table `idempotency_records` is damaged ({cause}): delete \
+                 this row only if its request did no work or is no longer retried, because a \
+                 retry is then handled again"
             );
             DamagedRecord::new(id, message)
         })
