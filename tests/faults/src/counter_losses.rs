@@ -86,10 +86,16 @@ impl CounterLosses {
 
     /// Call it after a server has lost its data.
     pub(crate) fn has_lost(&self, server: usize) {
+        self.has_lost_unnoticed(server, Duration::ZERO);
+    }
+
+    /// Call it instead of `has_lost` if the server may go on voting, and its quarantine begins only
+    /// `within` this time.
+    pub(crate) fn has_lost_unnoticed(&self, server: usize, within: Duration) {
         let mut server = self.servers[server].lock();
         server.losing -= 1;
         if let Some((_, to)) = server.losses.iter_mut().rfind(|(_, to)| *to == Stamp::END) {
-            *to = Stamp::now();
+            *to = Stamp::now() + within;
         }
     }
 
@@ -254,6 +260,8 @@ fn at_once(gaps: &[Gap], majority: usize) -> Vec<(Stamp, Stamp)> {
 
 #[cfg(test)]
 mod tests {
+    use redlock_tests::LONG_TTL;
+
     use super::*;
 
     fn at(millis: u64) -> Stamp {
@@ -313,6 +321,40 @@ mod tests {
             (0..2).for_each(|server| counter_losses.begins_to_lose(server))
         };
         assert_eq!(unexplained(&under_way), 0, "and again after the data is gone");
+    }
+
+    /// The unexplained tokens of a process that reports the clock `times` times. It begins `after`
+    /// a loss of the only server, whose quarantine begins `within` this time.
+    fn unexplained_after_a_loss(within: Duration, after: Duration, times: u64) -> usize {
+        let keys = || ["a".to_owned()].into_iter();
+        let counter_losses = CounterLosses::new(1, keys());
+        counter_losses.begins_to_lose(0);
+        counter_losses.has_lost_unnoticed(0, within);
+        let at = Stamp::now() + after;
+        let history = History::default();
+        for token in 0..times {
+            let key = "a".to_owned();
+            let client = "c0/0".to_owned();
+            let fence = Some(Fence { requested: at, token, by_clock: true });
+            history.record(Event::Acquired { key, client, at, until: at, fence });
+        }
+        counter_losses.unexplained(&history, keys()).len()
+    }
+
+    #[test]
+    fn a_process_may_report_the_clock_before_and_after_a_quarantine_that_begins_late() {
+        assert_eq!(unexplained_after_a_loss(LONG_TTL, Duration::ZERO, 2), 0);
+    }
+
+    #[test]
+    fn a_quarantine_that_begins_late_explains_only_one_more_token_by_the_clock() {
+        assert_eq!(unexplained_after_a_loss(LONG_TTL, Duration::ZERO, 5), 3);
+    }
+
+    #[test]
+    fn a_process_that_begins_after_the_quarantine_may_report_the_clock_only_once() {
+        assert_eq!(unexplained_after_a_loss(Duration::ZERO, Duration::ZERO, 2), 1);
+        assert_eq!(unexplained_after_a_loss(LONG_TTL, LONG_TTL, 2), 1);
     }
 
     #[tokio::test]

@@ -20,6 +20,7 @@ impl Scene {
             Kind::Evict => Box::pin(self.evict(fault)).await,
             Kind::RestartUnnoticed => self.restart_unnoticed(fault).await,
             Kind::MovedName => self.move_name(fault).await,
+            Kind::OneName | Kind::RenameCounters => Box::pin(self.lose_unnoticed(fault)).await,
             // Boxed, because the future is large.
             _ => Box::pin(self.losing(fault.server, self.delete_data(fault))).await,
         }
@@ -30,6 +31,15 @@ impl Scene {
         self.counter_losses.begins_to_lose(server);
         let lost = loss.await;
         self.counter_losses.has_lost(server);
+        lost
+    }
+
+    /// Injects a loss that votes may not reveal. The quarantine then begins when a process connects
+    /// again or reads the state of the server, which a process that locks does once in each TTL.
+    async fn lose_unnoticed(&self, fault: &Fault) -> RedisResult<()> {
+        self.counter_losses.begins_to_lose(fault.server);
+        let lost = self.delete_data(fault).await;
+        self.counter_losses.has_lost_unnoticed(fault.server, self.ttl + BRIEF);
         lost
     }
 
