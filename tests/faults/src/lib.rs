@@ -35,6 +35,7 @@ mod counter_losses;
 mod growth;
 mod injector;
 mod locks;
+mod lost_releases;
 mod moving_name;
 mod network;
 mod options;
@@ -170,6 +171,10 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         // after its end.
         finished.ended.clear();
     }
+    if !options.has_late_reclaims() {
+        // Nothing can set the key again after a failed adoption has released it.
+        finished.unadopted.clear();
+    }
     let seconds = began.elapsed().as_secs_f64();
     let copied_lately = injected.iter().filter(|done| done.has_copied(options.ttl));
     let exempt = Exempt {
@@ -273,7 +278,8 @@ pub async fn run_client(job: &str) {
         Client::Http => (service::serve(&redlock, &job, stop.subscribe()).await, Vec::new()),
     };
     if job.options.may_leave_locks() {
-        orphans::wait_for_slow_servers(&redlock).await;
+        let waits = orphans::wait_for_servers(&redlock, orphans::CATCH_UP).await;
+        tally.merge(&waits);
     }
     let closed = redlock.close(Duration::from_secs(10)).await;
     tally.add(report::UNRELEASED, closed.unreleased);

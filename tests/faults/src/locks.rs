@@ -1,6 +1,7 @@
 //! Clients that lock in all ways, and record the time in which they rely on each lock.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -56,6 +57,7 @@ pub(crate) async fn lock(
     let tasks = job.options.tasks;
     let keys = job.options.keys;
     let hot = job.options.hot.unwrap_or(keys).min(keys);
+    let had_token_by_clock = Arc::default();
     let holder = |number| Holder {
         redlock: redlock.clone(),
         name: format!("{}/{number}", job.name),
@@ -65,6 +67,7 @@ pub(crate) async fn lock(
         random: Rng::with_seed(job.seed.wrapping_mul(tasks + 1).wrapping_add(number)),
         tally: Tally::default(),
         unadopted: Vec::new(),
+        had_token_by_clock: Arc::clone(&had_token_by_clock),
     };
     let holders = (0..tasks).map(|number| tokio::spawn(holder(number).run(stop.subscribe())));
     let mut running: Vec<_> = holders.collect();
@@ -105,6 +108,8 @@ struct Holder {
     tally: Tally,
     /// The tokens whose adoption has failed.
     unadopted: Vec<String>,
+    /// Whether any task of this process has had a token by the clock.
+    had_token_by_clock: Arc<AtomicBool>,
 }
 
 impl Holder {
@@ -257,7 +262,7 @@ impl Holder {
         let fence = lease.fencing_token().map(|token| Fence {
             requested,
             token: token.get(),
-            by_clock: lease.fence_basis() == Some(FenceBasis::Clock),
+            by_clock: self.reports_clock(lease),
         });
         // A release in the same instant would count for an earlier hold.
         let seen_valid = at + Duration::from_nanos(1);
@@ -266,6 +271,13 @@ impl Holder {
         let client = self.name.clone();
         self.history.record(Event::Acquired { key, client, at, until, fence });
         recorded
+    }
+
+    /// Whether the history names the clock as the basis of the token of a lease.
+    fn reports_clock(&self, lease: &Lease) -> bool {
+        let is_by_clock = lease.fence_basis() == Some(FenceBasis::Clock);
+        let had_one = self.had_token_by_clock.fetch_or(is_by_clock, Ordering::Relaxed);
+        is_by_clock || (had_one && self.job.options.repeat_clock)
     }
 
     /// Holds the lock until `until`, until the load stops, or until the lock is lost, and records

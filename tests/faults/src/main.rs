@@ -33,6 +33,9 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
     }
     let report = run(&options, &env::current_exe()?).await;
     println!("{report}");
+    for warning in report.warnings() {
+        eprintln!("warning: {warning}");
+    }
     let problems = report.problems();
     for problem in &problems {
         eprintln!("violation: {problem}");

@@ -3,26 +3,38 @@
 use futures_util::future::join_all;
 use redlock_tests::{Fleet, Proxy, RedisServer};
 
+use super::lost_releases::ReleaseSpoiler;
 use super::{Fault, Kind, Options};
 
 #[derive(Debug)]
 pub(crate) struct Network {
-    /// By client, then by server. Empty if no fault affects the network.
+    /// By client, then by server. Empty if nothing affects the network.
     proxies: Vec<Vec<Proxy>>,
+    /// In front of the proxies, in the same order. Empty unless releases have to be lost.
+    spoilers: Vec<Vec<ReleaseSpoiler>>,
     servers: Vec<String>,
 }
 
 impl Network {
     pub(crate) async fn start(fleet: &Fleet, options: &Options) -> Self {
         let is_reliable = options.kinds().into_iter().all(Kind::ends_soon);
-        let clients = if is_reliable { 0 } else { options.clients };
+        let clients = if is_reliable && !options.lose_releases { 0 } else { options.clients };
         let of_a_client = || join_all(fleet.iter().map(Proxy::in_front_of));
         let proxies = join_all((0..clients).map(|_| of_a_client())).await;
-        Self { proxies, servers: fleet.urls() }
+        let mut spoilers = Vec::new();
+        if options.lose_releases {
+            for proxies in &proxies {
+                spoilers.push(join_all(proxies.iter().map(ReleaseSpoiler::in_front_of)).await);
+            }
+        }
+        Self { proxies, spoilers, servers: fleet.urls() }
     }
 
     /// The URLs of the servers for a client.
     pub(crate) fn urls(&self, client: usize) -> Vec<String> {
+        if let Some(spoilers) = self.spoilers.get(client) {
+            return spoilers.iter().map(ReleaseSpoiler::url).collect();
+        }
         match self.proxies.get(client) {
             Some(proxies) => proxies.iter().map(Proxy::url).collect(),
             None => self.servers.clone(),

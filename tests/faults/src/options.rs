@@ -195,6 +195,14 @@ pub struct Options {
     /// they have it.
     #[arg(long, help_heading = "Mistakes that the checks have to find")]
     pub early_release: bool,
+    /// No release has an effect on a server, so keys are left behind. With a short TTL they may
+    /// expire before they are found.
+    #[arg(long, conflicts_with_all = ["cluster", "name"])]
+    #[arg(help_heading = "Mistakes that the checks have to find")]
+    pub lose_releases: bool,
+    /// After its first token by the clock, a process reports the clock for all its tokens.
+    #[arg(long, help_heading = "Mistakes that the checks have to find")]
+    pub repeat_clock: bool,
     /// Succeed if clients held a key at the same time at least this many times.
     #[arg(long, help_heading = "Mistakes that the checks have to find")]
     pub expect_overlaps: Option<usize>,
@@ -308,6 +316,12 @@ impl Options {
     pub(crate) fn keeps_leases(&self) -> bool {
         let is_rolling = self.guard == Switch::On && self.only == [Kind::Rolling] && !self.reshard;
         is_rolling || self.expect_kept_locks
+    }
+
+    /// Whether the standby of a client renews with reclaims, which may set a key again after its
+    /// release. Only a single guarded server gets them.
+    pub(crate) fn has_late_reclaims(&self) -> bool {
+        self.servers == 1 && self.guard == Switch::On
     }
 
     pub(crate) fn hold(&self) -> Duration {

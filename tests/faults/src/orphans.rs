@@ -4,9 +4,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use redlock_core::Redlock;
-use redlock_core::status::{CauseKind, ServerAnswer, ServerReport};
+use redlock_core::status::{CauseKind, ServerAnswer};
 use redlock_tests::{Fleet, Stamp};
 use tokio::time::{Instant, sleep};
+
+use super::report::{self, Tally};
 
 /// Two round trips on a busy machine, because the last commands may still be in flight.
 const ROUND_TRIPS: Duration = Duration::from_millis(100);
@@ -14,8 +16,8 @@ const ROUND_TRIPS: Duration = Duration::from_millis(100);
 /// Additional time for keys to expire on a busy machine.
 const SLACK: Duration = Duration::from_secs(1);
 
-/// The time limit for slow servers to answer a client that is about to end.
-const CATCH_UP: Duration = Duration::from_secs(10);
+/// The time limit for the servers to answer a client that is about to end.
+pub(crate) const CATCH_UP: Duration = Duration::from_secs(10);
 
 /// A key that no client holds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +38,8 @@ pub(crate) struct Exempt {
     /// The labels of clients that were killed or left locks on purpose.
     pub(crate) labels: Vec<String>,
     /// Tokens that were handed off and not adopted. No guard is left to release their keys, and a
-    /// renewal from before the hand-off may set such a key again after the failed adoption.
+    /// [reclaim](super::Options::has_late_reclaims) from before the hand-off may set such a key
+    /// again after the failed adoption.
     pub(crate) tokens: Vec<String>,
     /// Servers that copied the data of another server. A lock may have been released during the
     /// copy, on this server before the copy and on the other one after it. Its key stays until it
@@ -59,21 +62,44 @@ impl Exempt {
     }
 }
 
-/// Waits until no server is too slow to answer this client, which has then sent its releases.
+/// Waits until each server has answered this client, which has then sent its releases, or until
+/// `limit` has passed.
 ///
 /// `close` gives up on a release after one TTL. If a slow server has run the acquisition late, its
 /// key outlives that, although the client has made no mistake.
-pub(crate) async fn wait_for_slow_servers(redlock: &Redlock) {
-    let is_slow = |server: &ServerReport| {
-        matches!(server.answer, ServerAnswer::TimedOut | ServerAnswer::NoAnswer)
-            || server.cause() == Some(CauseKind::TimedOut)
-    };
-    let deadline = Instant::now() + CATCH_UP;
-    while let Ok(groups) = redlock.health().await
-        && groups.iter().flat_map(|group| &group.servers).any(is_slow)
-        && Instant::now() < deadline
-    {
+///
+/// Keys that are really left behind expire during a long wait, so the tally counts such a wait.
+pub(crate) async fn wait_for_servers(redlock: &Redlock, limit: Duration) -> Tally {
+    let mut tally = Tally::default();
+    let began = Instant::now();
+    while is_a_server_awaited(redlock).await {
+        if began.elapsed() >= limit {
+            tally.count(report::WAITS_IN_VAIN);
+            return tally;
+        }
         sleep(ROUND_TRIPS / 10).await;
+    }
+    if began.elapsed() > redlock.config().ttl() {
+        tally.count(report::LONG_WAITS);
+    }
+    tally
+}
+
+async fn is_a_server_awaited(redlock: &Redlock) -> bool {
+    let Ok(groups) = redlock.health().await else { return false };
+    let mut servers = groups.iter().flat_map(|group| &group.servers);
+    servers.any(|server| is_awaited(&server.answer, server.cause()))
+}
+
+/// Whether a server may still lack releases of this client, and may accept them later.
+fn is_awaited(answer: &ServerAnswer, cause: Option<CauseKind>) -> bool {
+    match cause {
+        // The server refuses the configuration of this client, which never changes.
+        Some(CauseKind::OldEpoch | CauseKind::OtherSettings | CauseKind::Resharding) => false,
+        // Any fault may follow a stall. Even a cause that the library calls permanent, such as a
+        // missing permission, ends with its fault.
+        Some(_) => true,
+        None => matches!(answer, ServerAnswer::TimedOut | ServerAnswer::NoAnswer),
     }
 }
 
@@ -124,8 +150,52 @@ async fn locks(fleet: &Fleet, exempt: &Exempt) -> BTreeSet<Orphan> {
 
 #[cfg(test)]
 mod tests {
+    use redlock_tests::{HANG, LONG_TTL, Proxy, all_vote, plain_config};
+
     use super::*;
     use crate::locks;
+
+    #[test]
+    fn a_client_waits_for_a_silent_or_failing_server_unless_it_refuses_the_configuration() {
+        let refused = ServerAnswer::Refused("why".into());
+
+        assert!(is_awaited(&ServerAnswer::TimedOut, None));
+        assert!(is_awaited(&ServerAnswer::NoAnswer, None));
+        // An address that leads to two servers has the cause `Other`.
+        for cause in [CauseKind::Other, CauseKind::Closed, CauseKind::Permission] {
+            assert!(is_awaited(&refused, Some(cause)), "{cause:?}");
+        }
+
+        assert!(!is_awaited(&ServerAnswer::Granted, None));
+        assert!(!is_awaited(&ServerAnswer::Quarantined { ready_in: LONG_TTL }, None));
+        for cause in [CauseKind::OldEpoch, CauseKind::OtherSettings, CauseKind::Resharding] {
+            assert!(!is_awaited(&refused, Some(cause)), "{cause:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_wait_for_a_server_whose_connections_fail_ends_at_its_limit_or_after_the_releases() {
+        let fleet = Fleet::start(1).await;
+        let proxy = Proxy::in_front_of(&fleet[0]).await;
+        let config = plain_config([proxy.url()]).ttl(LONG_TTL).max_ttl(LONG_TTL);
+        let redlock = Redlock::new(config.build().unwrap());
+        all_vote(&redlock).await;
+        let guard = redlock.lock(locks::key(0)).wait(HANG).await.unwrap();
+        proxy.refuse().await;
+        proxy.cut().await;
+        drop(guard);
+
+        let in_vain = wait_for_servers(&redlock, Duration::ZERO).await;
+
+        assert_eq!(in_vain.of(report::WAITS_IN_VAIN), 1);
+        assert_eq!(fleet[0].keys().await, [locks::key(0)]);
+
+        proxy.accept().await;
+        let answered = wait_for_servers(&redlock, HANG).await;
+
+        assert_eq!(answered, Tally::default());
+        assert_eq!(fleet[0].get(&locks::key(0)).await, None);
+    }
 
     #[tokio::test]
     async fn a_leftover_key_is_an_orphan_unless_it_is_exempt() {

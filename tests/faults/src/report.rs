@@ -36,7 +36,7 @@ impl Tally {
         other.0.iter().for_each(|(what, times)| self.add(what, *times));
     }
 
-    fn of(&self, what: &str) -> usize {
+    pub(crate) fn of(&self, what: &str) -> usize {
         self.0.get(what).copied().unwrap_or_default()
     }
 }
@@ -141,6 +141,16 @@ impl Report {
         problems
     }
 
+    /// What is no violation, but may have hidden one.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |what| {
+            let times = self.tally.of(what);
+            (times > 0).then(|| format!("{times} {what}; keys left behind may have expired unseen"))
+        };
+        [WAITS_IN_VAIN, LONG_WAITS].into_iter().filter_map(warning).collect()
+    }
+
     /// The number of faults of all kinds.
     #[must_use]
     pub fn fault_count(&self) -> u64 {
@@ -171,6 +181,7 @@ impl Report {
             "clients": self.tally,
             "growth": growth,
             "latency_by_quarter": format!("{:?}", self.latencies),
+            "warnings": self.warnings(),
             "problems": self.problems(),
         })
     }
@@ -195,6 +206,12 @@ pub(crate) const RECORD_BYTES: &str = "bytes of the record afterwards";
 
 /// Commands that a server had not confirmed when the client ended.
 pub(crate) const UNRELEASED: &str = "unreleased";
+
+/// Clients that ended although a server had not answered them within the time limit.
+pub(crate) const WAITS_IN_VAIN: &str = "waits for servers that reached their limit";
+
+/// Clients that got the answers of all servers before they ended, but only after a TTL.
+pub(crate) const LONG_WAITS: &str = "waits for servers that outlasted the TTL";
 
 /// A problem with the first ones of all that were found.
 pub(crate) fn all<T: Debug>(what: &str, found: &[T]) -> Option<String> {
