@@ -1,5 +1,6 @@
 //! Runs the fault injection for a few seconds. `--bin faults` runs it for any time.
 
+use std::convert::identity;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,16 +12,25 @@ use tokio::sync::Semaphore;
 /// processors.
 static RUNS: Semaphore = Semaphore::const_new(2);
 
+/// Repeats a run with many faults until `is_enough`.
+async fn run_until(options: Options, is_enough: impl FnMut(&Report) -> bool) -> Option<Report> {
+    let with_many_faults = |options: Options| {
+        // Spaced faults take longer.
+        let seconds = options.spacing.as_secs().max(2) * 4;
+        Options { seconds, every: Duration::from_millis(250), ..options }
+    };
+    repeat_until(options, with_many_faults, is_enough).await
+}
+
 /// Repeats a run until `is_enough`, each time with longer deadlines and another seed. A busy
 /// machine may answer too late, and clients with the same seed make the same choices.
-async fn run_until(
+async fn repeat_until(
     mut options: Options,
+    adjust: impl Fn(Options) -> Options,
     mut is_enough: impl FnMut(&Report) -> bool,
 ) -> Option<Report> {
     for _ in 0..8 {
-        // Spaced faults take longer.
-        let seconds = options.spacing.as_secs().max(2) * 4;
-        options = Options { seconds, every: Duration::from_millis(250), ..options };
+        options = adjust(options);
         let _running = RUNS.acquire().await.unwrap();
         let report = run(&options, Path::new(env!("CARGO_BIN_EXE_faults"))).await;
         println!("{report}");
@@ -163,6 +173,63 @@ async fn locks_exclude_each_other_while_an_address_leads_to_two_servers() {
     let report =
         run_for_a_few_seconds(Options { only: vec![Kind::OneName], ..Options::new() }).await;
     assert_eq!(report.problems(), Vec::<String>::new());
+}
+
+/// With this seed, the server runs acquisitions after their clients have given up on them. New
+/// connections fail right afterwards, and then the run ends.
+fn failing_connections_after_a_pause() -> Options {
+    let only = vec![Kind::PauseAll, Kind::OneName];
+    let every = Duration::from_secs(1);
+    Options { servers: 1, only, every, seconds: 2, seed: 717_907, ..Options::new() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_key_is_left_behind_when_connections_fail_after_a_pause() {
+    let has_locks = |report: &Report| report.exclusion.holds > 0;
+    let report = repeat_until(failing_connections_after_a_pause(), identity, has_locks).await;
+    assert_eq!(report.expect("no lock was acquired").problems(), Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_checker_detects_releases_that_are_lost_when_connections_fail_after_a_pause() {
+    // On a busy machine, keys with the usual TTL expire while the clients wait for the server.
+    let ttl = Duration::from_secs(10);
+    let options = Options { ttl, seconds: 4, seed: 1, ..failing_connections_after_a_pause() };
+    let options = Options { lose_releases: true, ..options };
+
+    let report = repeat_until(options, identity, |report| !report.orphans.is_empty()).await;
+
+    assert!(report.is_some(), "the checker found no key that was left behind");
+}
+
+/// With this seed, quarantines begin after the end of their faults. Many keys and short holds let
+/// processes get tokens in between.
+fn late_quarantines() -> Options {
+    let only = vec![Kind::RenameCounters, Kind::OneName];
+    let every = Duration::from_secs(2);
+    let hold = Some(Duration::from_millis(20));
+    let seed = 8_877_035_794_828_475;
+    Options { servers: 1, only, every, seconds: 12, keys: 40, hold, seed, ..Options::new() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quarantines_that_begin_after_their_faults_explain_tokens_by_the_clock() {
+    let report = repeat_until(late_quarantines(), identity, |report| report.tokens.by_clock > 0);
+    let report = report.await.expect("no token was ordered by the clock");
+    assert_eq!(report.problems(), Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_checker_detects_a_process_that_keeps_reporting_the_clock_after_one_name() {
+    let only = vec![Kind::OneName];
+    // Each fault explains one more token of each key, so the run has few faults and few keys.
+    let every = Duration::from_secs(4);
+    let options = Options { only, every, seconds: 11, keys: 8, ..late_quarantines() };
+    let options = Options { repeat_clock: true, ..options };
+
+    let report = repeat_until(options, identity, |report| !report.unexplained.is_empty()).await;
+
+    assert!(report.is_some(), "the checker found no unexplained token");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
