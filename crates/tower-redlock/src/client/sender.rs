@@ -149,7 +149,8 @@ impl<S> Sender<S> {
     {
         self.tries += 1;
         poll_fn(|cx| self.service.poll_ready(cx)).await.map_err(Into::into)?;
-        self.service.call(request).await.map_err(Into::into)
+        // The future is boxed, because a large one could overflow the stack of a debug build.
+        Box::pin(self.service.call(request)).await.map_err(Into::into)
     }
 
     fn left(&self) -> Duration {

@@ -102,9 +102,11 @@ impl Recording {
         ResBody: Body<Data = Bytes, Error: Into<BoxError>>,
     {
         let route = self.prepare(&admitted.record, request.extensions_mut());
+        // The future is boxed, because a large one could overflow the stack of a debug build.
+        let handler = Box::pin(inner.call(request));
         // If the handler returns `Err` or panics, the attempt stays in the store, because part of
         // the work may be done.
-        let mut response = self.work.watch(inner.call(request), Rejection::is_in).await?;
+        let mut response = self.work.watch(handler, Rejection::is_in).await?;
         let mark = Mark::take(&mut response);
         let (mut parts, body) = response.into_parts();
         let mut body = BufferedBody::unread(body);

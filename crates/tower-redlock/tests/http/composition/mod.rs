@@ -1,6 +1,7 @@
 //! The layer together with other layers and services.
 
 mod inner_readiness;
+mod large_futures;
 mod layer_stacks;
 mod pitfalls;
 mod shared_config;
