@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, Bytes};
-use http::StatusCode;
+use axum::routing::any;
+use http::{Request, StatusCode, Version};
+use http_body_util::{BodyExt, Limited};
 use redlock_core::Redlock;
-use tower::ServiceExt;
-use tower_redlock::ReadBodyLayer;
+use tower::util::MapRequestLayer;
+use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_redlock::idempotency::IdempotencyLayer;
+use tower_redlock::{ReadBodyLayer, RedlockLayer, key};
 
 use crate::support::problem;
 use crate::{Store, Work, keyed, once, send};
@@ -30,6 +34,71 @@ async fn a_request_body_that_is_too_large_or_broken_locks_nothing() {
     // A valid body needs the lock, and the lock service is closed.
     assert_eq!(send(&app, keyed("k"), "1234").await.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(work.times(), 0);
+}
+
+/// A body without a known length, as a chunked upload has.
+fn chunked(data: &'static str) -> Body {
+    Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>(data)]))
+}
+
+/// Limits the body to four bytes, as `RequestBodyLimitLayer` of `tower-http` does.
+fn limited(request: Request<Body>) -> Request<Limited<Body>> {
+    request.map(|body| Limited::new(body, 4))
+}
+
+/// A body that fails after its first byte.
+fn cut_off() -> Body {
+    let pieces = [Ok("1"), Err(std::io::Error::other("cut"))];
+    Body::from_stream(futures_util::stream::iter(pieces))
+}
+
+#[tokio::test]
+async fn an_upload_above_an_outer_limit_is_413_whether_or_not_it_is_recorded() {
+    let once = || once(&Store::default()).optional();
+    let lock = || RedlockLayer::new(Redlock::in_memory(), key::path());
+    let upload = Router::new().route("/", any(|_: Bytes| async {}));
+    let both = ServiceBuilder::new().layer(once()).layer(lock());
+    let stacks = [
+        ("one layer", upload.clone().layer(once())),
+        ("two layers", upload.clone().layer(once()).layer(once())),
+        ("a lock inside", upload.clone().layer(lock()).layer(once())),
+        ("a lock outside", upload.clone().layer(once()).layer(lock())),
+        ("one builder", upload.layer(both)),
+    ];
+
+    for (stack, app) in stacks {
+        let app = app.layer(MapRequestLayer::new(limited));
+        for (version, key) in [(Version::HTTP_11, "a"), (Version::HTTP_2, "b")] {
+            let request = |kind| match kind {
+                "another method" => Request::put("/").version(version),
+                "no key" => Request::post("/").version(version),
+                _ => keyed(key).version(version),
+            };
+            for kind in ["another method", "no key", "recorded"] {
+                let large = send(&app, request(kind), chunked("12345")).await;
+                let broken = send(&app, request(kind), cut_off()).await;
+                let small = send(&app, request(kind), chunked("1234")).await;
+
+                let case = format!("{stack}, {kind}, {version:?}");
+                assert_eq!(large.status(), StatusCode::PAYLOAD_TOO_LARGE, "{case}");
+                assert_eq!(broken.status(), StatusCode::BAD_REQUEST, "{case}");
+                assert_eq!(small.status(), StatusCode::OK, "{case}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn unlike_a_request_body_a_response_body_keeps_the_type_of_its_error() {
+    let download = Router::new().route("/", any(|| async { cut_off() }));
+    let service = once(&Store::default()).layer(download);
+
+    for request in [Request::put("/"), keyed("k")] {
+        let request = request.body(Body::empty()).unwrap();
+        let response = service.clone().oneshot(request).await.unwrap();
+        let error = response.into_body().collect().await.unwrap_err();
+        assert!(error.is::<axum::Error>(), "{error:?}");
+    }
 }
 
 /// An endless body that yields one byte every four seconds.
