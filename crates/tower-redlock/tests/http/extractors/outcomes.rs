@@ -25,10 +25,9 @@ async fn dropping_a_locked_argument_does_not_release_its_lock() {
     let keep = Arc::clone(&kept);
     let handler = move |account: Locked<Path<AccountId>>, scope: LockScope| async move {
         assert_eq!(account.0.0, "7");
-        assert!(
-            account.lease().unwrap().remaining() > Duration::from_secs(5),
-            "the lock has the TTL of the resource"
-        );
+        let remaining = account.lease().unwrap().remaining();
+        let below_its_ttl = Duration::from_secs(6)..Duration::from_secs(7);
+        assert!(below_its_ttl.contains(&remaining), "the lock has the TTL of the resource");
         keep.lock().unwrap().replace((account.clone_lease(), scope));
         drop(account);
         is_held(&inspected, "account:7").await.to_string()
