@@ -34,38 +34,50 @@ pub(super) fn unless_lost<'a>(
     })
 }
 
-/// Polls the handler until it returns or is abandoned. Fails if it has lost a lock.
+/// How the run of a handler has ended.
+pub(super) enum Ending {
+    /// The handler has returned, and its result counts.
+    Returned,
+    /// A lock was lost. The rejection replaces the result, even if the handler has returned one.
+    Lost(Rejection),
+    /// The handler was abandoned. There is no lock to release, and no client that gets a response.
+    Abandoned,
+}
+
+/// Polls the handler until it returns, loses a lock or is abandoned.
 pub(super) fn watch<'a>(
     owner: &'a ScopeOwner,
     around: &'a [ScopeOwner],
     limit: Option<LimitAfterDisconnect>,
     method: &'a Method,
-    is_watched: bool,
+    is_recorded: bool,
     handler: Erased<'a>,
-) -> Boundary<'a, Result<(), Rejection>> {
+) -> Boundary<'a, Ending> {
     let stops_on_loss = owner.settings().on_lost == Lost::Abort;
     Box::pin(async move {
         tokio::select! {
             biased;
-            reason = owner.lost(), if stops_on_loss => Err(Rejection::lost(reason)),
-            reason = lost_around(around), if !around.is_empty() => Err(Rejection::lost(reason)),
+            reason = owner.lost(), if stops_on_loss => Ending::Lost(Rejection::lost(reason)),
+            reason = lost_around(around), if !around.is_empty() => {
+                Ending::Lost(Rejection::lost(reason))
+            }
             // Check the locks again, because a handler that blocks its thread can lose a lock and
             // still finish.
             () = handler => match lost_by_now(once(owner).chain(around)) {
                 // Keep the response, so that the `IdempotencyLayer` stores it. The lock was lost,
                 // but the work is done. If an error replaced the response, a retry might repeat the
                 // work.
-                Some(reason) if is_watched => {
+                Some(reason) if is_recorded => {
                     let _logged = owner.scope().reject_lost(Rejection::finished_after_loss(reason));
-                    Ok(())
+                    Ending::Returned
                 }
-                Some(reason) => Err(Rejection::finished_after_loss(reason)),
-                None => Ok(()),
+                Some(reason) => Ending::Lost(Rejection::finished_after_loss(reason)),
+                None => Ending::Returned,
             },
-            () = max_hold_without_lease(owner) => Err(Rejection::lost(LostReason::MaxHold)),
+            () = max_hold_without_lease(owner) => Ending::Lost(Rejection::lost(LostReason::MaxHold)),
             () = abandoned(owner, limit) => {
                 warn_of_drop(owner, method);
-                Ok(())
+                Ending::Abandoned
             }
             never = watch_hold(owner.scope()) => match never {},
         }
