@@ -13,6 +13,7 @@ use crate::idempotency::identity::credentials::Owner;
 use crate::idempotency::outcome::Outcome;
 use crate::idempotency::pending::PendingRecord;
 use crate::idempotency::record_ids::Identity;
+use crate::idempotency::request_log::RequestLog;
 use crate::idempotency::settings::{Settings, Unfinished};
 use crate::idempotency::store::erased::Store;
 use crate::idempotency::store::{Attempt, Begun, Entry};
@@ -33,16 +34,9 @@ pub(super) struct Admitted {
 
 impl Recording {
     /// Decides under the lock whether the handler runs, and stores the attempt if so. A duplicate
-    /// may have run since the lookup before the lock, so the store is read again, in one of two
-    /// ways:
-    ///
-    /// - A new request with a single id and a fencing token looks for an entry and stores its
-    ///   attempt in one call, `find_or_begin`. If that call finds no entry, the handler runs.
-    /// - Any other request calls `find`, and stores its attempt in a second call.
-    ///   `Unfinished::Rerun` always takes this path, and stores no attempt.
-    ///
-    /// On both paths, if the store has a response, that response is replayed. If it has an
-    /// interrupted attempt, `on_unfinished` decides whether the handler runs.
+    /// may have run since the lookup before the lock, so the store is read again. Such a duplicate
+    /// is rare, so a new request with a single id and a fencing token saves a round trip, and reads
+    /// and writes in one call. Any other request reads first.
     pub(super) fn admit(&mut self) -> Boundary<'_, Step<Admitted>> {
         Box::pin(async move {
             // The lookup before the lock found no entry if `self.is_new` is set. But a request with
@@ -52,68 +46,97 @@ impl Recording {
             let identified = self.record_ids.identify(&*self.store).await;
             let (identity, record_ids) = available(&self.settings, identified)?;
             self.record_ids = record_ids;
-            let mut log = self.log.take();
-            let Self { settings, store, record_ids, work, scope, .. } = &*self;
-            let Identity { id, fingerprint, owner, key_hash, .. } = identity;
-            let token = scope.token(&id.lock_key());
-            let stores_attempts = settings.on_unfinished != Unfinished::Rerun;
-            let note = owner.and_then(Owner::note);
-            let mut record = PendingRecord {
-                id,
-                fingerprint,
-                token,
-                interrupted: None,
-                note,
-                work: Some(work.clone()),
-                settings: Arc::clone(settings),
-            };
-            // Read the entry again, because a duplicate may have run before this request got the
-            // lock. Such a duplicate is rare, so a new request uses one call of the store both to
-            // read the entry and to store its attempt. That saves a round trip.
-            let found = if is_new && stores_attempts && token.is_some() {
-                if let Some(log) = log.take() {
-                    log.write(id, key_hash);
-                }
-                let begun = begin_in_time(store, &record, Lookup::WithWrite, scope).await;
-                match available(settings, begun)? {
-                    Begun::Stored => return ControlFlow::Continue(Admitted { identity, record }),
-                    Begun::Found(entry) => Some(entry),
-                    Begun::Superseded => return self.superseded(&identity, &record).await,
-                }
+            let log = self.log.take();
+            let mut record = self.pending_record(&identity);
+            if is_new && self.stores_attempts() && record.token.is_some() {
+                self.admit_new(&identity, &mut record, log).await?;
             } else {
-                available(settings, in_time(store.find(&id)).await)?
-            };
-            record.interrupted = replay(settings, &identity, found)?;
-            if let Some(attempt) = record.interrupted
-                && let Some(refusal) = settings.refusal(attempt, &identity)
-            {
-                return refuse(settings, refusal);
-            }
-            if let Some(log) = log {
-                log.write(id, key_hash);
-            }
-            let after_attempt = match record_ids.before_attempt(&**store, &record, scope).await {
-                Ok(after_attempt) => after_attempt,
-                Err(rejection) => return refuse(settings, rejection),
-            };
-            if stores_attempts {
-                let begun = begin_in_time(store, &record, Lookup::Done, scope).await;
-                let begun = available(settings, begun)?;
-                if !matches!(begun, Begun::Stored) {
-                    return self.superseded(&identity, &record).await;
-                }
-            }
-            if let Err(rejection) = after_attempt.store(&**store, &record, scope).await {
-                abort(store, &record, scope).await;
-                return refuse(settings, rejection);
+                let found = in_time(self.store.find(&identity.id)).await;
+                let found = available(&self.settings, found)?;
+                self.admit_after_lookup(&identity, &mut record, found, log).await?;
             }
             ControlFlow::Continue(Admitted { identity, record })
         })
     }
 
+    fn pending_record(&self, identity: &Identity) -> PendingRecord {
+        PendingRecord {
+            id: identity.id,
+            fingerprint: identity.fingerprint,
+            token: self.scope.token(&identity.id.lock_key()),
+            interrupted: None,
+            note: identity.owner.and_then(Owner::note),
+            work: Some(self.work.clone()),
+            settings: Arc::clone(&self.settings),
+        }
+    }
+
+    pub(super) fn stores_attempts(&self) -> bool {
+        self.settings.on_unfinished != Unfinished::Rerun
+    }
+
+    /// Looks for an entry and stores the attempt in one call of the store. If that call finds an
+    /// entry, it has stored nothing, and was only a lookup.
+    async fn admit_new(
+        &self,
+        identity: &Identity,
+        record: &mut PendingRecord,
+        log: Option<RequestLog>,
+    ) -> Step<()> {
+        if let Some(log) = log {
+            log.write(identity.id, identity.key_hash);
+        }
+        let begun = begin_in_time(&self.store, record, Lookup::WithWrite, &self.scope).await;
+        match available(&self.settings, begun)? {
+            Begun::Stored => ControlFlow::Continue(()),
+            Begun::Found(entry) => {
+                self.admit_after_lookup(identity, record, Some(entry), None).await
+            }
+            Begun::Superseded => self.superseded(identity, record).await,
+        }
+    }
+
+    /// Continues with what a lookup under the lock has `found`. A response is replayed. For an
+    /// interrupted attempt, `on_unfinished` decides whether the handler runs. If it does, a second
+    /// call of the store writes the attempt.
+    async fn admit_after_lookup(
+        &self,
+        identity: &Identity,
+        record: &mut PendingRecord,
+        found: Option<Entry>,
+        log: Option<RequestLog>,
+    ) -> Step<()> {
+        let Self { settings, store, record_ids, scope, .. } = self;
+        record.interrupted = replay(settings, identity, found)?;
+        if let Some(attempt) = record.interrupted
+            && let Some(refusal) = settings.refusal(attempt, identity)
+        {
+            return refuse(settings, refusal);
+        }
+        if let Some(log) = log {
+            log.write(identity.id, identity.key_hash);
+        }
+        let after_attempt = match record_ids.before_attempt(&**store, record, scope).await {
+            Ok(after_attempt) => after_attempt,
+            Err(rejection) => return refuse(settings, rejection),
+        };
+        if self.stores_attempts() {
+            let begun = begin_in_time(store, record, Lookup::Done, scope).await;
+            let begun = available(settings, begun)?;
+            if !matches!(begun, Begun::Stored) {
+                return self.superseded(identity, record).await;
+            }
+        }
+        if let Err(rejection) = after_attempt.store(&**store, record, scope).await {
+            abort(store, record, scope).await;
+            return refuse(settings, rejection);
+        }
+        ControlFlow::Continue(())
+    }
+
     /// Answers a request whose attempt was not stored because another request's entry is in the
     /// way. Replays that entry if it is a response, and otherwise rejects the request.
-    async fn superseded(&self, identity: &Identity, record: &PendingRecord) -> Step<Admitted> {
+    async fn superseded(&self, identity: &Identity, record: &PendingRecord) -> Step<()> {
         let found = find(&*self.store, &self.settings, identity).await?;
         // A retry without a fencing token can't replace an attempt that was stored with a token.
         let is_retry_without_token = record.interrupted.is_some() && record.token.is_none();

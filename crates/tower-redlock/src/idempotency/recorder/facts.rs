@@ -86,7 +86,7 @@ impl Recording {
             mark = mark.or(Some(Mark::KeptBelow));
         }
         let mut facts = Facts {
-            stores_attempts: settings.on_unfinished != Unfinished::Rerun,
+            stores_attempts: self.stores_attempts(),
             refuses_retries: settings.on_unfinished == Unfinished::Refuse,
             is_retry: admitted.record.interrupted.is_some(),
             progress: work.progress(),
