@@ -46,6 +46,16 @@ pub(super) struct Handled {
     pub(super) is_mark_dropped: bool,
 }
 
+/// Why the body of a response is read before it is sent.
+pub(super) enum Read {
+    /// The response is to be stored.
+    ToStore,
+    /// The gRPC status has to follow the message. `save_in` returns a body without trailers, so the
+    /// status is in the headers.
+    #[cfg(feature = "sql")]
+    ToMoveGrpcStatus,
+}
+
 impl Recording {
     /// Warns about mistakes that the run of the handler has shown, whatever the verdict is.
     pub(super) fn warn_about_handler(&self, route: &Route, status: StatusCode) {
@@ -109,33 +119,29 @@ impl Recording {
         Handled { admitted, route, facts, is_mark_dropped: dropped.is_some() }
     }
 
-    /// Returns whether the body of the response has to be read, because it is stored or changed.
+    /// Returns why the body of the response has to be read, or `None` if it is sent unread.
     #[cfg_attr(not(feature = "sql"), expect(unused_variables, clippy::unused_self))]
-    pub(super) fn needs_body(&self, facts: &Facts, response: &response::Parts) -> bool {
+    pub(super) fn reason_to_read(&self, facts: &Facts, response: &response::Parts) -> Option<Read> {
         match facts.verdict() {
-            Verdict::Store => true,
-            // `save_in` returns a body without trailers, so its gRPC status is in the headers.
+            Verdict::Store => Some(Read::ToStore),
             #[cfg(feature = "sql")]
             Verdict::Saved { .. } => {
-                response.headers.contains_key(crate::grpc::STATUS)
-                    && self.settings.needs_grpc_trailers(&response.headers)
+                let has_status = response.headers.contains_key(crate::grpc::STATUS);
+                let is_misplaced =
+                    has_status && self.settings.needs_grpc_trailers(&response.headers);
+                is_misplaced.then_some(Read::ToMoveGrpcStatus)
             }
-            Verdict::Keep | Verdict::Remove => false,
+            Verdict::Keep | Verdict::Remove => None,
         }
     }
 
-    /// Continues after the body was read because of [`needs_body`](Self::needs_body).
+    /// Adds the facts of a body that was read [to store it](Read::ToStore).
     pub(super) fn add_body(
         &self,
         facts: &mut Facts,
-        response: &mut response::Parts,
+        response: &response::Parts,
         body: &mut Buffer,
     ) {
-        #[cfg(feature = "sql")]
-        if let Verdict::Saved { .. } = facts.verdict() {
-            body.end_with_grpc_status(&mut response.headers);
-            return;
-        }
         // The facts can change, because a gRPC stream has its status and its mark in the trailers.
         facts.mark = body.take_mark();
         facts.progress = self.work.progress();

@@ -16,7 +16,7 @@ use tower_service::Service;
 
 use self::admit::Admitted;
 pub(super) use self::admit::replay;
-use self::facts::Route;
+use self::facts::{Read, Route};
 use super::body::BufferedBody;
 use super::outcome::Outcome;
 use super::pending::PendingRecord;
@@ -113,9 +113,13 @@ impl Recording {
 
         self.warn_about_handler(&route, parts.status);
         let mut handled = self.gather_facts(admitted, route, &parts, mark);
-        if self.needs_body(&handled.facts, &parts) {
+        if let Some(reason) = self.reason_to_read(&handled.facts, &parts) {
             body.read_for(self.settings.max_response_body, self.settings.max_response_wait).await;
-            self.add_body(&mut handled.facts, &mut parts, &mut body.buffer);
+            match reason {
+                Read::ToStore => self.add_body(&mut handled.facts, &parts, &mut body.buffer),
+                #[cfg(feature = "sql")]
+                Read::ToMoveGrpcStatus => body.buffer.end_with_grpc_status(&mut parts.headers),
+            }
         }
         body.buffer.settle_framing(&mut parts.headers);
 
