@@ -177,7 +177,7 @@ impl HeldLock {
         let left = validity.remaining(self.config.clock.now());
         // Enqueue the repairs while `validity` is locked, so that none can follow the release and
         // set the key again.
-        (!validity.is_released() && left >= MIN_REPAIR).then(|| self.claim.repair(servers, left))
+        (!validity.is_released() && left >= MIN_REPAIR).then(|| self.claim.restore(servers, left))
     }
 }
 

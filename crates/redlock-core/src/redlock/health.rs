@@ -14,7 +14,7 @@ use crate::token::Token;
 
 /// The time to live of the key that a health check locks. The key expires after this time if its
 /// release is lost.
-const PROBE_TTL: Duration = Duration::from_secs(1);
+const CHECK_TTL: Duration = Duration::from_secs(1);
 
 /// # Health checks
 impl Redlock {
@@ -40,18 +40,18 @@ impl Redlock {
     /// Dropping the future may leave a key of this library on the servers for a second.
     pub async fn ready(&self) -> Result<(), LockError> {
         cooperate().await;
-        match self.probe_once().await {
+        match self.check_once().await {
             // Retry once. A restart or a backup of a server breaks the connection, but a new
             // connection is opened at once, so the second check can succeed.
-            Err(error) if error.was_interrupted() => self.probe_once().await,
+            Err(error) if error.was_interrupted() => self.check_once().await,
             ready => ready,
         }
     }
 
-    async fn probe_once(&self) -> Result<(), LockError> {
+    async fn check_once(&self) -> Result<(), LockError> {
         self.context.prepare()?;
         let mut ready = Ok(());
-        for claim in self.probes()? {
+        for claim in self.health_checks()? {
             let verdict = claim.acquired.verdict().await;
             claim.release();
             if verdict != Verdict::Granted && ready.is_ok() {
@@ -91,7 +91,7 @@ impl Redlock {
         self.context.prepare()?;
         let config = self.config();
         let mut health = Vec::with_capacity(self.context.groups.len());
-        for (claim, group) in self.probes()?.into_iter().zip(config.all_groups()) {
+        for (claim, group) in self.health_checks()?.into_iter().zip(config.all_groups()) {
             claim.acquired.complete().await;
             claim.release();
             let mut servers = claim.group.report(&claim.acquired);
@@ -104,15 +104,15 @@ impl Redlock {
     }
 
     /// Enqueues a command to each group that locks a new random key, and returns the claims.
-    fn probes(&self) -> Result<Vec<Claim>, LockError> {
+    fn health_checks(&self) -> Result<Vec<Claim>, LockError> {
         let config = self.config();
-        let ttl = PROBE_TTL.min(config.max_ttl());
-        let probe = |group| {
+        let ttl = CHECK_TTL.min(config.max_ttl());
+        let check = |group| {
             let name = format!("probe:{:016x}", fastrand::u64(..));
             let key = Key::internal(config.key_prefix(), &name);
             let token = Token::generate(config.label()).map_err(LockError::no_randomness)?;
-            Ok(Claim::probe(group, &key, &token, ttl))
+            Ok(Claim::health_check(group, &key, &token, ttl))
         };
-        self.context.groups.iter().map(probe).collect()
+        self.context.groups.iter().map(check).collect()
     }
 }

@@ -12,7 +12,7 @@ use crate::idempotency::record_ids::Identity;
 use crate::idempotency::store::record::publish_expiry;
 use crate::idempotency::store::{Entry, WriteResult};
 use crate::idempotency::warnings::log_stored_failure;
-use crate::idempotency::writes::{abort, end};
+use crate::idempotency::writes::{LastWrite, abort, write_in_task};
 use crate::store_call::in_time;
 use crate::work::verdict::{Answer, Verdict};
 
@@ -77,7 +77,7 @@ impl Recording {
         self.warn_about_stored(handled, response, body, whole.as_ref().map(|(bytes, _)| bytes));
         let finished = record.finished(response, whole);
         let expires_at = finished.expires_at;
-        match end(&self.store, record, Some(finished), &self.scope).await? {
+        match write_in_task(&self.store, record, LastWrite::Save(finished), &self.scope).await? {
             WriteResult::Stored => {
                 self.note_stored(expires_at, &mut response.headers);
                 None
