@@ -61,7 +61,9 @@ pub(super) struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     Layer,
-    /// A layer that records the request, and locks the ids of its record.
+    /// A layer that records the request, and locks the ids of its record. Unlike the locks of a
+    /// `Layer`, these are always exclusive, have no tenant, do not count for `max_keys`, and never
+    /// use the `on_unavailable` fallback. A taken id means that a duplicate is running.
     Recorder,
     /// A `Locked` argument, which is extracted before the handler begins.
     #[cfg(feature = "axum")]

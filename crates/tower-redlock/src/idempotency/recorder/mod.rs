@@ -81,6 +81,7 @@ where
                 ControlFlow::Continue(admitted) => recording.handle(admitted, ready, request).await,
                 ControlFlow::Break(response) => Ok(response.map(BufferedBody::in_memory)),
             };
+            // With a single id there is nothing to update, so the check only saves an allocation.
             if !recording.record_ids.is_one() {
                 recording.end_other_ids().await;
             }
