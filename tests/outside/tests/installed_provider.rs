@@ -8,9 +8,9 @@ use redlock_outside::{Redis, block_on};
 
 #[test]
 fn locks_work_over_tls_with_an_installed_crypto_provider() {
-    // The line from the guide to the servers, without which the builder of a server panics.
+    // This is the line from the guide to the servers.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let _server = rustls::ServerConfig::builder();
+    assert!(rustls::crypto::CryptoProvider::get_default().is_some());
     let redis = Redis::start();
     let config = Config::servers([redis.tls()])
         .safety(Safety::Plain)
