@@ -145,8 +145,8 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
     let store = Store::open(&settings.database).await.map_err(|error| {
         let database = without_password(&settings.database);
         format!(
-            "can't open the database `{database}`: {error}. Set DATABASE_URL to a database that can be \
-             written, such as `sqlite://payments.db`"
+            "can't open the database `{database}`: {error}. Set DATABASE_URL to the database that has \
+             the payments so far, or in a new service to one that can be written, such as `sqlite://payments.db`"
         )
     })?;
     let (redlock, locks) = connect_locks(own_servers, settings.lock_servers)?;

@@ -110,8 +110,8 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
              redis+sentinel://s1,s2,s3/NAME?sentinel_password=PASSWORD."
         }
         CauseKind::Database => {
-            "Correct or remove the database number in the server's URL. `redis-cli CONFIG GET \
-             databases` shows how many it has."
+            "Correct or remove the database number in the server's URL, so that it is the same as in your \
+             services. `redis-cli CONFIG GET databases` shows how many the server has."
         }
         CauseKind::ProtectedMode => "Set a password on the server, and add it to its URL.",
         CauseKind::Permission => {
@@ -167,7 +167,9 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
              settings too. If the move began with mistaken settings, follow the guide `resharding` of redlock-core."
         }
         CauseKind::QuotedPrefix => {
-            "Keep the quotes in the prefix until you can stop all processes together. The error shows how to keep them."
+            "Keep the quotes in the prefix until you can stop all processes together. The error shows how to keep \
+             them. Before you drop them, follow \"When the locks move\" in the guide `redis_records` of \
+             tower-redlock if you keep idempotency records in Redis."
         }
         _ => return None,
     })

@@ -86,7 +86,11 @@ impl Cause {
                 "; another program keeps data under this key, set `key_prefix` in a new service, \
                  and rename that program's keys in a running one",
             ),
-            "READONLY" => (Kind::NotPrimary, "; this is a replica, name an independent primary"),
+            "READONLY" => (
+                Kind::NotPrimary,
+                "; this is a replica, name an independent primary, and if possible its own, \
+                 because another server lacks its locks and records",
+            ),
             "MASTERDOWN" => (Kind::NotPrimary, ""),
             "MOVED" => (
                 Kind::NotPrimary,
@@ -103,7 +107,8 @@ impl Cause {
             ),
             "CROSSSLOT" => (
                 Kind::Unsuitable,
-                "; the keys need one slot, so set a `key_prefix` with a hash tag, such as {app}:",
+                "; the keys need one slot, so set a `key_prefix` with a hash tag, such as {app}:, \
+                 in a running service by the steps of \"Changing the servers\" in the guide to servers",
             ),
             "NOPERM" if details.contains("access") && details.contains("key") => (
                 Kind::Permission,

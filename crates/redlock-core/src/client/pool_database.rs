@@ -44,7 +44,8 @@ pub(crate) async fn settle(
         _ => {
             let used = selected.unwrap_or(in_url);
             return Err(io::Error::other(format!(
-                "the pool uses database {used}, and {set} is set: add `.database({used})` to its `Server`"
+                "the pool uses database {used}, and {set} is set: give the pool and its `Server` \
+                 the database of the processes that share these locks"
             )));
         }
     };

@@ -77,7 +77,9 @@ impl ConfigBuilder {
     /// as `{{ prefix }}` are refused as mistakes.
     ///
     /// Stop all old processes before you change the prefix. Otherwise an old and a new process can
-    /// hold the same lock, and the servers can't detect that.
+    /// hold the same lock, and the servers can't detect that. Idempotency records in Redis inherit
+    /// the prefix, and are not found under a new one. So follow
+    /// [Changing the servers](crate::guide::servers#changing-the-servers).
     ///
     /// Each prefix takes memory on every server, and `docs/capacity.md` in the repository says how
     /// much. If you have many tenants, put the tenant into the keys instead of the prefix.

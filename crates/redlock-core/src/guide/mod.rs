@@ -39,6 +39,8 @@
 /// [services]: crate::guide::services
 /// [timing]: crate::guide::timing#renewal
 /// [capacity]: crate::guide::servers#waiting-out-the-pause
+/// [changes]: crate::guide::servers#changing-the-servers
+/// [growing]: crate::guide::resharding#from-one-server-to-three
 #[doc = include_str!("default_mode.md")]
 ///
 /// ## In the API
@@ -123,7 +125,6 @@ pub mod migration {}
 /// [eviction]: crate::guide::eviction
 /// [failovers]: crate::guide::failovers
 /// [growing]: crate::guide::resharding#from-one-server-to-three
-/// [monitoring]: crate::guide::servers#monitoring
 /// [passwords]: crate::guide::servers#passwords-and-tokens-that-change
 /// [quarantine]: crate::guide::default_mode
 /// [services]: crate::guide::services

@@ -131,6 +131,7 @@ pub mod client {}
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [task-local]: crate::guide::placement#task-local-context
 /// [transactions]: crate::guide::placement#transactions
+/// [store]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
 
@@ -193,6 +194,7 @@ pub mod keys {}
 /// [prefix]: redlock_core::guide::one_server
 /// [quarantine]: redlock_core::guide::default_mode
 /// [transactions]: crate::guide::placement#transactions
+/// [changing]: crate::guide::keys#changing-a-key
 #[doc = include_str!("more_keys.md")]
 ///
 /// ## In the API
@@ -223,6 +225,8 @@ pub mod interrupted_requests {}
 
 /// [without caller]: crate::guide::without_caller#adding-a-caller-later
 /// [transactions]: crate::guide::placement#transactions
+/// [store]: crate::guide::charging_once#choose-a-store
+/// [growing]: redlock_core::guide::resharding#from-one-server-to-three
 #[doc = include_str!("webhooks.md")]
 ///
 /// ## In the API
@@ -291,6 +295,7 @@ pub mod recipes {}
 /// [policy]: redlock_core::guide::eviction#changing-the-policy
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode
+/// [store]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("redis_records.md")]
 pub mod redis_records {}
 

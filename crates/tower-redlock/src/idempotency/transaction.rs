@@ -29,7 +29,9 @@ impl PendingRecord {
     /// If the handler does all of its work in this transaction, the work is done exactly once:
     ///
     /// - Set [`Unfinished::Rerun`](super::Unfinished::Rerun). A request without a record has done
-    ///   no work, so a retry may be handled.
+    ///   no work, so a retry may be handled. In a running service, set it last: after all instances
+    ///   use `save_in`, and after you have settled the requests that were interrupted before that.
+    ///   Their work may be done, and would be repeated.
     /// - [Discard](Self::discard) the response if the transaction fails. If the commit has
     ///   succeeded although it returned an error, the record stays, and the retry gets the stored
     ///   response.

@@ -260,6 +260,9 @@ impl RedlockLayer {
     /// Lock layers inside of this layer use the same tenant, unless they set their own. Background
     /// jobs lock the keys of a tenant with [`key::of_tenant`](crate::key::of_tenant).
     ///
+    /// Adding or changing a tenant changes every key, so in a running service follow
+    /// [Changing a key](crate::guide::keys#changing-a-key).
+    ///
     /// ```
     /// use axum::{Router, body::Body, routing::post};
     /// use http::{Request, StatusCode};

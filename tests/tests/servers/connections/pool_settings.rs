@@ -141,7 +141,8 @@ async fn the_error_for_a_pool_with_another_database_than_the_one_that_is_set_nam
         (Server::from(server.url()).pool(on("2", None)), 0),
     ] {
         let text = format!(
-            "the pool uses database 2, and {set} is set: add `.database(2)` to its `Server`"
+            "the pool uses database 2, and {set} is set: give the pool and its `Server` \
+             the database of the processes that share these locks"
         );
         refusal(&plain(pooled), &text).await;
     }

@@ -104,7 +104,7 @@ impl Server {
             let fix = if sentinel.is_found_by_sentinels() || sentinel.is_cluster() {
                 "each Sentinel needs a host: write redis://host:26379"
             } else if sentinel.database > 0 {
-                "a Sentinel has no databases: leave out the number"
+                "a Sentinel has no databases: leave out the number, and set it as the database of the primary"
             } else if checked.iter().any(|other| other.address() == server.address()) {
                 "this Sentinel is named twice, but has only one vote: name it once"
             } else {

@@ -83,9 +83,14 @@ impl Diagnosis<'_> {
         }
         let database =
             if self.lacks_database { ", and remove the database from its URL" } else { "" };
+        let steps = if needs_tag || self.lacks_database {
+            " (in a running service, by the steps of \"Changing the servers\" in the guide to servers)"
+        } else {
+            ""
+        };
         format!(
             "{reason}, so the default mode can't detect a loss of data; to use the plain mode, set \
-             {settings} in all processes (in a file: {fields}){database}; there are no fencing \
+             {settings} in all processes (in a file: {fields}){database}{steps}; there are no fencing \
              tokens then, and a lock can get a second holder after a restart, a failover or an eviction"
         )
     }

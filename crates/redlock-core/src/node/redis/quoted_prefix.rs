@@ -63,7 +63,8 @@ impl QuotedPrefix {
         let kept =
             if written.contains('\'') { format!("\"{written}\"") } else { format!("'{written}'") };
         let deletion = format!(
-            "wait one max_ttl, and delete the keys {} and {} on each server",
+            "wait one max_ttl, and delete the keys {} and {} on each server; idempotency records \
+             in Redis are then found only if `RedisRecords::key_prefix` keeps their prefix",
             String::from_utf8_lossy(record.as_bytes()),
             String::from_utf8_lossy(counters.as_bytes()),
         );

@@ -81,7 +81,8 @@ impl Failure {
             ),
             "CROSSSLOT" => refused(
                 "the keys of the records are in different slots of the Redis Cluster: begin \
-                 `RedisRecords::key_prefix` with a hash tag, such as `{app}:`",
+                 `RedisRecords::key_prefix` with a hash tag, such as `{app}:`; records under the \
+                 old prefix are then not found, so their retries are handled again",
             ),
             "NOPERM" => refused(&format!(
                 "the Redis user lacks a permission ({cause}): grant those that \
