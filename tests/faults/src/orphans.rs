@@ -79,7 +79,8 @@ pub(crate) async fn wait_for_servers(redlock: &Redlock, limit: Duration) -> Tall
         }
         sleep(ROUND_TRIPS / 10).await;
     }
-    if began.elapsed() > redlock.config().ttl() {
+    // A key that was left behind has already used up a part of its TTL.
+    if began.elapsed() > redlock.config().ttl() / 2 {
         tally.count(report::LONG_WAITS);
     }
     tally
@@ -150,6 +151,7 @@ async fn locks(fleet: &Fleet, exempt: &Exempt) -> BTreeSet<Orphan> {
 
 #[cfg(test)]
 mod tests {
+    use redlock_core::testing::Cluster;
     use redlock_tests::{HANG, LONG_TTL, Proxy, all_vote, plain_config};
 
     use super::*;
@@ -195,6 +197,31 @@ mod tests {
 
         assert_eq!(answered, Tally::default());
         assert_eq!(fleet[0].get(&locks::key(0)).await, None);
+    }
+
+    /// The warnings of a client whose server stalls for this multiple of the TTL.
+    async fn warnings_after_a_stall_of(ttls: f64) -> Vec<String> {
+        let cluster = Cluster::new(1);
+        let redlock = cluster.redlock();
+        let ttl = redlock.config().ttl();
+        cluster.server(0).pause();
+        let resume = async {
+            sleep(ttl.mul_f64(ttls)).await;
+            cluster.server(0).resume();
+        };
+        let (tally, ()) = tokio::join!(wait_for_servers(&redlock, ttl * 2), resume);
+        tally.warnings()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_that_may_hide_keys_is_reported() {
+        let short = warnings_after_a_stall_of(0.1).await;
+        let long = warnings_after_a_stall_of(0.6).await;
+        let vain = warnings_after_a_stall_of(3.0).await;
+
+        assert_eq!(short, Vec::<String>::new());
+        assert!(matches!(&long[..], [one] if one.contains(report::LONG_WAITS)), "{long:?}");
+        assert!(matches!(&vain[..], [one] if one.contains(report::WAITS_IN_VAIN)), "{vain:?}");
     }
 
     #[tokio::test]

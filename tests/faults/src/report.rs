@@ -39,6 +39,14 @@ impl Tally {
     pub(crate) fn of(&self, what: &str) -> usize {
         self.0.get(what).copied().unwrap_or_default()
     }
+
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let warning = |what| {
+            let times = self.of(what);
+            (times > 0).then(|| format!("{times} {what}; keys left behind may have expired unseen"))
+        };
+        [WAITS_IN_VAIN, LONG_WAITS].into_iter().filter_map(warning).collect()
+    }
 }
 
 /// The outcome of a run.
@@ -144,11 +152,7 @@ impl Report {
     /// What is no violation, but may have hidden one.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let warning = |what| {
-            let times = self.tally.of(what);
-            (times > 0).then(|| format!("{times} {what}; keys left behind may have expired unseen"))
-        };
-        [WAITS_IN_VAIN, LONG_WAITS].into_iter().filter_map(warning).collect()
+        self.tally.warnings()
     }
 
     /// The number of faults of all kinds.
@@ -210,8 +214,8 @@ pub(crate) const UNRELEASED: &str = "unreleased";
 /// Clients that ended although a server had not answered them within the time limit.
 pub(crate) const WAITS_IN_VAIN: &str = "waits for servers that reached their limit";
 
-/// Clients that got the answers of all servers before they ended, but only after a TTL.
-pub(crate) const LONG_WAITS: &str = "waits for servers that outlasted the TTL";
+/// Clients that got the answers of all servers before they ended, but only after half a TTL.
+pub(crate) const LONG_WAITS: &str = "waits for servers that outlasted half the TTL";
 
 /// A problem with the first ones of all that were found.
 pub(crate) fn all<T: Debug>(what: &str, found: &[T]) -> Option<String> {

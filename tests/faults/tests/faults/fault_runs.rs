@@ -193,11 +193,14 @@ async fn no_key_is_left_behind_when_connections_fail_after_a_pause() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_checker_detects_releases_that_are_lost_when_connections_fail_after_a_pause() {
     // On a busy machine, keys with the usual TTL expire while the clients wait for the server.
+    // This is the longest TTL with which they still wait.
     let ttl = Duration::from_secs(10);
     let options = Options { ttl, seconds: 4, seed: 1, ..failing_connections_after_a_pause() };
     let options = Options { lose_releases: true, ..options };
+    let is_found_after_both_faults =
+        |report: &Report| report.faults.len() == 2 && !report.orphans.is_empty();
 
-    let report = repeat_until(options, identity, |report| !report.orphans.is_empty()).await;
+    let report = repeat_until(options, identity, is_found_after_both_faults).await;
 
     assert!(report.is_some(), "the checker found no key that was left behind");
 }
