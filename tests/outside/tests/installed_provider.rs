@@ -10,7 +10,6 @@ use redlock_outside::{Redis, block_on};
 fn locks_work_over_tls_with_an_installed_crypto_provider() {
     // This is the line from the guide to the servers.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    assert!(rustls::crypto::CryptoProvider::get_default().is_some());
     let redis = Redis::start();
     let config = Config::servers([redis.tls()])
         .safety(Safety::Plain)

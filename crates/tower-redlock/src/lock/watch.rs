@@ -74,7 +74,9 @@ pub(super) fn watch<'a>(
                 Some(reason) => Ending::Lost(Rejection::finished_after_loss(reason)),
                 None => Ending::Returned,
             },
-            () = max_hold_without_lease(owner) => Ending::Lost(Rejection::lost(LostReason::MaxHold)),
+            () = max_hold_without_lease(owner) => {
+                Ending::Lost(Rejection::lost(LostReason::MaxHold))
+            }
             () = abandoned(owner, limit) => {
                 warn_of_drop(owner, method);
                 Ending::Abandoned

@@ -36,7 +36,8 @@ impl Recording {
     /// Decides under the lock whether the handler runs, and stores the attempt if so. A duplicate
     /// may have run since the lookup before the lock, so the store is read again. Such a duplicate
     /// is rare, so a new request with a single id and a fencing token saves a round trip, and reads
-    /// and writes in one call. Any other request reads first.
+    /// and writes in one call. Any other request reads first, as does each one under
+    /// `Unfinished::Rerun`, which stores no attempt.
     pub(super) fn admit(&mut self) -> Boundary<'_, Step<Admitted>> {
         Box::pin(async move {
             // The lookup before the lock found no entry if `self.is_new` is set. But a request with
