@@ -63,9 +63,9 @@ async fn a_primary_and_its_replica_keep_their_data_through_the_printed_steps_and
     for server in [&primary, &replica] {
         steps.wait_for_the_file(server).await;
     }
-    primary.restart_with(&steps.setting).await;
     // The replica restarts without its primary, so its data comes from its own file.
     replica.restart_with(&steps.setting).await;
+    primary.restart_with(&steps.setting).await;
 
     assert_eq!(primary.keys().await.len(), KEYS);
     assert_eq!(replica.keys().await.len(), KEYS);
