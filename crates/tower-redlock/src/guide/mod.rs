@@ -61,6 +61,8 @@
 /// [cargo-update]: crate::guide::existing_application#cargo-fails-to-select-a-version
 /// [changing-the-caller]: crate::guide::without_caller#changing-the-caller
 /// [crash-test]: crate::guide#in-the-repository
+/// [ensure]: crate::guide::keys#check-the-lock-before-a-write
+/// [limit]: crate::guide::placement#a-limit-on-a-route-with-idempotency-keys
 /// [existing]: crate::guide::existing_application
 /// [form]: crate::guide::existing_application#a-form-with-a-session
 /// [interrupted-requests]: crate::guide::interrupted_requests

@@ -58,7 +58,8 @@ async fn the_commands_of_the_guide_lead_from_a_key_to_a_paid_or_an_interrupted_p
         shop.handle(&of("bob"), header, status).await;
         assert_eq!(log.lines(&format!("id={id} key_hash=")).len(), 1, "{}", log.text());
 
-        let search = printed(UUID).replace(UUID, header.trim_matches('"'));
+        let with_stray_spaces = format!(" {} ", header.trim_matches('"'));
+        let search = printed(UUID).replace(UUID, &with_stray_spaces);
         let events = in_shell(&search, &shop, &log).await.stdout;
         let of_ann = events.lines().find(|line| line.ends_with(" caller=ann")).unwrap();
         let found = &of_ann.split_once(" id=").unwrap().1[..64];
