@@ -85,8 +85,8 @@ enum Action {
     ///
     /// If your handler sent no reference at the time of the request, that search finds nothing even
     /// if the card was charged. Search the logs of all instances for the id instead. With
-    /// `IdempotencyLayer::log_requests`, its line has the time, the path and the user, so check what
-    /// that user was charged since then. If you can't find out what happened, change nothing.
+    /// `IdempotencyLayer::log_requests`, its line has the time, the path and the user, so check
+    /// what that user was charged since then. If you can't find out what happened, change nothing.
     ///
     /// Also change nothing while a charge is pending, such as a bank debit, an open 3-D Secure
     /// check or an authorization. It can still be paid or fail, so its request has to stay
