@@ -12,7 +12,9 @@ use redis::aio::MultiplexedConnection;
 use redlock_core::{
     Config, Credentials, ErrorKind, LeaseState, Provisioned, Redlock, Released, Safety, Server,
 };
-use redlock_tests::{Fleet, HANG, RedisServer, SlowClock, all_answer, eventually, provision};
+use redlock_tests::{
+    Fleet, HANG, RedisServer, SlowClock, all_answer, all_vote, eventually, provision,
+};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -31,8 +33,9 @@ async fn connected(servers: Vec<Server>) -> [Redlock; 2] {
     let config = config.build().unwrap();
     let both = [config.clone(), config].map(Redlock::new);
     assert_eq!(provision(&both[0]).await, Provisioned::New);
+    // The second handle learns of the provisioning only when it next reads the servers' states.
     for redlock in &both {
-        all_answer(redlock).await;
+        all_vote(redlock).await;
     }
     both
 }
