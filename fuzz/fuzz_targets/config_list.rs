@@ -3,7 +3,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redlock_core::{Config, ConfigBuilder};
+use redlock_core::Config;
+use redlock_core::config::ConfigBuilder;
 
 fuzz_target!(|text: &str| {
     let servers = Config::from_vars([("REDLOCK_SERVERS", text)]).and_then(ConfigBuilder::build);

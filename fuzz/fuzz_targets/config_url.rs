@@ -2,7 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redlock_core::{Config, Server};
+use redlock_core::Config;
+use redlock_core::config::Server;
 
 /// All texts about the URL: `Debug` output and error messages.
 fn texts_about(url: &str) -> String {

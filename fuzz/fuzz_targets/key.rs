@@ -2,7 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use redlock_core::{Key, Token};
+use redlock_core::Key;
+use redlock_core::locks::Token;
 
 fuzz_target!(|bytes: &[u8]| {
     let hashed = Key::hashed(bytes);

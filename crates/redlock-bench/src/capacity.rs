@@ -1,6 +1,7 @@
 //! The cost of a lock on the servers of a group, and while keys move to another group.
 
-use redlock_core::{Config, Group};
+use redlock_core::Config;
+use redlock_core::config::Group;
 use redlock_tests::Fleet;
 
 use crate::contender::{Contender, connect};

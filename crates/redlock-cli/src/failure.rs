@@ -5,7 +5,8 @@ use std::ffi::OsStr;
 use std::{io, process};
 
 use clap::error::{ContextKind, ContextValue};
-use redlock_core::{ErrorKind, LockError, ServerAnswer};
+use redlock_core::status::ServerAnswer;
+use redlock_core::{ErrorKind, LockError};
 use rustix::process::Signal;
 
 /// An argument is not valid (`EX_USAGE`).

@@ -3,7 +3,8 @@
 use std::fmt::Write;
 
 use futures_util::future::join_all;
-use redlock_core::{Inspection, Key, LockError, Redlock, ServerAnswer, ServerReport};
+use redlock_core::status::{Inspection, ServerAnswer, ServerReport};
+use redlock_core::{Key, LockError, Redlock};
 use serde_json::json;
 
 use crate::failure::Failure;

@@ -1,6 +1,8 @@
 //! `redlock provision`: lets newly created servers grant locks without a quarantine.
 
-use redlock_core::{GroupHealth, Provisioned, Redlock, Safety};
+use redlock_core::Redlock;
+use redlock_core::config::Safety;
+use redlock_core::status::{GroupHealth, Provisioned};
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 
 use clap::{ArgGroup, Args};
 use futures_util::future::join_all;
-use redlock_core::{
-    Config, Inspection, KeyReader, Redlock, Released, ServerAnswer, ServerReport, Token,
-};
+use redlock_core::locks::{Released, Token};
+use redlock_core::status::{Inspection, ServerAnswer, ServerReport};
+use redlock_core::{Config, KeyReader, Redlock};
 use serde_json::json;
 
 use crate::confirm::confirm;

@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal, Write, stdout};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use redlock_core::{ErrorKind, Inspection, LockError, Redlock, ServerReport};
+use redlock_core::status::{Inspection, ServerReport};
+use redlock_core::{ErrorKind, LockError, Redlock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::termios::tcgetwinsize;
 use tokio::signal::ctrl_c;

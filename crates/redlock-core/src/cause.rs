@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// The kind of reason in [`ServerAnswer::Refused`](crate::ServerAnswer::Refused) or
-/// [`ServerAnswer::Failed`](crate::ServerAnswer::Failed). Match on the kind instead of searching
+/// The kind of reason in [`ServerAnswer::Refused`](crate::status::ServerAnswer::Refused) or
+/// [`ServerAnswer::Failed`](crate::status::ServerAnswer::Failed). Match on the kind instead of searching
 /// the message, whose words may change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -79,10 +79,10 @@ pub enum CauseKind {
 
     /// Processes with other settings use the server.
     OtherSettings,
-    /// The server has a larger [`epoch`](crate::ConfigBuilder::epoch) than this process.
+    /// The server has a larger [`epoch`](crate::config::ConfigBuilder::epoch) than this process.
     OldEpoch,
     /// A resharding is still moving keys to other groups, and this process lacks the
-    /// [`previous`](crate::ConfigBuilder::previous) setting.
+    /// [`previous`](crate::config::ConfigBuilder::previous) setting.
     Resharding,
     /// The key prefix was written in quotes, and other processes keep these quotes as a part of the
     /// prefix. They therefore lock different keys from this process.

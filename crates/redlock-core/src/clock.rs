@@ -57,7 +57,7 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     /// Returns the time of the wall clock in microseconds since 1970.
     ///
     /// It is compared with the clocks of the servers if
-    /// [`max_clock_skew`](crate::ConfigBuilder::max_clock_skew) is set. Leases don't depend on it.
+    /// [`max_clock_skew`](crate::config::ConfigBuilder::max_clock_skew) is set. Leases don't depend on it.
     fn unix_micros(&self) -> u64 {
         let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_1970.as_micros()).unwrap_or_default()

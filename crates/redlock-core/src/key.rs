@@ -37,7 +37,7 @@ fn hash_of(bytes: &[u8]) -> u64 {
 /// let key = Key::new("order:42")?;
 /// assert_eq!(key.as_bytes(), b"order:42");
 /// assert!(Key::new("").is_err());
-/// # Ok::<(), redlock_core::InvalidKey>(())
+/// # Ok::<(), redlock_core::locks::InvalidKey>(())
 /// ```
 #[derive(Clone)]
 pub struct Key {

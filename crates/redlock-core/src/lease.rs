@@ -67,7 +67,7 @@ impl Lease {
     ///
     /// The lease lasts for one TTL minus the allowed clock drift. That time counts from the moment
     /// at which this process sent the acquisition, or the last extension that a majority has
-    /// confirmed. [`SystemClock`](crate::SystemClock) describes what happens while the machine is
+    /// confirmed. [`SystemClock`](crate::clock::SystemClock) describes what happens while the machine is
     /// suspended.
     #[must_use]
     pub fn remaining(&self) -> Duration {
@@ -183,7 +183,7 @@ impl Lease {
 
     /// Returns the [`FencingToken`] of this lock, which is larger than the tokens of all earlier
     /// locks of the key. For a permit or a reader, only tokens of the same slot can be compared.
-    /// `None` in [`Safety::Plain`](crate::Safety::Plain).
+    /// `None` in [`Safety::Plain`](crate::config::Safety::Plain).
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.0.fence.map(|fence| fence.token)
@@ -191,7 +191,7 @@ impl Lease {
 
     /// Returns the reason why the fencing token is larger than earlier tokens: either the counters
     /// of a majority guarantee that, or the token relies on the clocks. Returns `None` in
-    /// [`Safety::Plain`](crate::Safety::Plain).
+    /// [`Safety::Plain`](crate::config::Safety::Plain).
     #[must_use]
     pub fn fence_basis(&self) -> Option<FenceBasis> {
         self.0.fence.map(|fence| fence.basis)

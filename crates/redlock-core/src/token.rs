@@ -33,7 +33,7 @@ const WRITER_MARK: &str = "ff2000";
 /// let token: Token = "web-1/4711:00112233445566778899aabbccddeeff".parse()?;
 /// assert_eq!(token.label(), "web-1/4711");
 /// assert_eq!(format!("{token:?}"), "Token(\"web-1/4711:…\")");
-/// # Ok::<(), redlock_core::InvalidToken>(())
+/// # Ok::<(), redlock_core::locks::InvalidToken>(())
 /// ```
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Token(Arc<str>);

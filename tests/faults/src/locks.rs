@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
-use redlock_core::{
-    ErrorKind, FenceBasis, Guard, Key, Lease, LeaseState, LockError, LockRequest, LostReason,
-    Redlock, Released, Token,
-};
+use redlock_core::fencing::FenceBasis;
+use redlock_core::locks::{LeaseState, LostReason, Released, Token};
+use redlock_core::{ErrorKind, Guard, Key, Lease, LockError, LockRequest, Redlock};
 use redlock_tests::{Event, Fence, History, Stamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

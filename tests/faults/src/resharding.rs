@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Group, LockError, Redlock};
+use redlock_core::config::{ConfigBuilder, Group};
+use redlock_core::{Config, LockError, Redlock};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout_at};
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_core::{
-    CheckPolicy, Clock, ConfigBuilder, Moment, Provisioned, Redlock, Safety, ServerCheck,
-    SystemClock,
-};
+use redlock_core::Redlock;
+use redlock_core::clock::{Clock, Moment, SystemClock};
+use redlock_core::config::{CheckPolicy, ConfigBuilder, Safety, ServerCheck};
+use redlock_core::status::Provisioned;
 use redlock_tests::{Fleet, RedisCluster};
 use tokio::time::sleep;
 

@@ -1,4 +1,5 @@
-use tower_redlock::{FenceLayer, key};
+use tower_redlock::fencing::FenceLayer;
+use tower_redlock::key;
 
 struct Database;
 

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use redlock_core::Server;
+use redlock_core::config::Server;
 use tempfile::TempDir;
 
 use crate::{Certificates, HANG, free_port};

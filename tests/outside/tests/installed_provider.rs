@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::{Config, Redlock};
 use redlock_outside::{Redis, block_on};
 
 #[test]

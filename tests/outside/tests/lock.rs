@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ErrorKind, Redlock, Released, Safety, Server};
+use redlock_core::config::{Safety, Server};
+use redlock_core::locks::Released;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_outside::{Redis, block_on};
 
 fn redlock(server: Server) -> Redlock {

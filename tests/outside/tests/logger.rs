@@ -3,7 +3,8 @@
 use std::sync::Mutex;
 
 use log::{LevelFilter, Log, Metadata, Record};
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use redlock_outside::{Redis, block_on};
 
 /// Keeps the target of each record.

@@ -6,7 +6,8 @@ use http::{Request, Response};
 use redlock_core::{Config, Redlock};
 use redlock_outside::{Redis, block_on};
 use tower::{Layer, ServiceExt, service_fn};
-use tower_redlock::{OnUnavailable, RedlockLayer, key};
+use tower_redlock::layer::OnUnavailable;
+use tower_redlock::{RedlockLayer, key};
 
 /// Holds a lock, and runs a request while its server is down. `render` returns the page of the
 /// exporter.

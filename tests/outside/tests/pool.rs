@@ -3,7 +3,8 @@
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
-use redlock_core::{Config, Redlock, Safety, Server};
+use redlock_core::config::{Safety, Server};
+use redlock_core::{Config, Redlock};
 use redlock_outside::{Redis, block_on};
 use tower_redlock::{RedlockLayer, key};
 

@@ -20,7 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use redlock_core::{Config, LockError, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, History, Ledger, Stamp, lock_server, provision};
 use tokio::runtime::{self, Runtime};
 use tokio::task::spawn_blocking;

@@ -11,7 +11,8 @@ use std::future::ready;
 use std::time::Duration;
 use std::{env, io, process, thread};
 
-use redlock_core::{Config, Credentials, Guard, Redlock, Safety, Server};
+use redlock_core::config::{Credentials, Safety, Server};
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{HANG, provision};
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use fork::{Fork, fork, waitpid};
 use futures_util::FutureExt;
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, LONG_TTL, all_answer, eventually};
 use tokio::runtime::{Builder, Runtime};
 

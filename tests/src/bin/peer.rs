@@ -12,7 +12,9 @@ use std::io::{Read, stdin};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use redlock_core::{Config, FenceBasis, Guard, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::fencing::FenceBasis;
+use redlock_core::{Config, Guard, Redlock};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -7,7 +7,8 @@ use std::env;
 use std::error::Error;
 use std::time::Duration;
 
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {

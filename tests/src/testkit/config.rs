@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Safety, Server};
+use redlock_core::Config;
+use redlock_core::config::{ConfigBuilder, Safety, Server};
 
 use crate::LONG_TTL;
 

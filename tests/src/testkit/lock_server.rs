@@ -2,7 +2,7 @@
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
-use redlock_core::Server;
+use redlock_core::config::Server;
 
 /// The server with this URL. With `REDLOCK_TEST_POOL=1` its connections come from a pool, so that
 /// the same tests show that locks work on both kinds.

@@ -3,7 +3,8 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use redlock_core::{Provisioned, Redlock, ServerAnswer};
+use redlock_core::Redlock;
+use redlock_core::status::{Provisioned, ServerAnswer};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The time after which a test counts as hanging. It is long enough for a busy machine, and says

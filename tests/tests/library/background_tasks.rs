@@ -7,7 +7,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlock_core::{CheckPolicy, Config, ConfigBuilder, Redlock, Released, Safety, ServerCheck};
+use redlock_core::config::{CheckPolicy, ConfigBuilder, Safety, ServerCheck};
+use redlock_core::locks::Released;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, RedisServer, eventually, own_process};
 use tokio::runtime::Runtime;
 use tokio::task::yield_now;

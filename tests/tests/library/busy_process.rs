@@ -7,8 +7,9 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use redlock_core::clock::{Clock, Moment, TokioClock};
+use redlock_core::config::ConfigBuilder;
 use redlock_core::testing::Cluster;
-use redlock_core::{ConfigBuilder, Guard, Redlock};
+use redlock_core::{Guard, Redlock};
 use tokio::task::JoinSet;
 use tokio::time::{advance, sleep, timeout};
 

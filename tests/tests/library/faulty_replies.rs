@@ -6,7 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use redlock_core::{Redlock, Released};
+use redlock_core::Redlock;
+use redlock_core::locks::Released;
 use redlock_tests::{
     Command, FakeServer, HANG, RedisServer, Reply, all_answer, eventually, plain_config,
 };

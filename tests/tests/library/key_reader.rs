@@ -1,6 +1,7 @@
 //! The reader with which the command line lists locks.
 
-use redlock_core::{CauseKind, KeyReader};
+use redlock_core::KeyReader;
+use redlock_core::status::CauseKind;
 use redlock_tests::{FakeServer, RedisServer, Reply, plain_config};
 
 #[tokio::test]

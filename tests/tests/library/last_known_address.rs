@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use redlock_core::config::Safety;
 use redlock_core::internals::resolve_by;
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually, provision};
 use tokio::net::TcpListener;
 

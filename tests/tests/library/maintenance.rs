@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Provisioned, Redlock, ServerAnswer};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::status::{Provisioned, ServerAnswer};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Fleet, HANG, Optional, Proxy, RedisServer, all_vote, eventually, needs, provision,
 };

@@ -9,7 +9,9 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use redlock_core::{Config, Guard, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Log, all_answer, clean_command, eventually, own_process, provision,
 };

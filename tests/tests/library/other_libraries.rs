@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, Redlock, Safety, WakeUp};
+use redlock_core::config::{Safety, WakeUp};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG};
 use rslock::LockManager;
 use tokio::time::sleep;

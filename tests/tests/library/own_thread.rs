@@ -7,7 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, ConfigBuilder, Redlock, Safety};
+use redlock_core::config::{ConfigBuilder, Safety};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Fleet, HANG, Proxy, RedisServer, all_answer, eventually, own_process, provision,
 };

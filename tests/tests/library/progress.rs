@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use redlock_core::WakeUp::{self, Poll, Push};
+use redlock_core::config::WakeUp::{self, Poll, Push};
 use redlock_core::testing::Cluster;
 use redlock_tests::progress::Kind::{self, Lock, Permit, Read, Write};
 use redlock_tests::progress::{Call, Millis, Process, Request, Workload};

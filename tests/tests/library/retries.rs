@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::config::{ConfigBuilder, Safety};
+use redlock_core::locks::Released;
+use redlock_core::status::ServerAnswer;
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Released, Safety, ServerAnswer};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually, in_step_with, provision,
 };

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use redlock_core::config::Safety;
 use redlock_core::testing::Cluster;
-use redlock_core::{Guard, LockRequest, Redlock, Safety};
+use redlock_core::{Guard, LockRequest, Redlock};
 use tokio::time::{Instant, advance, sleep};
 
 const DEADLINE: Duration = Duration::from_millis(500);

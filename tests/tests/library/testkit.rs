@@ -5,7 +5,8 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Fleet, HANG, History, Ledger, Monitor, RedisServer, Stamp, all_answer, check, clean_command,
     eventually,

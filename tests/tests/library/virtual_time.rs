@@ -5,8 +5,10 @@
 
 use std::time::Duration;
 
+use redlock_core::Redlock;
+use redlock_core::config::ConfigBuilder;
+use redlock_core::locks::LostReason;
 use redlock_core::testing::{Cluster, SimulatedServer};
-use redlock_core::{ConfigBuilder, LostReason, Redlock};
 use redlock_tests::HANG;
 use tokio::time::{Instant, sleep, timeout};
 

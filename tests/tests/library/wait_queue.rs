@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use redlock_core::{ConfigBuilder, ErrorKind, Guard, LockError, Redlock, Released};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::locks::Released;
+use redlock_core::{ErrorKind, Guard, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, eventually, frozen, plain_config};
 use tokio::time::{Instant, timeout};
 

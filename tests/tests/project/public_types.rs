@@ -1,6 +1,7 @@
 //! The automatic traits of public types, which the listings of the public API leave out.
 
-use redlock_core::{Config, FencingToken, Guard, Key, Lease, LockError, Redlock, Token};
+use redlock_core::locks::Token;
+use redlock_core::{Config, FencingToken, Guard, Key, Lease, LockError, Redlock};
 use tower_redlock::{LockScope, RedlockLayer};
 
 #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use futures_util::future::{join_all, try_join_all};
-use redlock_core::{Guard, LeaseState, Redlock};
+use redlock_core::locks::LeaseState;
+use redlock_core::{Guard, Redlock};
 use redlock_tests::{Fleet, all_vote};
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{CauseKind, Config, ServerAnswer, ServerFacts, ServerReport};
+use redlock_core::status::{CauseKind, ServerAnswer, ServerReport};
+use redlock_core::{Config, ServerFacts};
 
 /// The advice for an address whose connections reach different servers.
 pub(super) const SEVERAL_SERVERS: &str = "Use an address that leads only to the primary, and not to its replicas. If \
@@ -180,8 +181,9 @@ mod tests {
     use std::io;
     use std::sync::mpsc::channel;
 
+    use redlock_core::config::Safety;
     use redlock_core::internals::resolve_by;
-    use redlock_core::{ErrorKind, Redlock, Safety};
+    use redlock_core::{ErrorKind, Redlock};
 
     use super::*;
 

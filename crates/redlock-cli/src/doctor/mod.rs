@@ -11,10 +11,9 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{
-    CauseKind, CheckPolicy, Config, GroupHealth, KeyReader, LockError, Redlock, Safety,
-    ServerAnswer, ServerCheck, ServerFacts, ServerReport,
-};
+use redlock_core::config::{CheckPolicy, Safety, ServerCheck};
+use redlock_core::status::{CauseKind, GroupHealth, ServerAnswer, ServerReport};
+use redlock_core::{Config, KeyReader, LockError, Redlock, ServerFacts};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 

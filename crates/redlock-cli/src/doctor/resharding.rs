@@ -12,7 +12,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use redlock_core::{Config, GroupHealth, Safety, ServerAnswer, ServerReport};
+use redlock_core::Config;
+use redlock_core::config::Safety;
+use redlock_core::status::{GroupHealth, ServerAnswer, ServerReport};
 
 use super::{Seen, votes};
 

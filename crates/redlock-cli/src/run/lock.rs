@@ -137,7 +137,7 @@ fn is_conflict(error: &LockError) -> bool {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use redlock_core::Safety;
+    use redlock_core::config::Safety;
     use redlock_core::testing::Cluster;
     use tokio::time::{Instant, sleep};
 

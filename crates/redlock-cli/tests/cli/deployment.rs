@@ -7,7 +7,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use redlock_core::{Config, Provisioned, Redlock};
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, Optional, RedisServer, clean_command, eventually, needs, provision};
 use serde_json::Value;
 use tokio::process::Command;

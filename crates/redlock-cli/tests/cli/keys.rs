@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use std::fs;
 
-use redlock_core::{Config, Key, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Key, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};

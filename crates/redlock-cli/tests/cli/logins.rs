@@ -1,7 +1,8 @@
 //! `ls` and `release --force` read keys with the login, the certificates and the rights of
 //! services.
 
-use redlock_core::{Config, Guard, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply};
 use tokio::process::Command;
 

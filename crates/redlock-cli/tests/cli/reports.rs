@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, clean_command, eventually,
 };

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Redlock};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, Optional, all_vote, clean_command, eventually, needs, provision};
 use tokio::process::Command;
 

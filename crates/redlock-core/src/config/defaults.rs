@@ -9,7 +9,7 @@ use crate::protocol::ring::RingScheme;
 pub(crate) const DEFAULT_MAX_READERS: u32 = 32;
 pub(super) const DEFAULT_MAX_TTL: Duration = Duration::from_secs(30);
 
-/// Each setting is documented at its method of [`ConfigBuilder`](crate::ConfigBuilder).
+/// Each setting is documented at its method of [`ConfigBuilder`](crate::config::ConfigBuilder).
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) pool_size: usize,

@@ -16,10 +16,10 @@ use crate::config::server::{CheckedServer, Server};
 /// ])
 /// .build()?;
 /// assert_eq!(config.groups().count(), 2);
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 ///
-/// The name decides which keys the group owns, see [`RingScheme`](crate::RingScheme). A group
+/// The name decides which keys the group owns, see [`RingScheme`](crate::config::RingScheme). A group
 /// without a name is named after the addresses of its servers. Its keys therefore move to other
 /// groups when a server is replaced. Adding a name moves keys too, so follow
 /// [Naming groups](crate::guide::resharding#naming-groups) if several groups are in use.

@@ -72,7 +72,7 @@ pub use crate::protocol::ring::RingScheme;
 ///
 /// let error = Config::servers(["redis://10.0.0.1", "redis://10.0.0.2"]).build().unwrap_err();
 /// assert_eq!(error.field(), "servers");
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 ///
 /// Layers that are made from clones of one configuration share one `Redlock`. See
@@ -166,7 +166,7 @@ impl Config {
     /// let groups = [Group::named("first", first), Group::named("second", second)];
     /// let config = Config::cluster(groups).build()?;
     /// assert_eq!(config.groups().count(), 2);
-    /// # Ok::<(), redlock_core::ConfigError>(())
+    /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```
     ///
     /// A Redis Cluster needs no groups. It is [one server](Server#redis-cluster), with a URL such
@@ -462,12 +462,12 @@ pub enum WakeUp {
     /// a minute after that. Only one request of a process is notified at a time.
     ///
     /// If a notification is lost, the request finds the free key at its next retry, which takes up
-    /// to 3 seconds with the default [`retry_interval`](crate::ConfigBuilder::retry_interval). If a
+    /// to 3 seconds with the default [`retry_interval`](crate::config::ConfigBuilder::retry_interval). If a
     /// server sends no notifications at all, requests poll it as with [`Poll`](Self::Poll).
     #[default]
     Push,
     /// Requests poll the servers after the pauses of
-    /// [`retry_interval`](crate::ConfigBuilder::retry_interval). A request with a
+    /// [`retry_interval`](crate::config::ConfigBuilder::retry_interval). A request with a
     /// [`wait`](crate::LockRequest::wait) pauses for at most 100 ms, or for at most the `base` of
     /// `retry_interval` if that is longer.
     ///

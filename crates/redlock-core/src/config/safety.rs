@@ -11,7 +11,7 @@ pub enum Safety {
     /// The [default mode](crate::guide::default_mode). A server that lost its data may have
     /// forgotten a lock that is still held, and could grant it a second time. So it does not vote
     /// until all such locks have expired. This *quarantine* takes one
-    /// [`max_ttl`](crate::ConfigBuilder::max_ttl). Every lock has a
+    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). Every lock has a
     /// [fencing token](crate::FencingToken).
     ///
     /// A server is in quarantine after a restart, a flush, a restore from a backup, or a failover
@@ -50,7 +50,7 @@ pub enum ServerCheck {
     /// reached another server, and the old name's connections to it have ended.
     Identity,
     /// The server is not in cluster mode, unless its URL names a
-    /// [Redis Cluster](crate::Server#redis-cluster). The nodes of a cluster are not independent,
+    /// [Redis Cluster](crate::config::Server#redis-cluster). The nodes of a cluster are not independent,
     /// and a single node may lose the slot of the locks.
     Mode,
     /// The server can't evict a lock without the library noticing. A server can evict keys if it

@@ -77,7 +77,7 @@ impl Leadership {
     ///
     /// This method returns at once when a term of this process begins or ends. To notice changes
     /// among other leaders, it polls the key on the servers with the pauses of the [retry
-    /// policy](crate::ConfigBuilder::retry_interval). By default, it polls at least every 3
+    /// policy](crate::config::ConfigBuilder::retry_interval). By default, it polls at least every 3
     /// seconds.
     ///
     /// ```

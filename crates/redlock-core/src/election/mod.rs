@@ -120,7 +120,7 @@ impl Election {
     /// `work` is dropped at once when its term is lost or [resigned](Term::resign), and the
     /// election continues: `work` is called again for the next term. Each term has a larger
     /// [fencing token](Lease::fencing_token) than all earlier ones, except in
-    /// [`Safety::Plain`](crate::Safety::Plain).
+    /// [`Safety::Plain`](crate::config::Safety::Plain).
     ///
     /// An error or a panic of `work` ends this call, so the process is no longer a candidate. If
     /// the process has to stay a candidate, copy the [recipe of the

@@ -9,7 +9,7 @@ use tokio::sync::SetOnce;
 use crate::error::LockError;
 use crate::lease::{Lease, LeaseState};
 
-/// The time in which this process leads, as [`Election::run`](crate::Election::run) passes it to
+/// The time in which this process leads, as [`Election::run`](crate::election::Election::run) passes it to
 /// the work.
 ///
 /// A `Term` is cheap to clone, and dereferences to the [`Lease`] of its lock. Tasks that outlive
@@ -47,7 +47,7 @@ impl Term {
     ///
     /// The exception is a `remaining` that is longer than any term can be valid without a renewal,
     /// so that the check can never pass. That error does not end the term. If the work returns it,
-    /// [`run`](crate::Election::run) passes it on to its caller.
+    /// [`run`](crate::election::Election::run) passes it on to its caller.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -85,7 +85,7 @@ impl Term {
     /// process is a candidate again after a pause in which every other candidate can become the
     /// leader.
     ///
-    /// The pause is the longest pause of the [retry policy](crate::ConfigBuilder::retry_interval),
+    /// The pause is the longest pause of the [retry policy](crate::config::ConfigBuilder::retry_interval),
     /// or the election's time to live if that is shorter. A short margin is added, which makes 3.05
     /// seconds by default. If the work resigns and then returns before its next `await`, its output
     /// is dropped, and the election continues.

@@ -45,7 +45,7 @@
 ///
 /// ## In the API
 ///
-/// [`Safety`](crate::Safety), [`ConfigBuilder::max_ttl`](crate::ConfigBuilder::max_ttl),
+/// [`Safety`](crate::config::Safety), [`ConfigBuilder::max_ttl`](crate::config::ConfigBuilder::max_ttl),
 /// [`fencing`](crate::fencing).
 pub mod default_mode {}
 
@@ -86,7 +86,7 @@ pub mod sharing {}
 /// [`LockRequest::server_wait`](crate::LockRequest::server_wait),
 /// [`LockRequest::run`](crate::LockRequest::run),
 /// [`Redlock::finish_jobs`](crate::Redlock::finish_jobs),
-/// [`Released::Deferred`](crate::Released::Deferred).
+/// [`Released::Deferred`](crate::locks::Released::Deferred).
 pub mod scheduled_jobs {}
 
 /// [fencing]: crate::fencing
@@ -95,9 +95,9 @@ pub mod scheduled_jobs {}
 ///
 /// ## In the API
 ///
-/// [`Redlock::election`](crate::Redlock::election), [`Election`](crate::Election),
-/// [`Term`](crate::Term),
-/// [`Leadership`](crate::Leadership).
+/// [`Redlock::election`](crate::Redlock::election), [`Election`](crate::election::Election),
+/// [`Term`](crate::election::Term),
+/// [`Leadership`](crate::election::Leadership).
 pub mod leader_election {}
 
 /// [quarantine]: crate::guide::default_mode
@@ -105,7 +105,7 @@ pub mod leader_election {}
 ///
 /// ## In the API
 ///
-/// [`Redlock::in_memory`](crate::Redlock::in_memory), [`TokioClock`](crate::TokioClock), and the
+/// [`Redlock::in_memory`](crate::Redlock::in_memory), [`TokioClock`](crate::clock::TokioClock), and the
 /// `testing` module of the `test-util` feature.
 pub mod testing {}
 
@@ -117,7 +117,7 @@ pub mod testing {}
 ///
 /// ## In the API
 ///
-/// [`Redlock`](crate::Redlock), [`Config`](crate::Config), [`RingScheme`](crate::RingScheme).
+/// [`Redlock`](crate::Redlock), [`Config`](crate::Config), [`RingScheme`](crate::config::RingScheme).
 pub mod migration {}
 
 /// [changes]: crate::guide::servers#changing-the-servers
@@ -138,8 +138,8 @@ pub mod migration {}
 ///
 /// ## In the API
 ///
-/// [`ConfigBuilder::max_ttl`](crate::ConfigBuilder::max_ttl),
-/// [`ConfigBuilder::durable`](crate::ConfigBuilder::durable), [`Safety`](crate::Safety),
+/// [`ConfigBuilder::max_ttl`](crate::config::ConfigBuilder::max_ttl),
+/// [`ConfigBuilder::durable`](crate::config::ConfigBuilder::durable), [`Safety`](crate::config::Safety),
 /// [`Redlock::ready`](crate::Redlock::ready).
 pub mod one_server {}
 
@@ -154,8 +154,8 @@ pub mod one_server {}
 ///
 /// ## In the API
 ///
-/// [Host names](crate::Server#host-names), [`Server::sentinel`](crate::Server::sentinel),
-/// [clusters](crate::Server#redis-cluster).
+/// [Host names](crate::config::Server#host-names), [`Server::sentinel`](crate::config::Server::sentinel),
+/// [clusters](crate::config::Server#redis-cluster).
 pub mod failovers {}
 
 /// [jobs]: crate::guide::scheduled_jobs#guarantees
@@ -192,8 +192,8 @@ pub mod services {}
 ///
 /// [Configuration files](crate::Config#configuration-files),
 /// [`Config::cluster`](crate::Config::cluster),
-/// [`ConfigBuilder`](crate::ConfigBuilder), [`ServerCheck`](crate::ServerCheck),
-/// [`Server::credentials`](crate::Server::credentials),
+/// [`ConfigBuilder`](crate::config::ConfigBuilder), [`ServerCheck`](crate::config::ServerCheck),
+/// [`Server::credentials`](crate::config::Server::credentials),
 /// [`Redlock::provision`](crate::Redlock::provision), [`Redlock::ready`](crate::Redlock::ready),
 /// [`Redlock::health`](crate::Redlock::health).
 pub mod servers {}
@@ -203,7 +203,7 @@ pub mod servers {}
 ///
 /// ## In the API
 ///
-/// [`ConfigBuilder::previous`](crate::ConfigBuilder::previous),
-/// [`ConfigBuilder::epoch`](crate::ConfigBuilder::epoch),
+/// [`ConfigBuilder::previous`](crate::config::ConfigBuilder::previous),
+/// [`ConfigBuilder::epoch`](crate::config::ConfigBuilder::epoch),
 /// [`Redlock::finish_resharding`](crate::Redlock::finish_resharding).
 pub mod resharding {}

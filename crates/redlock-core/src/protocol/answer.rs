@@ -29,7 +29,7 @@ pub enum ServerAnswer {
         ready_in: Duration,
     },
     /// The server does not vote, because the clocks of the server and of this process differ by
-    /// more than [`max_clock_skew`](crate::ConfigBuilder::max_clock_skew). Keys may expire on it
+    /// more than [`max_clock_skew`](crate::config::ConfigBuilder::max_clock_skew). Keys may expire on it
     /// too soon.
     Skewed {
         /// Whether the clock of the server is ahead.
@@ -38,9 +38,9 @@ pub enum ServerAnswer {
         by: Duration,
     },
     /// The server did not run the command, for this reason.
-    /// [`ServerReport::cause`](crate::ServerReport::cause) has its kind.
+    /// [`ServerReport::cause`](crate::status::ServerReport::cause) has its kind.
     Refused(Arc<str>),
-    /// No answer arrived within the [`server_deadline`](crate::ConfigBuilder::server_deadline). The
+    /// No answer arrived within the [`server_deadline`](crate::config::ConfigBuilder::server_deadline). The
     /// server may have run the command.
     TimedOut,
     /// The connection failed or the answer was not valid, for this reason. The server may have run

@@ -73,7 +73,7 @@ pub enum FenceBasis {
     Majority,
     /// A majority of the servers is new or lost its data, and the counters began at the time on
     /// their clocks. The token is larger than all tokens before that if the servers' clocks agree
-    /// to within half a [`max_ttl`](crate::ConfigBuilder::max_ttl).
+    /// to within half a [`max_ttl`](crate::config::ConfigBuilder::max_ttl).
     ///
     /// New servers that [`Redlock::provision`](crate::Redlock::provision) set up never report this,
     /// because they have no earlier tokens. Their counters also begin at the time on their clocks,

@@ -35,7 +35,7 @@ pub enum RingScheme {
     /// Elixir services and this library can share locks.
     ///
     /// To share locks, pass the whole key and set no
-    /// [`key_prefix`](crate::ConfigBuilder::key_prefix), because the Elixir library hashes the
+    /// [`key_prefix`](crate::config::ConfigBuilder::key_prefix), because the Elixir library hashes the
     /// whole key, while this ring leaves the prefix out.
     ///
     /// The keys of a group depend on its position, so list the groups in the same order everywhere.

@@ -22,10 +22,10 @@ impl Redlock {
     /// Each call creates a separate service with its own connections. Two services in memory do not
     /// share their locks.
     ///
-    /// If you call this inside a runtime, a service in [`Safety::Guarded`](crate::Safety::Guarded)
+    /// If you call this inside a runtime, a service in [`Safety::Guarded`](crate::config::Safety::Guarded)
     /// connects to its servers in the background. In all other cases, the service connects on first
     /// use. The first lock requests wait up to 1 second for the connections to open. If you set a
-    /// [server deadline](crate::ConfigBuilder::server_deadline), they wait for eight times that
+    /// [server deadline](crate::config::ConfigBuilder::server_deadline), they wait for eight times that
     /// deadline, but for at least 1 and at most 4 seconds. To make sure that the servers are
     /// reachable, use [`connect`](Self::connect).
     #[must_use]
@@ -125,8 +125,8 @@ impl Redlock {
 
     /// Creates a lock service and waits until a majority of every group votes.
     ///
-    /// If a majority is in [quarantine](crate::Safety::Guarded), this method waits for the end of
-    /// the quarantine, which takes up to one [`max_ttl`](crate::ConfigBuilder::max_ttl).
+    /// If a majority is in [quarantine](crate::config::Safety::Guarded), this method waits for the end of
+    /// the quarantine, which takes up to one [`max_ttl`](crate::config::ConfigBuilder::max_ttl).
     ///
     /// ```no_run
     /// # async fn start() -> Result<(), Box<dyn std::error::Error>> {

@@ -14,7 +14,7 @@ pub enum Provisioned {
     /// All servers were new, and vote now.
     New,
     /// Some servers were in use already, and nothing was done. In
-    /// [`Safety::Plain`](crate::Safety::Plain) this is always the result, because servers vote at
+    /// [`Safety::Plain`](crate::config::Safety::Plain) this is always the result, because servers vote at
     /// once there.
     InUse,
 }
@@ -25,7 +25,7 @@ impl Redlock {
     ///
     /// A new server looks like a server that has lost its data. Without this call, a new server is
     /// therefore in [quarantine](crate::guide::default_mode) until it has run for one
-    /// [`max_ttl`](crate::ConfigBuilder::max_ttl). On a server with a replica, on a cluster and
+    /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). On a server with a replica, on a cluster and
     /// with Redis 6.2, the `max_ttl` counts from the server's first use instead of from its start.
     ///
     /// Call this only if the servers have forgotten no lock, because they are new or have lost no
@@ -78,13 +78,13 @@ impl Redlock {
     }
 
     /// Ends a resharding: the servers refuse processes with the
-    /// [`previous`](crate::ConfigBuilder::previous) groups, and accept processes with the new ones
+    /// [`previous`](crate::config::ConfigBuilder::previous) groups, and accept processes with the new ones
     /// alone.
     ///
     /// This is step 4 of [moving locks to other servers](crate::guide::resharding), so follow the
     /// earlier steps first. Call it in one process, after all processes have the new groups and
-    /// `previous`. It takes one [`max_ttl`](crate::ConfigBuilder::max_ttl), and about 2 seconds
-    /// more for each server. In [`Safety::Plain`](crate::Safety::Plain), it does nothing.
+    /// `previous`. It takes one [`max_ttl`](crate::config::ConfigBuilder::max_ttl), and about 2 seconds
+    /// more for each server. In [`Safety::Plain`](crate::config::Safety::Plain), it does nothing.
     ///
     /// ```no_run
     /// # async fn finish() -> Result<(), Box<dyn std::error::Error>> {

@@ -44,7 +44,7 @@ struct SharedService {
 ///
 /// - The earlier service was closed or dropped, or belongs to the parent of this process.
 /// - The earlier service was created in another runtime, and has servers but no
-///   [`own_thread`](crate::ConfigBuilder::own_thread). It is not shared, because its connections
+///   [`own_thread`](crate::config::ConfigBuilder::own_thread). It is not shared, because its connections
 ///   stop whenever that runtime stops. The locks of the two services still exclude each other on
 ///   the servers.
 impl From<Config> for Redlock {

@@ -4,8 +4,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use redlock_core::config::Safety;
+use redlock_core::locks::{LeaseState, LostReason};
 use redlock_core::testing::Cluster;
-use redlock_core::{ErrorKind, LeaseState, LostReason, Redlock, Safety};
+use redlock_core::{ErrorKind, Redlock};
 use tokio::time::{sleep, timeout};
 
 use crate::jobs::service;

@@ -9,9 +9,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::Duration;
 
-use redlock_core::{
-    Clock, Config, ConfigBuilder, ErrorKind, Key, Moment, Redlock, Released, Safety, Server, Token,
-};
+use redlock_core::clock::{Clock, Moment};
+use redlock_core::config::{ConfigBuilder, Safety, Server};
+use redlock_core::locks::{Released, Token};
+use redlock_core::{Config, ErrorKind, Key, Redlock};
 use tokio::time::timeout;
 
 use crate::HANG;

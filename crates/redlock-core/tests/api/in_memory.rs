@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{
-    Config, ErrorKind, Guard, Leadership, Lease, LockError, LockRequest, LostReason, Redlock,
-    Released, Term,
-};
+use redlock_core::election::{Leadership, Term};
+use redlock_core::locks::{LostReason, Released};
+use redlock_core::{Config, ErrorKind, Guard, Lease, LockError, LockRequest, Redlock};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 const TTL: Duration = Duration::from_secs(10);

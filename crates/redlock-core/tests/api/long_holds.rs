@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use redlock_core::locks::Released;
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, ErrorKind, LockRequest, Redlock, Released};
+use redlock_core::{Config, ErrorKind, LockRequest, Redlock};
 use tokio::time::{sleep, timeout};
 
 use crate::jobs::service;

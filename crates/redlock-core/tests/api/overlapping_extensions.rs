@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use redlock_core::Guard;
+use redlock_core::config::Safety;
+use redlock_core::locks::LeaseState;
 use redlock_core::testing::Cluster;
-use redlock_core::{Guard, LeaseState, Safety};
 use tokio::time::sleep;
 
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use redlock_core::Provisioned;
+use redlock_core::status::Provisioned;
 use redlock_core::testing::Cluster;
 use tokio::time::sleep;
 

@@ -4,8 +4,11 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use redlock_core::config::RingScheme;
+use redlock_core::locks::{LostReason, Released};
+use redlock_core::status::ServerAnswer;
 use redlock_core::testing::{Checker, Cluster, SimulatedServer};
-use redlock_core::{ErrorKind, LostReason, Redlock, Released, RingScheme, ServerAnswer};
+use redlock_core::{ErrorKind, Redlock};
 use tokio::time::{Instant, sleep, timeout};
 
 const TTL: Duration = Duration::from_secs(10);

@@ -59,7 +59,7 @@ pub struct Exclusive;
 /// # Ok(()) }
 /// ```
 ///
-/// Up to [`max_readers`](redlock_core::ConfigBuilder::max_readers) requests can read at the same
+/// Up to [`max_readers`](redlock_core::config::ConfigBuilder::max_readers) requests can read at the same
 /// time, counted across all instances: 32 by default. Further readers wait, or get a 423.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +77,7 @@ pub struct Read;
 /// On the servers, a writer holds several locks: one for each possible reader, and one that only
 /// writers take. [`Locked::lease`](crate::Locked::lease) returns the lease of the writers' lock,
 /// because its fencing token grows from one writer to the next. The layer stops the handler if any
-/// of these locks is lost. With [`Lost::Continue`](crate::Lost::Continue), the handler keeps
+/// of these locks is lost. With [`Lost::Continue`](crate::layer::Lost::Continue), the handler keeps
 /// running, and that lease does not show the loss of the other locks.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
@@ -135,7 +135,8 @@ pub struct Write;
 /// ```compile_fail,E0080
 /// # use axum::{Router, extract::Path, routing::post};
 /// # use redlock_core::Key;
-/// # use tower_redlock::{LockResource, Locked, Permits};
+/// # use tower_redlock::extract::Permits;
+/// # use tower_redlock::{LockResource, Locked};
 /// # #[derive(serde::Deserialize)] struct Provider(String);
 /// # impl LockResource for Provider { fn lock_key(&self) -> Key { Key::hashed(&self.0) } }
 /// async fn charge(provider: Locked<Path<Provider>, Permits<0>>) {}

@@ -162,7 +162,7 @@ pub mod grpc {}
 ///
 /// [`RedlockLayer::name`](crate::RedlockLayer::name),
 /// [`RedlockLayer::log_keys`](crate::RedlockLayer::log_keys),
-/// [`OnUnavailable`](crate::OnUnavailable), and the [events](redlock_core::status#events) and
+/// [`OnUnavailable`](crate::layer::OnUnavailable), and the [events](redlock_core::status#events) and
 /// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
@@ -185,7 +185,7 @@ pub mod monitoring {}
 ///
 /// ## In the API
 ///
-/// [`key`](mod@crate::key), [`IntoResourceKey`](crate::IntoResourceKey),
+/// [`key`](mod@crate::key), [`IntoResourceKey`](crate::key::IntoResourceKey),
 /// [`Key`](redlock_core::Key), [`LockScope`](crate::LockScope).
 pub mod keys {}
 
@@ -202,7 +202,7 @@ pub mod keys {}
 /// ## In the API
 ///
 /// [`key`](mod@crate::key), [`LockScope::lock_all`](crate::LockScope::lock_all),
-/// [`Permits`](crate::Permits), [`Read`](crate::Read), [`Write`](crate::Write),
+/// [`Permits`](crate::extract::Permits), [`Read`](crate::extract::Read), [`Write`](crate::extract::Write),
 /// [`RedlockLayer::tenant`](crate::RedlockLayer::tenant).
 pub mod more_keys {}
 
@@ -274,9 +274,9 @@ pub mod payment_apis {}
 ///
 /// ## In the API
 ///
-/// [`RedlockLayer`](crate::RedlockLayer), [`ReadBodyLayer`](crate::ReadBodyLayer),
-/// [`Disconnect`](crate::Disconnect), [`Hold`](crate::Hold),
-/// [`OnUnavailable`](crate::OnUnavailable).
+/// [`RedlockLayer`](crate::RedlockLayer), [`ReadBodyLayer`](crate::read_body::ReadBodyLayer),
+/// [`Disconnect`](crate::layer::Disconnect), [`Hold`](crate::layer::Hold),
+/// [`OnUnavailable`](crate::layer::OnUnavailable).
 pub mod placement {}
 
 /// [interrupted]: crate::guide::interrupted_requests

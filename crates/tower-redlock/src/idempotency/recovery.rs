@@ -384,8 +384,8 @@ impl<T: RecordStore> Recovery<T> {
     ///
     /// - An error of the store.
     /// - A [`LockError`](redlock_core::LockError) if the lock servers are unavailable.
-    /// - An error if the request began with [`Safety::Guarded`](redlock_core::Safety::Guarded), and
-    ///   the locks of this layer are [`Safety::Plain`](redlock_core::Safety::Plain). A lock without
+    /// - An error if the request began with [`Safety::Guarded`](redlock_core::config::Safety::Guarded), and
+    ///   the locks of this layer are [`Safety::Plain`](redlock_core::config::Safety::Plain). A lock without
     ///   a fencing token can't replace the attempt. Recover the request with a layer that has
     ///   `Safety::Guarded` and the same lock servers.
     ///

@@ -24,7 +24,8 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// # use redlock_core::Redlock;
 /// # use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// # use tokio::net::{TcpListener, TcpStream};
-/// # use tower_redlock::{Disconnect, RedlockLayer, key};
+/// # use tower_redlock::layer::Disconnect;
+/// # use tower_redlock::{RedlockLayer, key};
 /// # async fn pay() { tokio::time::sleep(Duration::from_millis(20)).await }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -55,10 +56,10 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// ```
 ///
 /// Closing the [`Redlock`](redlock_core::Redlock) stops the remaining handlers, because their locks
-/// are lost, and leaves their keys to expire. With [`Lost::Continue`](crate::Lost::Continue), the
+/// are lost, and leaves their keys to expire. With [`Lost::Continue`](crate::layer::Lost::Continue), the
 /// handlers keep running.
 ///
-/// [`Disconnect::Detach`]: crate::Disconnect::Detach
+/// [`Disconnect::Detach`]: crate::layer::Disconnect::Detach
 #[derive(Clone, Default)]
 pub struct Detached(TaskTracker);
 

@@ -15,7 +15,7 @@ use redlock_core::Redlock;
 /// let redlock = Redlock::new(Config::servers(["redis://redis.example.com"]).build()?);
 /// let layer = RedlockLayer::new(redlock, key::path());
 /// # assert!(format!("{layer:?}").contains("RedlockLayer"));
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be converted to a `Redlock`",

@@ -2,7 +2,8 @@
 //! votes.
 
 use http::{HeaderName, HeaderValue};
-use redlock_core::{LockError, ServerAnswer};
+use redlock_core::LockError;
+use redlock_core::status::ServerAnswer;
 
 /// The policy for requests while a majority of the lock servers is unavailable.
 ///
@@ -26,7 +27,7 @@ use redlock_core::{LockError, ServerAnswer};
 /// - There are several groups of servers, and the request has several keys, or locks a key as a
 ///   reader, as a writer or by a permit. The request gets a 503, because some of the groups may
 ///   still grant locks.
-/// - Keys are moving to other groups ([`previous`](redlock_core::ConfigBuilder::previous)).
+/// - Keys are moving to other groups ([`previous`](redlock_core::config::ConfigBuilder::previous)).
 ///
 /// The policy applies after the request's [`wait`](crate::RedlockLayer::wait). Once a group of
 /// servers is known to be down, the requests for its keys try only once, and do not wait. Requests
@@ -58,7 +59,7 @@ pub enum OnUnavailable {
     ///
     /// Requests take these in-process locks even while the servers are available. All kinds of
     /// locks on a key share one in-process lock, so an ordinary lock also excludes the readers and
-    /// permit holders of its instance. Under [`Hold::Body`](crate::Hold::Body), `max_hold` does not
+    /// permit holders of its instance. Under [`Hold::Body`](crate::layer::Hold::Body), `max_hold` does not
     /// free an in-process lock while the client stalls the response.
     ThisProcessOnly,
 }

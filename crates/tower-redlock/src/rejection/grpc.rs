@@ -86,7 +86,7 @@ fn code(rejection: &Rejection) -> Code {
 
 #[cfg(test)]
 mod tests {
-    use redlock_core::LostReason;
+    use redlock_core::locks::LostReason;
 
     use super::*;
     use crate::key::KeyRejection;

@@ -57,7 +57,7 @@ pub enum RejectionKind {
     /// Other keys are not affected.
     ///
     /// To fix this, remove the data, or set a
-    /// [`key_prefix`](redlock_core::ConfigBuilder::key_prefix) that no other program uses.
+    /// [`key_prefix`](redlock_core::config::ConfigBuilder::key_prefix) that no other program uses.
     Occupied,
     /// `closing` (503 or 500). This instance of the service is shutting down. With the status 503,
     /// the request was not handled, and another instance can handle its retry. With the status 500,

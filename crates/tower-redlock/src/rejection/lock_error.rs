@@ -88,7 +88,8 @@ mod tests {
 
     use http::Response;
     use http::header::{CONTENT_TYPE, RETRY_AFTER};
-    use redlock_core::{Redlock, ServerAnswer};
+    use redlock_core::Redlock;
+    use redlock_core::status::ServerAnswer;
     use serde_json::Value;
 
     use super::*;

@@ -9,11 +9,11 @@ use axum::response::IntoResponse;
 use axum::routing::{any, post};
 use axum::{Extension, Router};
 use http::{HeaderMap, Method, Request, StatusCode};
-use redlock_core::{Config, FencingToken, Key, Redlock, Safety};
-use tower_redlock::{
-    FenceLayer, FenceStore, LockResource, LockScope, Locked, MemoryFences, RedlockLayer, Rejection,
-    RejectionKind, fencing, key,
-};
+use redlock_core::config::Safety;
+use redlock_core::{Config, FencingToken, Key, Redlock};
+use tower_redlock::fencing::{FenceLayer, FenceStore, MemoryFences};
+use tower_redlock::layer::RejectionKind;
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, fencing, key};
 
 use crate::support::{problem, send, text};
 

@@ -10,7 +10,6 @@ mod keys;
 mod lifecycle;
 mod network;
 mod rejections;
-mod released_imports;
 mod shutdown;
 #[path = "../support/mod.rs"]
 mod support;

@@ -14,7 +14,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tower_http::catch_panic::CatchPanicLayer;
-use tower_redlock::{Disconnect, LockScope, RedlockLayer};
+use tower_redlock::layer::Disconnect;
+use tower_redlock::{LockScope, RedlockLayer};
 
 use super::ledger::Ledger;
 use super::payments::Shop;

@@ -11,8 +11,9 @@ use std::time::Duration;
 use fastrand::Rng;
 use redis::aio::MultiplexedConnection;
 use redis::cmd;
+use redlock_core::Config;
 use redlock_core::internals::differential::{Answer, Double, Real, Request, Wire};
-use redlock_core::{Config, ServerAnswer};
+use redlock_core::status::ServerAnswer;
 use tokio::time::sleep;
 
 use crate::RedisServer;

@@ -3,8 +3,10 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use fastrand::Rng;
+use redlock_core::config::{CheckPolicy, Group, Safety, ServerCheck};
 use redlock_core::internals::differential::{Op, OpenReason, Request, Stage};
-use redlock_core::{CheckPolicy, Config, Group, Key, Safety, ServerCheck, Token};
+use redlock_core::locks::Token;
+use redlock_core::{Config, Key};
 
 /// The key of the record that a server has about itself.
 pub(super) const RECORD: &str = "{redlock}:node";

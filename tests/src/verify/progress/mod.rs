@@ -12,8 +12,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::config::WakeUp;
 use redlock_core::testing::Cluster;
-use redlock_core::{ErrorKind, Guard, LockError, LockRequest, Redlock, WakeUp, internals};
+use redlock_core::{ErrorKind, Guard, LockError, LockRequest, Redlock, internals};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 pub use self::slow_links::{SlowLinks, SlowRun};

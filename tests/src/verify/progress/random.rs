@@ -1,7 +1,7 @@
 //! Random workloads.
 
 use fastrand::Rng;
-use redlock_core::WakeUp;
+use redlock_core::config::WakeUp;
 
 use super::{Kind, Millis, Process, Request, Workload};
 

@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fastrand::Rng;
-use redlock_core::{FenceBasis, Guard, Redlock};
+use redlock_core::fencing::FenceBasis;
+use redlock_core::{Guard, Redlock};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 

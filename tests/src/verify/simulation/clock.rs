@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use parking_lot::Mutex;
-use redlock_core::{Clock, Moment};
+use redlock_core::clock::{Clock, Moment};
 use tokio::time::Instant;
 
 use super::RATE_PPM;

@@ -17,9 +17,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
+use redlock_core::Redlock;
+use redlock_core::config::ConfigBuilder;
 use redlock_core::internals::CatchUps;
 use redlock_core::testing::{Checker, Cluster, Violation};
-use redlock_core::{ConfigBuilder, Redlock};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

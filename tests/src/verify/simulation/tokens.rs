@@ -1,7 +1,8 @@
 //! Checks the fencing tokens of a run in which no server loses its data.
 
 use parking_lot::Mutex;
-use redlock_core::{FenceBasis, Guard};
+use redlock_core::Guard;
+use redlock_core::fencing::FenceBasis;
 use tokio::time::Instant;
 
 /// All tokens that clients received.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlock_core::Term;
+use redlock_core::election::Term;
 use redlock_core::testing::{Checker, Cluster, SimulatedServer};
 use tokio::time::{Instant, sleep};
 

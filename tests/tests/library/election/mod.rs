@@ -9,7 +9,8 @@ use std::future::pending;
 use std::ops::Deref;
 use std::time::Duration;
 
-use redlock_core::{Election, LockError, Redlock, Term};
+use redlock_core::election::{Election, Term};
+use redlock_core::{LockError, Redlock};
 use redlock_tests::HANG;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;

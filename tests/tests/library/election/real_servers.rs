@@ -5,7 +5,9 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use redlock_core::{Config, ErrorKind, Provisioned, Redlock, Term};
+use redlock_core::election::Term;
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, Proxy, eventually, provision};
 use tokio::runtime;
 use tokio::sync::mpsc;

@@ -1,7 +1,7 @@
 //! Views of an election report the leader, on simulated servers in virtual time.
 
+use redlock_core::election::{Leadership, Role};
 use redlock_core::testing::Cluster;
-use redlock_core::{Leadership, Role};
 use redlock_tests::HANG;
 use tokio::time::{Instant, sleep, timeout};
 

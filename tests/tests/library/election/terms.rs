@@ -3,8 +3,10 @@
 use std::future::pending;
 use std::time::Duration;
 
+use redlock_core::election::{Role, Term};
+use redlock_core::locks::LeaseState;
 use redlock_core::testing::Cluster;
-use redlock_core::{ErrorKind, LeaseState, Redlock, Role, Term};
+use redlock_core::{ErrorKind, Redlock};
 use redlock_tests::HANG;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};

@@ -4,8 +4,9 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use redlock_core::election::Term;
 use redlock_core::testing::Cluster;
-use redlock_core::{FencingToken, Redlock, Term};
+use redlock_core::{FencingToken, Redlock};
 use redlock_tests::assert_printed;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

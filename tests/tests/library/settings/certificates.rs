@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use redlock_core::{Config, Redlock, Safety, Server};
+use redlock_core::config::{Safety, Server};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Certificates, HANG, RedisServer, eventually};
 
 use super::millis;

@@ -1,6 +1,9 @@
 //! Configurations that are deserialized from a file.
 
-use redlock_core::{Config, ConfigError, Provisioned, Redlock, Released};
+use redlock_core::config::ConfigError;
+use redlock_core::locks::Released;
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, eventually, provision};
 use serde_json::json;
 

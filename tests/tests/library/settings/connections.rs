@@ -1,7 +1,7 @@
 //! The number of connections.
 
 use futures_util::future::join_all;
-use redlock_core::Released;
+use redlock_core::locks::Released;
 use redlock_tests::{Fleet, HANG, RedisServer, eventually};
 
 use super::{build, settings};

@@ -1,6 +1,7 @@
 //! Logins with passwords and ACL users.
 
-use redlock_core::{Config, Redlock, Safety, Server};
+use redlock_core::config::{Safety, Server};
+use redlock_core::{Config, Redlock};
 use redlock_tests::RedisServer;
 
 use super::millis;

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use redlock_core::{Config, ConfigBuilder, LockError, Provisioned, Redlock, Token};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::locks::Token;
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 
 use super::millis;

@@ -13,7 +13,8 @@ mod templates;
 
 use std::time::Duration;
 
-use redlock_core::{ConfigBuilder, Redlock};
+use redlock_core::Redlock;
+use redlock_core::config::ConfigBuilder;
 use redlock_tests::{Fleet, plain_config};
 
 const fn millis(millis: u64) -> Duration {

@@ -1,6 +1,7 @@
 //! Version 0.2.0 keeps the quotes around a prefix, as a process does that has them in its code.
 
-use redlock_core::{Config, ConfigBuilder, Redlock};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, RedisServer, eventually, guarded_config, provision};
 
 use super::build;

@@ -2,8 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use redlock_core::config::{ConfigBuilder, Safety};
+use redlock_core::status::ServerAnswer;
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Safety, ServerAnswer};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{FakeServer, Fleet, HANG, RedisServer, all_answer, eventually};
 use tokio::time::{sleep, timeout};
 

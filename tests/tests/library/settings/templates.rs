@@ -1,6 +1,7 @@
 //! A process whose template was not filled in would lock other keys than the rest.
 
-use redlock_core::{Config, ConfigError};
+use redlock_core::Config;
+use redlock_core::config::ConfigError;
 
 /// Placeholders that no prefix can mean.
 const CERTAIN: [&str; 7] = [

@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use redlock_core::Redlock;
 use redlock_core::internals::resolve_by;
-use redlock_core::{Redlock, Released};
+use redlock_core::locks::Released;
 use redlock_tests::{
     HANG, Log, Optional, Proxy, RedisCluster, RedisServer, eventually, free_port, needs,
     own_process, plain_config,

@@ -1,7 +1,9 @@
 //! Commands for a server are sent in batches. The result of one key does not affect the others.
 
 use futures_util::future::join_all;
-use redlock_core::{Guard, LockError, Redlock, Released, Safety, Token};
+use redlock_core::config::Safety;
+use redlock_core::locks::{Released, Token};
+use redlock_core::{Guard, LockError, Redlock};
 use redlock_tests::{
     FakeServer, Fleet, HANG, RedisServer, Reply, eventually, guarded_config, provision,
 };

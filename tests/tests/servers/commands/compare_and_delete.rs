@@ -1,6 +1,7 @@
 //! Releases use the compare-and-delete command of a server if it has one, and the script otherwise.
 
-use redlock_core::{Redlock, Released, Token};
+use redlock_core::Redlock;
+use redlock_core::locks::{Released, Token};
 use redlock_tests::{
     Command, FakeServer, Fleet, HANG, Reply, all_answer, eventually, plain_config,
 };

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redlock_core::{
-    Config, Credentials, ErrorKind, LeaseState, Provisioned, Redlock, Released, Safety, Server,
-};
+use redlock_core::config::{Credentials, Safety, Server};
+use redlock_core::locks::{LeaseState, Released};
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     Fleet, HANG, RedisServer, SlowClock, all_answer, all_vote, eventually, provision,
 };

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, Provisioned, Redlock, Released, Server};
+use redlock_core::config::Server;
+use redlock_core::locks::Released;
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, RedisServer, provision};
 
 const REDIS_CONF: &str = include_str!("../../../../deploy/redis/redis.conf");

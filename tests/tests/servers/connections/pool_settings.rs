@@ -8,7 +8,8 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::{CustomizeConnection, Pool};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, cmd};
-use redlock_core::{Config, Guard, Redlock, Server};
+use redlock_core::config::Server;
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{
     HANG, Log, RedisServer, eventually, guarded_config, own_process, plain_config, provision,
 };

@@ -8,7 +8,8 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use futures_util::future::{join_all, try_join_all};
 use redis::{Value, cmd};
-use redlock_core::{Config, ConfigBuilder, Guard, Redlock, Server};
+use redlock_core::config::{ConfigBuilder, Server};
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{Fleet, HANG, Optional, RedisServer, eventually, needs, provision};
 
 async fn pool(url: &str) -> Pool<RedisConnectionManager> {

@@ -3,9 +3,9 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use redlock_core::{
-    Config, ConfigBuilder, ErrorKind, Lease, LockError, Provisioned, Redlock, Server, ServerReport,
-};
+use redlock_core::config::{ConfigBuilder, Server};
+use redlock_core::status::{Provisioned, ServerReport};
+use redlock_core::{Config, ErrorKind, Lease, LockError, Redlock};
 use redlock_tests::{
     HANG, Log, RedisServer, all_answer, all_vote, eventually, own_process, provision,
 };

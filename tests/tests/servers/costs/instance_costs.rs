@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use redlock_core::{ConfigBuilder, Redlock};
+use redlock_core::Redlock;
+use redlock_core::config::ConfigBuilder;
 use redlock_tests::{HANG, Proxy, RedisServer, eventually, guarded_config, provision};
 use tower_redlock::idempotency::RedisRecords;
 

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use redlock_core::{Config, ErrorKind, Redlock, Released};
+use redlock_core::locks::Released;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, own_process, provision};
 use tokio::task::coop::unconstrained;
 

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, ErrorKind, Key, Provisioned, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::status::Provisioned;
+use redlock_core::{Config, ErrorKind, Key, Redlock};
 use redlock_tests::{FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply, provision};
 use tokio::time::timeout;
 

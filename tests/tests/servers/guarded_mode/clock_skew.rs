@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use redlock_core::clock::{Clock, Moment, SystemClock};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::status::ServerAnswer;
 use redlock_core::testing::Cluster;
-use redlock_core::{
-    Clock, Config, ConfigBuilder, Guard, Moment, Redlock, ServerAnswer, SystemClock,
-};
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{
     FakeServer, Fleet, HANG, LONG_TTL, Proxy, RedisServer, Reply, all_vote, eventually, provision,
 };

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use redlock_core::{Config, Provisioned, Redlock, RingScheme, ServerAnswer};
+use redlock_core::config::RingScheme;
+use redlock_core::status::{Provisioned, ServerAnswer};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 use tokio::time::sleep;
 

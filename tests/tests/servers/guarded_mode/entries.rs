@@ -4,7 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{CheckPolicy, Key, LockError, Redlock, Released, ServerCheck};
+use redlock_core::config::{CheckPolicy, ServerCheck};
+use redlock_core::locks::Released;
+use redlock_core::{Key, LockError, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Optional, RedisCluster, RedisServer, all_vote, eventually, keep_entries,
     needs, provision,

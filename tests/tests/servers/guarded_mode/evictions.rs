@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use redlock_core::{CheckPolicy, Guard, LockError, Redlock, Released, Safety, ServerCheck};
+use redlock_core::config::{CheckPolicy, Safety, ServerCheck};
+use redlock_core::locks::Released;
+use redlock_core::{Guard, LockError, Redlock};
 use redlock_tests::{
     FakeServer, HANG, LONG_TTL, Log, RedisServer, Reply, all_answer, eventually, own_process,
     provision,

@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{
-    Clock, FenceBasis, Guard, Moment, Provisioned, Redlock, Released, ServerAnswer, SystemClock,
-};
+use redlock_core::clock::{Clock, Moment, SystemClock};
+use redlock_core::fencing::FenceBasis;
+use redlock_core::locks::Released;
+use redlock_core::status::{Provisioned, ServerAnswer};
+use redlock_core::{Guard, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, eventually, provision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -3,7 +3,9 @@
 use std::collections::HashSet;
 
 use futures_util::future::join_all;
-use redlock_core::{Clock, FenceBasis, Moment, Redlock, SystemClock};
+use redlock_core::Redlock;
+use redlock_core::clock::{Clock, Moment, SystemClock};
+use redlock_core::fencing::FenceBasis;
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 
 use super::{SHORT, provisioned, redlock, settings};

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use redlock_core::Redlock;
+use redlock_core::config::ConfigBuilder;
 use redlock_core::testing::Cluster;
-use redlock_core::{ConfigBuilder, Redlock};
 use redlock_tests::{HANG, LONG_TTL, Proxy, RedisServer, eventually, provision};
 use tokio::time::sleep;
 

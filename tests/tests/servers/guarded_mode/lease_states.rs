@@ -5,7 +5,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{ErrorKind, LeaseState, LostReason, Provisioned, Redlock};
+use redlock_core::locks::{LeaseState, LostReason};
+use redlock_core::status::Provisioned;
+use redlock_core::{ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, clean_command, eventually, provision};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::timeout;

@@ -27,7 +27,9 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use redlock_core::{Config, ConfigBuilder, Guard, KeyReader, Provisioned, Redlock, ServerAnswer};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::status::{Provisioned, ServerAnswer};
+use redlock_core::{Config, Guard, KeyReader, Redlock};
 use redlock_tests::{Fleet, HANG, eventually, lock_server, provision};
 
 /// The same for every TTL, so that a short one makes no speed test of a lock.

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, cmd};
+use redlock_core::clock::Moment;
 use redlock_core::internals::differential::{Op, OpenReason, Request, Stage, Wire};
 use redlock_core::internals::scenario::{Caller, Double, Script, script};
-use redlock_core::{Config, Key, Moment};
+use redlock_core::{Config, Key};
 use redlock_tests::RedisServer;
 use serde_json::json;
 

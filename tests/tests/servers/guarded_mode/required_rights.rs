@@ -2,7 +2,9 @@
 
 use std::future::IntoFuture;
 
-use redlock_core::{Provisioned, Redlock, Released};
+use redlock_core::Redlock;
+use redlock_core::locks::Released;
+use redlock_core::status::Provisioned;
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually, provision};
 
 use super::settings;

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{FenceBasis, LeaseState, Redlock, Released};
+use redlock_core::Redlock;
+use redlock_core::fencing::FenceBasis;
+use redlock_core::locks::{LeaseState, Released};
 use redlock_tests::{Fleet, HANG, eventually};
 use tokio::time::sleep;
 

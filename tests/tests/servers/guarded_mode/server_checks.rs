@@ -1,6 +1,7 @@
 //! Server checks: the default policies, and the effect of a failed check.
 
-use redlock_core::{CheckPolicy, Redlock, ServerCheck};
+use redlock_core::Redlock;
+use redlock_core::config::{CheckPolicy, ServerCheck};
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, ServerOptions, eventually};
 
 use super::settings;

@@ -2,7 +2,8 @@
 //! answer.
 
 use futures_util::future::join_all;
-use redlock_core::{Redlock, Released};
+use redlock_core::Redlock;
+use redlock_core::locks::Released;
 use redlock_tests::{HANG, LONG_TTL, RedisServer, all_vote, eventually, keep_entries, provision};
 
 use super::settings;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::Redlock;
+use redlock_core::config::Safety;
 use redlock_core::locks::Released;
-use redlock_core::{Redlock, Safety};
 use redlock_tests::{
     Fleet, HANG, Log, all_answer, eventually, guarded_config, own_process, provision,
 };

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, ErrorKind, LockError, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::{Config, ErrorKind, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, all_answer, guarded_config, provision};
 use tokio::time::timeout;
 

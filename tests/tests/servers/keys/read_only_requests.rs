@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redis::cmd;
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, LONG_TTL, RedisServer, provision};
 
 /// Possible values of other programs: an empty one, as from `SET key ""` in a shell script, and

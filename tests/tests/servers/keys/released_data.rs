@@ -4,7 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use redlock_core::{Config, Key, Redlock, Released, Token};
+use redlock_core::locks::{Released, Token};
+use redlock_core::{Config, Key, Redlock};
 use redlock_tests::{HANG, Optional, RedisServer, eventually, needs};
 
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/released-0.2.0");

@@ -1,7 +1,9 @@
 //! The names that the library reserves on servers: no lock can use them, and similar names of other
 //! programs are not touched.
 
-use redlock_core::{ErrorKind, Guard, Key, Provisioned, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::status::Provisioned;
+use redlock_core::{ErrorKind, Guard, Key, Redlock};
 use redlock_tests::{Fleet, HANG, eventually, guarded_config, provision};
 
 /// Reserved names and similar ones, with and without braces and a prefix.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ErrorKind, Redlock, Released, Safety, Token};
+use redlock_core::config::Safety;
+use redlock_core::locks::{Released, Token};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, all_vote, eventually, provision};
 
 /// Long enough for a busy machine, and short enough to wait for its end.

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, join_all};
+use redlock_core::config::{ConfigBuilder, Safety};
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, ConfigBuilder, ErrorKind, LockError, Redlock, Safety};
+use redlock_core::{Config, ErrorKind, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, RedisServer, all_answer, eventually, provision};
 use tokio::time::{Instant, timeout};
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use redlock_core::{ConfigBuilder, ErrorKind, Guard, LockError, Redlock, Released, Safety};
+use redlock_core::config::{ConfigBuilder, Safety};
+use redlock_core::locks::Released;
+use redlock_core::{ErrorKind, Guard, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, all_vote, eventually, guarded_config, in_step_with, provision};
 use tokio::time::{sleep, timeout};
 

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use futures_util::FutureExt;
-use redlock_core::{
-    Clock, Config, ErrorKind, LeaseState, LostReason, Moment, Redlock, Released, Safety,
-    SystemClock,
-};
+use redlock_core::clock::{Clock, Moment, SystemClock};
+use redlock_core::config::Safety;
+use redlock_core::locks::{LeaseState, LostReason, Released};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, eventually, own_process,
 };

@@ -7,8 +7,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::config::{ConfigBuilder, Safety};
+use redlock_core::locks::Released;
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, ConfigBuilder, ErrorKind, Redlock, Released, Safety};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, Proxy, all_answer, eventually, plain_config};
 use tokio::time::timeout;
 

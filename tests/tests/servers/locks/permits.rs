@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Config, Guard, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, all_answer, eventually, guarded_config, in_step_with, plain_config,
     provision,

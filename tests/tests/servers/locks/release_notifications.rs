@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use redis::cmd;
-use redlock_core::{ConfigBuilder, ErrorKind, Guard, LockError, Redlock, Safety, WakeUp};
+use redlock_core::config::{ConfigBuilder, Safety, WakeUp};
+use redlock_core::{ErrorKind, Guard, LockError, Redlock};
 use redlock_tests::{
     Command, FakeServer, Fleet, HANG, LONG_TTL, Optional, RedisServer, Reply, ServerOptions,
     all_answer, all_vote, eventually, in_step_with, needs, plain_config, provision,

@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ErrorKind, GroupHealth, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::status::GroupHealth;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 
-fn config(fleet: &Fleet) -> redlock_core::ConfigBuilder {
+fn config(fleet: &Fleet) -> redlock_core::config::ConfigBuilder {
     Config::servers(fleet.urls()).server_deadline(Duration::from_secs(2))
 }
 
@@ -77,8 +79,8 @@ async fn health_reports_servers_in_quarantine_as_not_voting() {
     let redlock = Redlock::new(config(&fleet).ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
     eventually(HANG, "the servers to be quarantined", async || {
         let group = redlock.health().await.unwrap().remove(0);
-        let quarantined = |report: &redlock_core::ServerReport| {
-            matches!(report.answer, redlock_core::ServerAnswer::Quarantined { .. })
+        let quarantined = |report: &redlock_core::status::ServerReport| {
+            matches!(report.answer, redlock_core::status::ServerAnswer::Quarantined { .. })
         };
         !group.has_majority() && group.voting() == 0 && group.servers.iter().all(quarantined)
     })

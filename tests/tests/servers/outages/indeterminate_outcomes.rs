@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ErrorKind, Guard, LeaseState, LockError, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::{LeaseState, Released};
+use redlock_core::{Config, ErrorKind, Guard, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, all_answer, eventually, provision};
 
 /// A lock on three servers. The first has lost it, and the second is silent.

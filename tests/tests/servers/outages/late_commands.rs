@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, Cmd, RedisResult, Value, cmd};
-use redlock_core::{Config, ErrorKind, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     HANG, LONG_TTL, Proxy, RedisServer, ServerOptions, all_answer, eventually, provision,
 };

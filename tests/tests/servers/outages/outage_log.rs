@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
-use redlock_core::{CheckPolicy, Config, ConfigBuilder, ErrorKind, Redlock, Safety, ServerCheck};
+use redlock_core::config::{CheckPolicy, ConfigBuilder, Safety, ServerCheck};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, Log, eventually, own_process};
 use tracing::Level;
 

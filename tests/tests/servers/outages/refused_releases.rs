@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use redis::cmd;
-use redlock_core::{Config, Guard, Redlock, Released, Safety};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::{Config, Guard, Redlock};
 use redlock_tests::{
     FakeServer, Fleet, HANG, LONG_TTL, Optional, RedisServer, Reply, all_answer, eventually, needs,
     provision,

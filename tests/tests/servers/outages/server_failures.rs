@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use redlock_core::{ErrorKind, Redlock, Released, ServerAnswer};
+use redlock_core::locks::Released;
+use redlock_core::status::ServerAnswer;
+use redlock_core::{ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, Proxy, all_answer, eventually, lock_server, plain_config};
 use tokio::time::timeout;
 

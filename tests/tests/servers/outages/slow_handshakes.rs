@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use redis::InfoDict;
-use redlock_core::{Config, ConfigBuilder, Redlock, Safety, Server};
+use redlock_core::config::{ConfigBuilder, Safety, Server};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     HANG, LONG_TTL, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
 };

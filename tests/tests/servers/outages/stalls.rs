@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ErrorKind, Redlock, Safety, Server};
+use redlock_core::config::{Safety, Server};
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     Fleet, LONG_TTL, Proxy, RedisServer, all_answer, in_step_with, lock_server, provision,
 };

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use redlock_core::{Config, Server};
+use redlock_core::Config;
+use redlock_core::config::Server;
 use redlock_tests::{HANG, RedisServer, eventually};
 use tempfile::TempDir;
 

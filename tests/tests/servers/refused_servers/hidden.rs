@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use redlock_core::{Config, KeyReader, Redlock, Released};
+use redlock_core::locks::Released;
+use redlock_core::{Config, KeyReader, Redlock};
 use redlock_tests::{
     Command, FakeServer, HANG, LONG_TTL, Log, Proxy, RedisServer, Reply, all_answer, eventually,
     own_process,

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{CheckPolicy, Config, ConfigBuilder, Redlock, Safety, ServerCheck};
+use redlock_core::config::{CheckPolicy, ConfigBuilder, Safety, ServerCheck};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, Proxy, eventually};
 
 /// Forwards each connection to the next server.

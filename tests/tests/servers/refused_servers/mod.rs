@@ -13,9 +13,10 @@ mod traffic;
 
 use std::time::Duration;
 
-use redlock_core::{
-    Config, ErrorKind, LockError, Redlock, Released, Safety, ServerAnswer, ServerReport,
-};
+use redlock_core::config::Safety;
+use redlock_core::locks::Released;
+use redlock_core::status::{ServerAnswer, ServerReport};
+use redlock_core::{Config, ErrorKind, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 use tokio::time::timeout;
 

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
+use redlock_core::config::{ConfigBuilder, Server};
 use redlock_core::internals::resolve_by;
-use redlock_core::{ConfigBuilder, Guard, Redlock, Server, ServerAnswer, ServerReport};
+use redlock_core::status::{ServerAnswer, ServerReport};
+use redlock_core::{Guard, Redlock};
 use redlock_tests::{
     FakeServer, Fleet, HANG, LONG_TTL, Proxy, RedisServer, all_answer, all_vote, eventually,
     free_port, guarded_config, plain_config, provision,

@@ -1,6 +1,7 @@
 //! Servers that vote in general but refuse a certain command.
 
-use redlock_core::{ErrorKind, Released};
+use redlock_core::ErrorKind;
+use redlock_core::locks::Released;
 use redlock_tests::{Command, FakeServer, Fleet, HANG, LONG_TTL, RedisServer, Reply, eventually};
 
 use super::{check_reason, no_lock, redlock};

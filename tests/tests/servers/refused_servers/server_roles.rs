@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use redlock_core::{ErrorKind, Released};
+use redlock_core::ErrorKind;
+use redlock_core::locks::Released;
 use redlock_tests::{FakeServer, Fleet, HANG, Optional, RedisServer, Reply, eventually, needs};
 
 use super::{check_reason, never_votes, no_lock, redlock};

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Redlock, ServerAnswer};
+use redlock_core::Redlock;
+use redlock_core::status::ServerAnswer;
 use redlock_tests::{HANG, Optional, RedisServer, eventually, guarded_config, needs, provision};
 
 /// The handshakes, the logins and the bytes that a server has received.

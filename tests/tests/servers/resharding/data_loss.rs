@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Group, Redlock};
+use redlock_core::Redlock;
+use redlock_core::config::Group;
 use redlock_tests::{Fleet, HANG, all_vote, eventually};
 use tokio::time::timeout;
 

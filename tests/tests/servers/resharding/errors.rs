@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use redlock_core::status::ServerAnswer;
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, LockError, Redlock, ServerAnswer};
+use redlock_core::{Config, LockError, Redlock};
 use tokio::time::sleep;
 
 const DEADLINE: Duration = Duration::from_millis(100);

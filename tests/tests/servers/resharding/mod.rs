@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use redlock_core::{
-    Config, ConfigBuilder, ErrorKind, FencingToken, Group, LockError, Redlock, Safety,
-};
+use redlock_core::config::{ConfigBuilder, Group, Safety};
+use redlock_core::{Config, ErrorKind, FencingToken, LockError, Redlock};
 use redlock_tests::{Fleet, HANG, eventually};
 use tokio::task::JoinSet;
 

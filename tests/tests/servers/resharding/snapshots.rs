@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use redlock_core::{Config, ConfigBuilder, Redlock};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Fleet, HANG, all_vote, eventually};
 use tokio::time::timeout;
 

@@ -1,6 +1,8 @@
 //! Failovers behind a real HAProxy. The old primary wakes up again, and nobody demotes it.
 
-use redlock_core::{CauseKind, Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::status::CauseKind;
+use redlock_core::{Config, Redlock};
 use redlock_tests::testkit::HaProxy;
 use redlock_tests::{HANG, LONG_TTL, RedisServer, eventually};
 

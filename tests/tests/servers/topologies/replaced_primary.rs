@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
-use redlock_core::{Config, Redlock, Safety, Server};
+use redlock_core::config::{Safety, Server};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Fleet, LONG_TTL, Proxy, RedisServer, all_answer, in_long_steps_with, provision,
 };

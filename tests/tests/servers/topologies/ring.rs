@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{
-    Config, ConfigBuilder, ErrorKind, Group, Redlock, Released, RingScheme, Safety,
-};
+use redlock_core::config::{ConfigBuilder, Group, RingScheme, Safety};
+use redlock_core::locks::Released;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 
 const NAMES: [&str; 3] = ["eu", "us", "ap"];

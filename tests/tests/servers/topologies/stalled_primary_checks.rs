@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use redlock_core::{Redlock, Server};
+use redlock_core::Redlock;
+use redlock_core::config::Server;
 use redlock_tests::{
     FakeServer, HANG, Optional, Proxy, RedisCluster, Sentinels, all_answer, eventually, needs,
     plain_config,

@@ -3,7 +3,7 @@
 use std::fs;
 
 use http::request::Parts;
-use redlock_core::Safety;
+use redlock_core::config::Safety;
 use redlock_tests::{Log, clean_command, own_process};
 use tokio::process::Command;
 

@@ -1,6 +1,6 @@
 //! Files in which further columns follow the ids.
 
-use redlock_core::Safety;
+use redlock_core::config::Safety;
 
 use super::{HOUR, Shop, attempt, plant, records};
 use crate::SECRET;

@@ -6,7 +6,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Stdio;
 
 use futures_util::future::join_all;
-use redlock_core::Safety;
+use redlock_core::config::Safety;
 use redlock_tests::{HANG, eventually};
 use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process};

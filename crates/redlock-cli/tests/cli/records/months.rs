@@ -1,6 +1,6 @@
 //! The unit `M` in `--older-than`, which means months.
 
-use redlock_core::Safety;
+use redlock_core::config::Safety;
 
 use super::{HOUR, MONTH, Shop, attempt, plant, results};
 use crate::Ended;

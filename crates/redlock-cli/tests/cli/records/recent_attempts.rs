@@ -1,7 +1,7 @@
 //! The time of the latest attempt, and `settle --not-done --older-than`.
 
 use http::request::Parts;
-use redlock_core::Safety;
+use redlock_core::config::Safety;
 use redlock_tests::{HANG, eventually};
 use serde_json::Value;
 use tower_redlock::idempotency::{Attempt, Existing, RecordStore, Unfinished};

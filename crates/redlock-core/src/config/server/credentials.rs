@@ -93,7 +93,7 @@ impl Server {
     /// });
     /// let config = Config::servers([server]).build()?;
     /// # assert!(!format!("{config:?}").contains("s3cret"));
-    /// # Ok::<(), redlock_core::ConfigError>(())
+    /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```
     ///
     /// - Each call may take up to 5 s. It runs on the task of a connection, so it must not block

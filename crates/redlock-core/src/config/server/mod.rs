@@ -88,7 +88,7 @@ const DEFAULT_PORT: u16 = 6379;
 /// `sentinel_username`, and `sentinel_password` or `sentinel_password_file`, are the login of the
 /// Sentinels. The certificates apply to the primary and to the Sentinels.
 ///
-/// [`ConfigBuilder::build`](crate::ConfigBuilder::build) returns an error for a server that can't
+/// [`ConfigBuilder::build`](crate::config::ConfigBuilder::build) returns an error for a server that can't
 /// be used. `Debug` hides the password. It hides the user name too, because a password may have
 /// been written in the place of the user name by mistake.
 ///
@@ -120,7 +120,7 @@ const DEFAULT_PORT: u16 = 6379;
 /// # Redis Cluster
 ///
 /// A Redis Cluster or Valkey Cluster counts as one server. All keys are in the slot of the hash tag
-/// in the [`key_prefix`](crate::ConfigBuilder::key_prefix), so the primary that owns this slot has
+/// in the [`key_prefix`](crate::config::ConfigBuilder::key_prefix), so the primary that owns this slot has
 /// all locks.
 ///
 /// ```
@@ -130,7 +130,7 @@ const DEFAULT_PORT: u16 = 6379;
 /// let cluster = Server::from("rediss+cluster://node-1,node-2:7000").username("locker").auth("secret");
 /// let config = Config::servers([cluster]).build()?;
 /// assert_eq!(config.key_prefix(), b"{locks}:");
-/// # Ok::<(), redlock_core::ConfigError>(())
+/// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 ///
 /// The seeds in the URL are any nodes of the cluster, primaries or replicas. One of them has to
@@ -154,12 +154,12 @@ const DEFAULT_PORT: u16 = 6379;
 /// In each process, one thread asks all primaries for the owner of the slot once a second, on one
 /// connection to each primary. Locks need a majority of the primaries to name the same owner, so
 /// use three shards or more. After a failover, no new lock is granted for one
-/// [`max_ttl`](crate::ConfigBuilder::max_ttl) plus 3 seconds. The same pause follows if the slot of
+/// [`max_ttl`](crate::config::ConfigBuilder::max_ttl) plus 3 seconds. The same pause follows if the slot of
 /// the locks migrates to another node, or if any other slot migrates to the node that has the
 /// locks.
 ///
 /// A cluster has only database 0, and is the only server of its group. Several clusters can be
-/// [named groups](crate::Group::named) of one configuration.
+/// [named groups](crate::config::Group::named) of one configuration.
 #[derive(Clone)]
 pub struct Server {
     endpoint: Endpoint,
@@ -318,7 +318,7 @@ impl Server {
     /// password is the first line. Each new connection reads the file again. Replaces
     /// [`auth`](Self::auth) and [`credentials`](Self::credentials).
     ///
-    /// [`build`](crate::ConfigBuilder::build) returns an error if the file can't be used.
+    /// [`build`](crate::config::ConfigBuilder::build) returns an error if the file can't be used.
     ///
     /// Default: none.
     #[must_use]
@@ -357,7 +357,7 @@ impl Server {
     /// Sets the file with the certificate authorities to trust, in PEM, and turns TLS on. Each new
     /// connection reads the file again.
     ///
-    /// [`build`](crate::ConfigBuilder::build) returns an error if the file can't be used.
+    /// [`build`](crate::config::ConfigBuilder::build) returns an error if the file can't be used.
     ///
     /// Default: the authorities that the system trusts.
     #[must_use]
@@ -371,7 +371,7 @@ impl Server {
     /// [`tls_key_file`](Self::tls_key_file). Each new connection reads both files again, so a
     /// renewed certificate needs no restart.
     ///
-    /// [`build`](crate::ConfigBuilder::build) returns an error if the files can't be used.
+    /// [`build`](crate::config::ConfigBuilder::build) returns an error if the files can't be used.
     ///
     /// Default: none.
     #[must_use]

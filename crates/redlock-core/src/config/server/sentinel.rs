@@ -31,7 +31,7 @@ impl Server {
     /// let primary = Server::sentinel("mymaster", sentinels).username("locker").auth("secret");
     /// let config = Config::servers([primary]).build()?;
     /// assert_eq!(config.groups().next().unwrap().1, ["mymaster/0"]);
-    /// # Ok::<(), redlock_core::ConfigError>(())
+    /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```
     ///
     /// The other methods of [`Server`] set the login, the database and TLS of the primary. The
@@ -43,7 +43,7 @@ impl Server {
     /// describes a failover.
     ///
     /// The server must be the only one in its group, because a replica is not independent of its
-    /// primary. [`build`](crate::ConfigBuilder::build) returns an error otherwise.
+    /// primary. [`build`](crate::config::ConfigBuilder::build) returns an error otherwise.
     ///
     /// [guide]: crate::guide::failovers#sentinel
     #[must_use]

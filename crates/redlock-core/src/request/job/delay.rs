@@ -97,9 +97,10 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
+    use crate::config::Safety;
     use crate::internals::resolve_by;
     use crate::testing::Cluster;
-    use crate::{Config, Redlock, Safety};
+    use crate::{Config, Redlock};
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_resolver_may_take_more_of_min_hold_than_an_outage() {

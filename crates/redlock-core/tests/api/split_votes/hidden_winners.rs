@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use redlock_core::config::Safety;
 use redlock_core::testing::Cluster;
-use redlock_core::{ErrorKind, LockRequest, Redlock, Safety};
+use redlock_core::{ErrorKind, LockRequest, Redlock};
 use tokio::time::{Instant, sleep};
 
 use super::{HOURLY, MILLISECOND, NIGHTLY, SECOND, connect, job, machine, run};

@@ -7,7 +7,8 @@ mod simultaneous_starts;
 
 use std::time::Duration;
 
-use redlock_core::{ConfigBuilder, ErrorKind, LockRequest, Redlock};
+use redlock_core::config::ConfigBuilder;
+use redlock_core::{ErrorKind, LockRequest, Redlock};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use futures_util::future::join_all;
+use redlock_core::config::Safety;
 use redlock_core::testing::{Cluster, SimulatedServer};
-use redlock_core::{ErrorKind, Redlock, Safety};
+use redlock_core::{ErrorKind, Redlock};
 use tokio::runtime::Builder;
 use tokio::time::{sleep, timeout};
 

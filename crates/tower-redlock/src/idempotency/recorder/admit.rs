@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use http::Response;
-use redlock_core::LostReason;
+use redlock_core::locks::LostReason;
 
 use super::Recording;
 use crate::idempotency::body::Buffer;

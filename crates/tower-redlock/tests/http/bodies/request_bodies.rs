@@ -22,7 +22,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tower::limit::ConcurrencyLimit;
 use tower::{Layer, ServiceBuilder, ServiceExt, service_fn};
-use tower_redlock::{LockResource, Locked, ReadBodyLayer, RedlockLayer, WholeBody, key};
+use tower_redlock::read_body::{ReadBodyLayer, WholeBody};
+use tower_redlock::{LockResource, Locked, RedlockLayer, key};
 
 use crate::support::{problem, text};
 

@@ -27,8 +27,10 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{ServiceBuilder, ServiceExt};
 use tower_http::timeout::RequestBodyTimeoutLayer;
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{FenceLayer, LockResource, Locked, MemoryFences, ReadBodyLayer, RedlockLayer};
+use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 const BODY: &[u8] = &[b'x'; 30_000];
 const SIZED: &str = "content-length: 30000";

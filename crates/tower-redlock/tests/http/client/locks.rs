@@ -12,7 +12,9 @@ use redlock_tests::HANG;
 use tokio::time::timeout;
 use tower::{Layer, ServiceExt};
 use tower_redlock::client::RetryLayer;
-use tower_redlock::{FenceLayer, MemoryFences, RedlockLayer, RetryAfter, key};
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
+use tower_redlock::layer::RetryAfter;
+use tower_redlock::{RedlockLayer, key};
 
 use super::{hyper_client, patient, send, serve};
 use crate::support::Gate;

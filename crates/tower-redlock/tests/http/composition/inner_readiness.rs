@@ -12,7 +12,8 @@ use tokio::task::JoinHandle;
 use tower::buffer::Buffer;
 use tower::limit::ConcurrencyLimit;
 use tower::{Layer, Service, ServiceExt, service_fn};
-use tower_redlock::{Disconnect, Lost, RedlockLayer, RedlockService, ResponseBody, key};
+use tower_redlock::layer::{Disconnect, Lost, RedlockService, ResponseBody};
+use tower_redlock::{RedlockLayer, key};
 
 use crate::support::Gate;
 

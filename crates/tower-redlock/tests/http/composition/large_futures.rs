@@ -19,7 +19,9 @@ use tower::{Layer, Service, ServiceExt, service_fn};
 use tower_redlock::client::RetryLayer;
 use tower_redlock::fencing::{self, FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{self, IdempotencyLayer, MemoryRecords};
-use tower_redlock::{Disconnect, ReadBodyLayer, RedlockLayer, key};
+use tower_redlock::layer::Disconnect;
+use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{RedlockLayer, key};
 
 /// The memory that the handler keeps across an await.
 const BUFFER: usize = 64 << 10;

@@ -10,9 +10,9 @@ use axum::routing::post;
 use http::{Request, StatusCode};
 use redlock_core::{Key, Redlock};
 use serde::Deserialize;
-use tower_redlock::{
-    LockResource, LockScope, Locked, LockedRejection, RedlockLayer, RejectionKind,
-};
+use tower_redlock::extract::LockedRejection;
+use tower_redlock::layer::RejectionKind;
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
 
 use crate::support::{problem, send};
 use crate::{AccountId, is_held};

@@ -6,7 +6,8 @@ use axum::routing::{any, get, post};
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Request, StatusCode};
 use redlock_core::{Key, Redlock};
-use tower_redlock::{KeyRejection, Locked, RedlockLayer, key};
+use tower_redlock::key::KeyRejection;
+use tower_redlock::{Locked, RedlockLayer, key};
 
 use crate::support::{Gate, problem, send};
 use crate::{AccountId, keyed, with_key};

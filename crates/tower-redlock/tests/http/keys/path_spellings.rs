@@ -13,8 +13,9 @@ use http::{Request, StatusCode};
 use redlock_core::Redlock;
 use tower::util::MapRequestLayer;
 use tower::{Layer, ServiceExt};
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{FenceLayer, LockScope, MemoryFences, RedlockLayer, fencing, key};
+use tower_redlock::{LockScope, RedlockLayer, fencing, key};
 
 use crate::support::{Gate, send, text};
 

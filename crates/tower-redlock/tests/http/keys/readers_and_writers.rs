@@ -15,10 +15,9 @@ use redlock_core::{Key, Redlock};
 use redlock_tests::{Fleet, HANG};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
-use tower_redlock::{
-    Exclusive, LockResource, LockScope, Locked, Permits, Read, RedlockLayer, Rejection, RetryAfter,
-    Write,
-};
+use tower_redlock::extract::{Exclusive, Permits, Read, Write};
+use tower_redlock::layer::RetryAfter;
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection};
 
 use crate::support::{Client, Gate, problem, redlock_on, send, serve};
 

@@ -5,8 +5,9 @@ use axum::routing::any;
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
 use redlock_core::Redlock;
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{FenceLayer, MemoryFences, RedlockLayer, key};
+use tower_redlock::{RedlockLayer, key};
 
 use crate::support::{Gate, send};
 use crate::{keyed, with_key};

@@ -204,7 +204,7 @@ async fn the_lease_of_several_locks_is_the_one_that_ends_first() {
         second.lost().await;
         accounts.lease().unwrap().key().as_bytes().escape_ascii().to_string()
     };
-    let layer = RedlockLayer::scope_only(redlock).on_lost(tower_redlock::Lost::Continue);
+    let layer = RedlockLayer::scope_only(redlock).on_lost(tower_redlock::layer::Lost::Continue);
     let app = Router::new().route("/{from}/{to}", post(handler)).layer(layer);
     let response = Client::connect(serve(app).await).await.send(Request::post("/7/8"), "").await;
 

@@ -11,7 +11,8 @@ use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, own_process};
 use tokio::time::{Instant, sleep, timeout};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{Disconnect, LockScope, Lost, RedlockLayer, key};
+use tower_redlock::layer::{Disconnect, Lost};
+use tower_redlock::{LockScope, RedlockLayer, key};
 use tracing::Level;
 
 use crate::support::{Gate, send};

@@ -12,7 +12,8 @@ use http::{Request, StatusCode};
 use redlock_core::{Key, Lease, Redlock, testing::Cluster};
 use redlock_tests::assert_printed;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{LockResource, LockScope, Locked, OnUnavailable, RedlockLayer, Rejection, key};
+use tower_redlock::layer::OnUnavailable;
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::support::send;
 

@@ -8,7 +8,8 @@ use http::Request;
 use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use tokio::time::sleep;
-use tower_redlock::{Disconnect, Lost, OnUnavailable, RedlockLayer, key};
+use tower_redlock::layer::{Disconnect, Lost, OnUnavailable};
+use tower_redlock::{RedlockLayer, key};
 
 use crate::support::send;
 

@@ -15,7 +15,8 @@ use redlock_tests::{HANG, eventually};
 use tokio::sync::mpsc;
 use tower::{Layer, Service, ServiceExt};
 use tower_http::catch_panic::CatchPanicLayer;
-use tower_redlock::{Disconnect, Hold, LockScope, Lost, RedlockLayer, RejectionKind};
+use tower_redlock::layer::{Disconnect, Hold, Lost, RejectionKind};
+use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::is_held;
 use crate::support::{Gate, problem, send};

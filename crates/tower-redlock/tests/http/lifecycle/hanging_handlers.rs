@@ -12,7 +12,8 @@ use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
-use tower_redlock::{Disconnect, Hold, RedlockLayer, key};
+use tower_redlock::layer::{Disconnect, Hold};
+use tower_redlock::{RedlockLayer, key};
 use tracing::Level;
 
 use crate::support::{Gate, problem, send, text};

@@ -9,7 +9,8 @@ use http::{Request, StatusCode};
 use redlock_core::Redlock;
 use redlock_tests::{Log, own_process};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, REPLAYED};
-use tower_redlock::{Disconnect, Hold, LockScope, Lost, RedlockLayer, key};
+use tower_redlock::layer::{Disconnect, Hold, Lost};
+use tower_redlock::{LockScope, RedlockLayer, key};
 use tracing::Level;
 
 use crate::support::{problem, send};

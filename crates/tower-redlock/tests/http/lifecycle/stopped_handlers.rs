@@ -10,7 +10,8 @@ use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
 use tokio::runtime::Builder;
 use tokio::time::Instant;
-use tower_redlock::{Disconnect, OnUnavailable, RedlockLayer, key};
+use tower_redlock::layer::{Disconnect, OnUnavailable};
+use tower_redlock::{RedlockLayer, key};
 use tracing::Level;
 
 use crate::support::{Gate, send};

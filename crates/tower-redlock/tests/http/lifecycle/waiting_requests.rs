@@ -15,7 +15,8 @@ use redlock_core::testing::Cluster;
 use redlock_tests::own_process;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::{Instant, sleep};
-use tower_redlock::{OnUnavailable, RedlockLayer};
+use tower_redlock::RedlockLayer;
+use tower_redlock::layer::OnUnavailable;
 
 use crate::support::{Gate, send};
 

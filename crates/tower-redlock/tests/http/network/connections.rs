@@ -18,7 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tower_redlock::{Hold, LockScope, RedlockLayer, Rejection};
+use tower_redlock::layer::Hold;
+use tower_redlock::{LockScope, RedlockLayer, Rejection};
 
 use crate::support::{Gate, redlock_on};
 

@@ -16,7 +16,8 @@ use redlock_tests::{Fleet, HANG, Proxy, RedisServer, Sentinels, eventually, prov
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tower_redlock::{Disconnect, RedlockLayer, idempotency, key};
+use tower_redlock::layer::Disconnect;
+use tower_redlock::{RedlockLayer, idempotency, key};
 
 use crate::support::{Gate, redlock_on, send};
 

@@ -14,7 +14,8 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord};
-use tower_redlock::{Hold, LockScope, RedlockLayer, RejectionKind, key};
+use tower_redlock::layer::{Hold, RejectionKind};
+use tower_redlock::{LockScope, RedlockLayer, key};
 
 fn per_order(redlock: &Redlock) -> RedlockLayer {
     RedlockLayer::new(redlock.clone(), key::header(HeaderName::from_static("x-order")))

@@ -15,7 +15,8 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
-use tower_redlock::{ReadBodyLayer, RedlockLayer};
+use tower_redlock::RedlockLayer;
+use tower_redlock::read_body::ReadBodyLayer;
 
 use crate::support::Gate;
 

@@ -14,7 +14,8 @@ use redlock_tests::{HANG, LONG_TTL, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::coop::unconstrained;
-use tower_redlock::{Hold, RedlockLayer, key};
+use tower_redlock::layer::Hold;
+use tower_redlock::{RedlockLayer, key};
 
 use crate::support::{Gate, problem, send, text};
 

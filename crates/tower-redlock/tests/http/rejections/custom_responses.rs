@@ -12,11 +12,11 @@ use futures_util::stream;
 use http::{Method, Request, StatusCode};
 use redlock_core::Redlock;
 use tower::ServiceExt;
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{
-    FenceLayer, Locked, MemoryFences, ReadBodyLayer, RedlockLayer, Rejection, RejectionKind,
-    RejectionResponse, key,
-};
+use tower_redlock::layer::{RejectionKind, RejectionResponse};
+use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{Locked, RedlockLayer, Rejection, key};
 
 use crate::support::{Client, send, serve};
 use crate::{AccountId, keyed, with_key};
@@ -25,7 +25,7 @@ use crate::{AccountId, keyed, with_key};
 struct Layers {
     lock: RedlockLayer,
     fence: FenceLayer,
-    body: ReadBodyLayer<fn(tower_redlock::WholeBody) -> Body>,
+    body: ReadBodyLayer<fn(tower_redlock::read_body::WholeBody) -> Body>,
     once: IdempotencyLayer<MemoryRecords>,
 }
 

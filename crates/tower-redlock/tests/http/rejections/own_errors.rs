@@ -5,8 +5,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use http::{Request, StatusCode};
 use redlock_core::Redlock;
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::{FenceLayer, MemoryFences, RedlockLayer, Rejection, key};
+use tower_redlock::{RedlockLayer, Rejection, key};
 
 use crate::support::{send, text};
 

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::routing::post;
 use http::{Request, StatusCode};
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use redlock_tests::Fleet;
-use tower_redlock::{RedlockLayer, RetryAfter, key};
+use tower_redlock::layer::RetryAfter;
+use tower_redlock::{RedlockLayer, key};
 
 use crate::support::{Client, serve};
 

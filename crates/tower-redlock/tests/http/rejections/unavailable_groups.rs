@@ -7,12 +7,13 @@ use axum::routing::post;
 use futures_util::future::join_all;
 use http::request::Parts;
 use http::{Request, StatusCode};
-use redlock_core::config::Group;
+use redlock_core::config::{ConfigBuilder, Group};
 use redlock_core::testing::Cluster;
-use redlock_core::{Config, ConfigBuilder, Redlock};
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::time::{Instant, sleep};
-use tower_redlock::{OnUnavailable, RedlockLayer};
+use tower_redlock::RedlockLayer;
+use tower_redlock::layer::OnUnavailable;
 use tracing::Level;
 
 use self::Outcome::{FellBack, Locked, Refused};

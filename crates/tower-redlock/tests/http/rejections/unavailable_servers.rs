@@ -6,13 +6,13 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::post;
 use http::{Request, Response, StatusCode};
-use redlock_core::{Config, Key, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Key, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, all_answer, eventually};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
-use tower_redlock::{
-    LockResource, LockScope, Locked, OnUnavailable, RedlockLayer, Rejection, idempotency, key,
-};
+use tower_redlock::layer::OnUnavailable;
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, idempotency, key};
 
 use crate::support::{Client, Gate, serve};
 

@@ -17,7 +17,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
-use tower_redlock::{Disconnect, Hold, ReadBodyLayer, RedlockLayer, key};
+use tower_redlock::layer::{Disconnect, Hold};
+use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{RedlockLayer, key};
 use tracing::Level;
 
 use crate::support::Gate;

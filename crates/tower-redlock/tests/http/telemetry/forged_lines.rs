@@ -14,7 +14,8 @@ use redlock_core::{FencingToken, Key, Redlock};
 use redlock_tests::{FakeServer, Log, RedisServer, Reply, all_answer, own_process, plain_config};
 use tower::{Layer, ServiceExt, service_fn};
 use tower_redlock::client::RetryLayer;
-use tower_redlock::{FenceLayer, FenceStore, RedlockLayer, fencing, key};
+use tower_redlock::fencing::{FenceLayer, FenceStore};
+use tower_redlock::{RedlockLayer, fencing, key};
 use tracing::Level;
 
 use crate::support::{FORGED, assert_escaped, problem, send};

@@ -9,7 +9,8 @@ use http::Request;
 use parking_lot::Mutex;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Log, own_process};
-use tower_redlock::{FenceLayer, LockScope, MemoryFences, RedlockLayer, fencing, idempotency, key};
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
+use tower_redlock::{LockScope, RedlockLayer, fencing, idempotency, key};
 use tracing::Level;
 
 use crate::support::{send, text};

@@ -7,11 +7,11 @@ use axum::{Extension, Router};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use redlock_core::Redlock;
-use tower_redlock::KeyRejection;
 use tower_redlock::idempotency::{
     Attempt, CREDENTIAL_HEADERS, Entry, Existing, Fingerprint, IdempotencyLayer, PendingRecord,
     Record, RecordId, RecordStore, Unfinished,
 };
+use tower_redlock::key::KeyRejection;
 
 use crate::support::text;
 use crate::{Store, Work, is_replayed, keyed, once, send};

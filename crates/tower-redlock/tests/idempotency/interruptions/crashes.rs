@@ -20,13 +20,13 @@ use redlock_tests::{Fleet, HANG, Postgres, clean_command, eventually, provision}
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::watch;
-use tower_redlock::Lost;
 #[cfg(feature = "bb8-redis")]
 use tower_redlock::idempotency::RedisRecords;
 use tower_redlock::idempotency::{
     Attempt, Entry, Existing, IdempotencyLayer, PendingRecord, Record, RecordId, RecordStore,
     SqlRecords, Unfinished, WriteResult,
 };
+use tower_redlock::layer::Lost;
 
 use crate::send;
 

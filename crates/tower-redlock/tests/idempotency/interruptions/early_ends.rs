@@ -11,8 +11,9 @@ use redlock_core::Redlock;
 use redlock_tests::{HANG, eventually};
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::timeout::TimeoutLayer;
+use tower_redlock::LockScope;
 use tower_redlock::idempotency::{IdempotencyLayer, Unfinished};
-use tower_redlock::{Disconnect, LockScope};
+use tower_redlock::layer::Disconnect;
 
 use super::{interruptible, is_outcome_unknown};
 use crate::support::{Gate, problem, text};

@@ -9,13 +9,14 @@ use axum::routing::{any, post};
 use futures_util::future::join_all;
 use http::request::{Builder, Parts};
 use http::{Response, StatusCode};
-use redlock_core::Safety::{Guarded, Plain};
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::config::Safety::{Guarded, Plain};
+use redlock_core::{Config, Redlock};
 use redlock_tests::own_process;
 use tokio::time::{sleep, timeout};
-use tower_redlock::Disconnect;
 use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
 use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, Unfinished};
+use tower_redlock::layer::Disconnect;
 
 use crate::callers::default_callers::{interrupt, jwt};
 use crate::support::{Gate, text};

@@ -9,7 +9,8 @@ use axum::response::IntoResponse;
 use axum::routing::any;
 use http::request::Parts;
 use http::{Request, StatusCode};
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, eventually};
 use tower_redlock::RedlockLayer;
 use tower_redlock::idempotency::{

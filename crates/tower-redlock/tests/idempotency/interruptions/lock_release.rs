@@ -7,10 +7,11 @@ use axum::Router;
 use axum::response::IntoResponse;
 use axum::routing::post;
 use http::StatusCode;
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use tokio::time::sleep;
-use tower_redlock::Disconnect;
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, PendingRecord, RecordStore};
+use tower_redlock::layer::Disconnect;
 
 use crate::support::Gate;
 use crate::test_store::TestStore;

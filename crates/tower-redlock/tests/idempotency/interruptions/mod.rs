@@ -17,8 +17,8 @@ mod slow_removals;
 use axum::response::Response;
 use http::StatusCode;
 use redlock_tests::HANG;
-use tower_redlock::Disconnect;
 use tower_redlock::idempotency::{IdempotencyLayer, RecordStore};
+use tower_redlock::layer::Disconnect;
 
 use crate::support::problem;
 

@@ -8,7 +8,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::routing::any;
 use http::{Request, StatusCode, header};
-use redlock_core::{Config, Redlock, Safety};
+use redlock_core::config::Safety;
+use redlock_core::{Config, Redlock};
 use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, PendingRecord};
 
 use super::is_outcome_unknown;

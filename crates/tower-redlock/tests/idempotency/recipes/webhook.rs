@@ -18,7 +18,8 @@ use tokio::time::{sleep, timeout};
 use tower_redlock::idempotency::{
     EventId, IdempotencyLayer, MemoryRecords, PendingRecord, RecordStore,
 };
-use tower_redlock::{LockResource, Locked, OnUnavailable};
+use tower_redlock::layer::OnUnavailable;
+use tower_redlock::{LockResource, Locked};
 
 use super::{MINUTE, faulty, status_of};
 use crate::support::redlock_on;

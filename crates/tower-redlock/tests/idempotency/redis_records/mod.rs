@@ -20,7 +20,8 @@ use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use bb8_redis::redis::cmd;
 use http::{HeaderMap, HeaderValue, StatusCode};
-use redlock_core::{CheckPolicy, FencingToken, Redlock, Safety, ServerCheck};
+use redlock_core::config::{CheckPolicy, Safety, ServerCheck};
+use redlock_core::{FencingToken, Redlock};
 use redlock_tests::{
     Fleet, HANG, LONG_TTL, Log, Monitor, Optional, Proxy, RedisServer, crowd_out_locks, eventually,
     guarded_config, needs, own_process,

@@ -5,8 +5,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use redlock_core::Redlock;
+use redlock_core::config::Server;
 use redlock_core::internals::resolve_by;
-use redlock_core::{Redlock, Server};
 use redlock_tests::{
     HANG, Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config,
 };

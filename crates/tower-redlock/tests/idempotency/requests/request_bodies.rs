@@ -11,7 +11,8 @@ use redlock_core::Redlock;
 use tower::util::MapRequestLayer;
 use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_redlock::idempotency::IdempotencyLayer;
-use tower_redlock::{ReadBodyLayer, RedlockLayer, key};
+use tower_redlock::read_body::ReadBodyLayer;
+use tower_redlock::{RedlockLayer, key};
 
 use crate::support::problem;
 use crate::{Store, Work, keyed, once, send};

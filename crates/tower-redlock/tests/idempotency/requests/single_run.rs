@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use http::StatusCode;
-use redlock_core::{Config, Safety};
+use redlock_core::Config;
+use redlock_core::config::Safety;
 use redlock_tests::{Fleet, HANG};
 use tower_redlock::idempotency::IdempotencyLayer;
 

@@ -19,7 +19,8 @@ use redlock_core::{Key, Redlock};
 use redlock_tests::{Log, own_process};
 use tokio::time::sleep;
 use tower_redlock::idempotency::{IdempotencyLayer, PendingRecord, Unfinished};
-use tower_redlock::{Disconnect, LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
+use tower_redlock::layer::Disconnect;
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 
 use crate::{Store, is_replayed, send};
 

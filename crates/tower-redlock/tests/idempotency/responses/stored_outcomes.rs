@@ -17,11 +17,10 @@ use tokio::sync::Semaphore;
 use tower::limit::GlobalConcurrencyLimitLayer;
 use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_http::timeout::TimeoutLayer;
-use tower_redlock::fencing::MemoryFences;
+use tower_redlock::fencing::{FenceLayer, MemoryFences};
 use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, PendingRecord, REPLAYED};
-use tower_redlock::{
-    Disconnect, FenceLayer, LockResource, LockScope, Locked, Lost, RedlockLayer, Rejection,
-};
+use tower_redlock::layer::{Disconnect, Lost};
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection};
 
 use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, keyed, once, send};

@@ -11,8 +11,10 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use redlock_core::config::{Safety, Server};
 use redlock_core::internals::resolve_by;
-use redlock_core::{Config, ErrorKind, Redlock, Released, Safety, Server};
+use redlock_core::locks::Released;
+use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{
     Certificates, Fleet, HANG, LONG_TTL, Proxy, RedisServer, Sentinels, ServerOptions, all_answer,
     eventually, provision,

@@ -6,7 +6,9 @@ use std::time::Duration;
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::Pool;
 use redis::{Client, ClientTlsConfig, IntoConnectionInfo, TlsCertificates};
-use redlock_core::{Config, Redlock, Released, Server};
+use redlock_core::config::Server;
+use redlock_core::locks::Released;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{Certificates, Fleet, Proxy, RedisServer, provision};
 
 use super::{

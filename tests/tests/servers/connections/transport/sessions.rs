@@ -3,7 +3,8 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use redlock_core::{Config, Redlock, Server};
+use redlock_core::config::Server;
+use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, LONG_TTL, Proxy, RedisServer, eventually, provision};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
