@@ -12,7 +12,7 @@ use redlock_core::Redlock;
 use redlock_core::locks::{LeaseState, LostReason};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{OpenOrders, Order, Provider, TIME_LIMIT, finish_payment};
+use crate::{Order, Orders, Provider, TIME_LIMIT, finish_payment};
 
 /// How long an instance rests after its own pass over the open payments. The other instances are
 /// kept out only for the shorter [`HOLD`], so one of them runs the next pass. Otherwise an instance
@@ -36,7 +36,7 @@ pub struct Job<O, P> {
     rng: Rng,
 }
 
-impl<O: OpenOrders, P: Provider> Job<O, P> {
+impl<O: Orders, P: Provider> Job<O, P> {
     pub(crate) fn new(redlock: Redlock, orders: O, provider: P) -> Self {
         Self { redlock, orders, provider, first_seen: HashMap::new(), rng: Rng::new() }
     }

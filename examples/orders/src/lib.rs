@@ -28,12 +28,9 @@ pub use sqlite::SqliteOrders;
 /// A request or a step of the job is stopped after this time.
 const TIME_LIMIT: Duration = Duration::from_secs(60);
 
-/// Makes the reference of a payment from its request and its card.
-type Reference = fn(RecordId, &str) -> String;
-
 /// Handles `POST /orders/{id}/pay`. The body is the provider's token for a card.
 async fn pay<O: Orders, P: Provider>(
-    State((orders, provider, reference)): State<(O, P, Reference)>,
+    State((orders, provider)): State<(O, P)>,
     Extension(buyer): Extension<User>,
     Path(id): Path<i64>,
     record: PendingRecord,
@@ -94,48 +91,23 @@ fn reference(id: RecordId, card: &str) -> String {
 
 /// Returns the route and its job. Wrap the route in your authentication, which has to insert a
 /// [`User`] into the extensions of each request. Also spawn [`Job::run`].
-pub fn app_with_job<O: OpenOrders, P: Provider>(
+pub fn app_with_job<O: Orders, P: Provider>(
     redlock: Redlock,
     records: impl RecordStore,
     orders: O,
     provider: P,
 ) -> Result<(Router, Job<O, P>), BoxError> {
     let job = Job::new(redlock.clone(), orders.clone(), provider.clone());
-    // `Unfinished::Rerun` keeps no record of an interrupted request. No such record is needed,
-    // because the order itself remembers its open payment, and the job finishes that payment.
-    Ok((router(redlock, records, Unfinished::Rerun, (orders, provider, reference))?, job))
-}
-
-/// Returns the route without a job. Prefer [`app_with_job`]. Without the job, an interrupted
-/// request stays unfinished until its client retries it or an operator settles it, even if another
-/// request has paid the order.
-pub fn app<O: Orders, P: Provider>(
-    redlock: Redlock,
-    records: impl RecordStore,
-    orders: O,
-    provider: P,
-) -> Result<Router, BoxError> {
-    // The reference need not depend on the card. Under `PassToHandler`, the layer refuses a request
-    // that has the idempotency key of an interrupted request, but another card.
-    let reference: Reference = |id, _card| id.to_string()[..32].to_owned();
-    // The retry of an interrupted request runs the handler again. The handler has to make the
-    // reference from its `PendingRecord` and search for an earlier charge, or it charges twice.
-    router(redlock, records, Unfinished::PassToHandler, (orders, provider, reference))
-}
-
-fn router<O: Orders, P: Provider>(
-    redlock: Redlock,
-    records: impl RecordStore,
-    policy: Unfinished,
-    state: (O, P, Reference),
-) -> Result<Router, BoxError> {
     let once = IdempotencyLayer::new(redlock, records)
         .caller(key::extension(|user: &User| user.0.clone()))
-        .on_unfinished(policy)
+        // Keep no record of an interrupted request. The order itself remembers its open payment,
+        // and the job finishes that payment.
+        .on_unfinished(Unfinished::Rerun)
         .keep_for(Duration::MAX) // never forget a response
         .finish_within(TIME_LIMIT)?; // stop a handler that hangs
     let pay = post(pay::<O, P>).route_layer(once);
-    Ok(Router::new().route("/orders/{id}/pay", pay).with_state(state))
+    let app = Router::new().route("/orders/{id}/pay", pay).with_state((orders, provider));
+    Ok((app, job))
 }
 
 /// The signed-in user.
@@ -194,11 +166,8 @@ pub trait Orders: Clone + Send + Sync + 'static {
         payment: &Payment,
         decision: Decision,
     ) -> impl Future<Output = Result<(), BoxError>> + Send;
-}
 
-/// What the job needs from your database.
-pub trait OpenOrders: Orders {
-    /// Returns each unpaid order that has a payment, with its id.
+    /// Returns each unpaid order that has a payment, with its id. The job calls this.
     fn open_orders(&self) -> impl Future<Output = Result<Vec<(i64, Order)>, BoxError>> + Send;
 }
 

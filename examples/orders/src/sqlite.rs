@@ -6,7 +6,7 @@ use sqlx::SqlitePool;
 use crate::statements::{
     CREATE_INDEX, CREATE_TABLE, IS_PAID_BY, MARK_AS_PAID, OPEN_ORDERS, OPEN_PAYMENT, REMOVE_PAYMENT,
 };
-use crate::{Decision, OpenOrders, Order, Orders, Payment, User};
+use crate::{Decision, Order, Orders, Payment, User};
 
 #[derive(Clone)]
 pub struct SqliteOrders(SqlitePool);
@@ -73,9 +73,7 @@ impl Orders for SqliteOrders {
         }
         Ok(())
     }
-}
 
-impl OpenOrders for SqliteOrders {
     async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
         let rows = sqlx::query_as(OPEN_ORDERS).fetch_all(&self.0).await?;
         let order = |(id, cents, reference, card)| {

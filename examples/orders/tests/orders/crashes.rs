@@ -3,19 +3,19 @@
 use std::sync::{Arc, Mutex};
 
 use axum::{BoxError, Router, http::Request};
-use orders::{Decision, OpenOrders, Order, Orders, Payment, Provider, User};
+use orders::{Decision, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
 use tower_redlock::idempotency::MemoryRecords;
 use tower_redlock_test::{self as crash_test, Service, call};
 
 #[test]
-fn the_route_without_a_job_pays_once_through_crashes_and_retries() {
-    crash_test::retries(WithoutJob::default);
+fn an_order_is_paid_once_through_one_fault() {
+    crash_test::retries(OneFault::default);
 }
 
 #[test]
-fn the_route_without_a_job_waits_for_a_pending_charge() {
-    crash_test::pending_charges(WithoutJob::default);
+fn a_pending_charge_is_awaited_through_one_fault() {
+    crash_test::pending_charges(OneFault::default);
 }
 
 mod long_runs {
@@ -65,12 +65,13 @@ impl Service for Shop {
     }
 }
 
+/// The shop with a search that is short enough for each run of the tests.
 #[derive(Default)]
-struct WithoutJob(Shop);
+struct OneFault(Shop);
 
-impl Service for WithoutJob {
+impl Service for OneFault {
     fn router(&self, redlock: Redlock, records: MemoryRecords) -> Router {
-        orders::app(redlock, records, self.0.clone(), FakeProvider).unwrap()
+        self.0.router(redlock, records)
     }
 
     fn request(&self, card: &str) -> Request<String> {
@@ -81,7 +82,6 @@ impl Service for WithoutJob {
         self.0.booked_payments()
     }
 
-    /// The handler is that of `Shop`, which gets two.
     fn max_faults(&self) -> Option<usize> {
         Some(1)
     }
@@ -123,9 +123,7 @@ impl Orders for Shop {
         };
         Ok(call("close_payment", update).await?)
     }
-}
 
-impl OpenOrders for Shop {
     async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
         let row = Arc::clone(&self.0);
         let order = call("open_orders", move || row.lock().unwrap().clone()).await?;

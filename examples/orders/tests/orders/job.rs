@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::BoxError;
-use orders::{Decision, Job, OpenOrders, Order, Orders, Payment, Provider, User};
+use orders::{Decision, Job, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
@@ -71,9 +71,7 @@ impl Orders for Shop {
         self.open.lock().unwrap().retain(|(other, _)| *other != id);
         Ok(())
     }
-}
 
-impl OpenOrders for Shop {
     async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
         if self.passes.fetch_add(1, Relaxed) == 0 && self.first_list_hangs {
             return std::future::pending().await;

@@ -2,8 +2,8 @@
 
 use axum::body::Body;
 use axum::http::Request;
-use axum::{BoxError, Extension};
-use orders::{Decision, OpenOrders, Order, Orders, Payment, Provider, User};
+use axum::{BoxError, Extension, Router};
+use orders::{Decision, Order, Orders, Payment, Provider, User};
 use redlock_core::Redlock;
 use redlock_tests::{Log, own_process};
 use tower::ServiceExt;
@@ -27,9 +27,7 @@ impl Orders for Shop {
     async fn close_payment(&self, _: i64, _: &Payment, _: Decision) -> Result<(), BoxError> {
         Ok(())
     }
-}
 
-impl OpenOrders for Shop {
     async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
         Ok(Vec::new())
     }
@@ -48,22 +46,21 @@ impl Provider for Shop {
     }
 }
 
+fn app() -> Router {
+    let (app, _job) =
+        orders::app_with_job(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
+    app.layer(Extension(User("alice".into())))
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_successful_payment_logs_no_warning_with_or_without_the_job() {
+async fn a_successful_payment_logs_no_warning() {
     own_process!();
     let log = Log::listen(Level::WARN);
+    let request = Request::post("/orders/1/pay").header("idempotency-key", "1");
 
-    let without_job = orders::app(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
-    let (with_job, _job) =
-        orders::app_with_job(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
+    let response = app().oneshot(request.body(Body::from("card")).unwrap()).await.unwrap();
 
-    for app in [without_job, with_job] {
-        let app = app.layer(Extension(User("alice".into())));
-        let request = Request::post("/orders/1/pay").header("idempotency-key", "1");
-        let response = app.oneshot(request.body(Body::from("card")).unwrap()).await.unwrap();
-        assert_eq!(response.status(), 201);
-    }
-
+    assert_eq!(response.status(), 201);
     assert_eq!(log.text(), "");
 }
 
@@ -71,11 +68,9 @@ async fn a_successful_payment_logs_no_warning_with_or_without_the_job() {
 async fn an_error_that_quotes_the_request_is_escaped() {
     own_process!();
     let log = Log::listen(Level::ERROR);
-    let app = orders::app(Redlock::in_memory(), MemoryRecords::new(), Shop, Shop).unwrap();
-    let app = app.layer(Extension(User("alice".into())));
     let request = Request::post("/orders/1/pay").header("idempotency-key", "1");
 
-    app.oneshot(request.body(Body::from("ü\nforged\u{1b}[2J")).unwrap()).await.unwrap();
+    app().oneshot(request.body(Body::from("ü\nforged\u{1b}[2J")).unwrap()).await.unwrap();
 
     assert_eq!(log.lines(r"ü\nforged\u{1b}[2J").len(), 1, "{:?}", log.text());
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{BoxError, Router, http::Request};
-use orders::{Decision, OpenOrders, Order, Orders, Payment, SqliteOrders, User};
+use orders::{Decision, Order, Orders, Payment, SqliteOrders, User};
 use redlock_core::Redlock;
 use sqlx::SqlitePool;
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePoolOptions};
@@ -129,9 +129,7 @@ impl Orders for Shop {
         let close = async move { orders.close_payment(id, &payment, decision).await };
         call_async("close_payment", close).await?
     }
-}
 
-impl OpenOrders for Shop {
     async fn open_orders(&self) -> Result<Vec<(i64, Order)>, BoxError> {
         let orders = self.orders.clone();
         call_async("open_orders", async move { orders.open_orders().await }).await?

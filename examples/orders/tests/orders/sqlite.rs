@@ -4,9 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::middleware::{Next, from_fn};
 use axum::{BoxError, Router, body::Body, http::Request};
-use orders::{
-    Decision, Job, OpenOrders, Orders, Payment, Provider, SqliteOrders, User, app_with_job,
-};
+use orders::{Decision, Job, Orders, Payment, Provider, SqliteOrders, User, app_with_job};
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, assert_printed, eventually, own_process};
 use sqlx::{AssertSqlSafe, Row, SqlitePool};
@@ -73,12 +71,6 @@ impl Service {
         let app = app_with_job(Redlock::in_memory(), records.clone(), orders.clone(), bank.clone());
         let (app, job) = app.unwrap();
         Self { app, job, records, orders, pool, bank, _folder: folder }
-    }
-
-    fn route_without_job(&self) -> Router {
-        let orders = self.orders.clone();
-        let bank = self.bank.clone();
-        orders::app(Redlock::in_memory(), self.records.clone(), orders, bank).unwrap()
     }
 
     async fn pay(&self, user: &str, order: i64, key: u32, card: &str) -> u16 {
@@ -166,19 +158,18 @@ async fn no_other_card_is_charged_while_a_charge_is_pending() {
 }
 
 #[tokio::test]
-async fn a_payment_that_the_route_without_a_job_began_is_not_charged_again() {
-    let mut service = Service::start().await;
-    let with_job = service.app.clone();
-    service.app = service.route_without_job();
-    assert_eq!(service.pay("alice", 7, 1, "slow").await, 502);
-    assert_eq!(service.pay("alice", 7, 1, "good").await, 422);
-    let id = service.records.unfinished(10).await.unwrap()[0].0.to_string();
-    assert_eq!(service.orders.open_orders().await.unwrap()[0].1.payment.reference, id[..32]);
+async fn a_stored_payment_with_another_form_of_reference_is_finished_and_not_charged_again() {
+    let service = Service::start().await;
+    let reference = "0123456789abcdef0123456789abcdef";
+    let payment = Payment { reference: reference.into(), card: "slow".into() };
+    let open = sqlx::query("UPDATE orders SET reference = $1, card = 'slow' WHERE id = 7");
+    open.bind(reference).execute(&service.pool).await.unwrap();
+    assert!(service.bank.charge(&payment, 500).await.is_err(), "the answer is lost");
 
-    service.app = with_job;
     assert_eq!(service.pay("alice", 7, 1, "slow").await, 200);
+
     assert_eq!(service.charges(), ["slow 500"]);
-    assert!(service.records.unfinished(10).await.unwrap().is_empty());
+    assert_eq!(service.paid_orders().await, [7]);
 }
 
 #[tokio::test]
