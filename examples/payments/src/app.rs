@@ -87,8 +87,6 @@ impl App {
 
         let routes = Router::new()
             .route("/", get(page::show))
-            .route("/page.css", get(page::style))
-            .route("/page.js", get(page::script))
             .route("/payments", pay_once.layer(record))
             .route("/payments/{id}", get(payments::show))
             .route("/accounts/{id}", get(accounts::show))

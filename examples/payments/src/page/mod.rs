@@ -1,8 +1,6 @@
 //! The page at `/`, which calls the other routes from the browser.
 
-use axum::http::header::{
-    CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, X_CONTENT_TYPE_OPTIONS,
-};
+use axum::http::header::{CONTENT_SECURITY_POLICY, HeaderName, X_CONTENT_TYPE_OPTIONS};
 use axum::response::Html;
 
 const STYLE: &str = include_str!("page.css");
@@ -19,12 +17,4 @@ pub(crate) async fn show() -> ([(HeaderName, &'static str); 2], Html<String>) {
     let headers = [(CONTENT_SECURITY_POLICY, POLICY), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
     let page = include_str!("index.html");
     (headers, Html(page.replace("/* page.css */", STYLE).replace("/* page.js */", SCRIPT)))
-}
-
-pub(crate) async fn style() -> ([(HeaderName, &'static str); 1], &'static str) {
-    ([(CONTENT_TYPE, "text/css")], STYLE)
-}
-
-pub(crate) async fn script() -> ([(HeaderName, &'static str); 1], &'static str) {
-    ([(CONTENT_TYPE, "text/javascript")], SCRIPT)
 }

@@ -131,18 +131,3 @@ async fn operators_get_the_health_and_the_metrics_of_a_service() {
         assert!(metrics.lines().any(|shown| shown == line), "{line}\n{metrics}");
     }
 }
-
-/// A page of an earlier version may be open in a browser, and loads these files.
-#[tokio::test]
-async fn the_style_and_the_script_of_the_page_have_addresses_of_their_own() {
-    let database = Database::sqlite();
-    let service = Service::start(&mut command(&database));
-    for (path, kind, part) in
-        [("/page.css", "text/css", "body {"), ("/page.js", "text/javascript", "fetch(")]
-    {
-        let file = service.request(Method::GET, path).send().await.unwrap();
-        assert_eq!(file.headers()["content-type"], kind);
-        let text = file.text().await.unwrap();
-        assert!(text.contains(part) && !text.contains('<'), "{text}");
-    }
-}
