@@ -9,7 +9,7 @@ use axum::Router;
 use redlock_core::Redlock;
 use redlock_tests::Fleet;
 use tokio::task::JoinSet;
-use tower_redlock::idempotency::RedisRecords;
+use tower_redlock::idempotency::{Persistence, RedisRecords};
 
 use crate::Result;
 use crate::contender::{Library, connect_patiently};
@@ -88,7 +88,8 @@ pub(crate) async fn measure() -> Result<Section> {
 async fn count_requests(section: &mut Section) -> Result<()> {
     let fleet = Fleet::start(2).await;
     let urls = fleet.urls();
-    let records = RedisRecords::connect(&urls[1]).await?.key_prefix("count:");
+    let records =
+        RedisRecords::connect(&urls[1], Persistence::NotRequired).await?.key_prefix("count:");
     let requests = TASKS * REQUESTS;
     for replays in [false, true] {
         let redlock = connect_patiently(&urls[..1], Library::Guarded).await?;

@@ -19,7 +19,7 @@ use redlock_tests::{Fleet, HANG, Postgres, eventually};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 use tower_redlock::idempotency::{
-    IdempotencyLayer, REPLAYED, RecordStore, RedisRecords, SqlRecords,
+    IdempotencyLayer, Persistence, REPLAYED, RecordStore, RedisRecords, SqlRecords,
 };
 use tower_service::Service;
 
@@ -54,7 +54,7 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
     let database = to_postgres.postgres_url();
 
     let redlock = connect_patiently(&urls, Library::Guarded).await?;
-    let in_redis = RedisRecords::from_redlock(&redlock)?;
+    let in_redis = RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await?;
     let in_sql =
         eventually(HANG, "PostgreSQL", async || SqlRecords::connect(&database).await).await;
     in_sql.create_table().await?;

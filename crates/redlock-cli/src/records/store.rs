@@ -12,7 +12,7 @@ use tokio::time::timeout;
 #[cfg(feature = "sql")]
 use tower_redlock::idempotency::SqlRecords;
 use tower_redlock::idempotency::{
-    DamagedRecord, Entry, Listing, RecordId, RecordStore, RedisRecords,
+    DamagedRecord, Entry, Listing, Persistence, RecordId, RecordStore, RedisRecords,
 };
 
 use crate::failure::{Failure, UNAVAILABLE, USAGE};
@@ -106,7 +106,8 @@ impl StoreOptions {
         let (records, server) = match url {
             "" => on_lock_server(&servers.config(None)?)?,
             url => (
-                in_time("Redis", STORE_WAIT, RedisRecords::connect(url)).await?,
+                in_time("Redis", STORE_WAIT, RedisRecords::connect(url, Persistence::NotRequired))
+                    .await?,
                 name_at("Redis", url),
             ),
         };

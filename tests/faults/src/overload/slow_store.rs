@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
-use tower_redlock::idempotency::{RedisRecords, SqlRecords};
+use tower_redlock::idempotency::{Persistence, RedisRecords, SqlRecords};
 
 use crate::Records;
 
@@ -91,7 +91,11 @@ impl SlowStore {
                 Store::Sql(eventually(HANG, "PostgreSQL answers through the relay", connect).await)
             }
             Database::Redis { .. } => {
-                let records = RedisRecords::connect(&format!("redis://127.0.0.1:{port}")).await;
+                let records = RedisRecords::connect(
+                    &format!("redis://127.0.0.1:{port}"),
+                    Persistence::NotRequired,
+                )
+                .await;
                 Store::Redis(records.expect("Redis answers"))
             }
             Database::Sqlite(folder) => {

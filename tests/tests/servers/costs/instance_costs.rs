@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use redlock_core::Redlock;
 use redlock_core::config::ConfigBuilder;
 use redlock_tests::{HANG, Proxy, RedisServer, eventually, guarded_config, provision};
-use tower_redlock::idempotency::RedisRecords;
+use tower_redlock::idempotency::{Persistence, RedisRecords};
 
 const QUARANTINE: Duration = Duration::from_secs(30);
 
@@ -40,7 +40,7 @@ async fn an_instance_has_two_to_four_connections_and_one_less_with_its_own_threa
             () = has_connections(&proxy, lanes + 1, with_probes + 1) => {}
             ended = redlock.lock("order").wait(HANG) => panic!("{ended:?}"),
         }
-        let records = RedisRecords::from_redlock(&redlock).unwrap();
+        let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap();
         records.delete_expired().await.unwrap();
         has_connections(&proxy, lanes + 2, with_probes + 2).await;
         // A busy machine may make one lane connect again.

@@ -11,7 +11,7 @@ use redlock_tests::{
     HANG, LONG_TTL, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
 };
 use tokio::time::timeout;
-use tower_redlock::idempotency::{RecordId, RecordStore, RedisRecords};
+use tower_redlock::idempotency::{Persistence, RecordId, RecordStore, RedisRecords};
 
 /// Longer than the second that the first connection gets.
 const SLOW: Duration = Duration::from_millis(1_400);
@@ -79,7 +79,10 @@ async fn locks_and_records_serve_impatient_clients(server: impl Into<Server>) {
     // A dropped request may still hold its key, so each request has another one.
     let lock = async || redlock.lock(format!("order-{}", fastrand::u64(..))).wait(HANG).await;
     serves_impatient_clients(lock).await;
-    looks_up_for_impatient_clients(&RedisRecords::from_redlock(&redlock).unwrap()).await;
+    looks_up_for_impatient_clients(
+        &RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap(),
+    )
+    .await;
 }
 
 async fn clients(server: &RedisServer) -> String {
@@ -159,7 +162,8 @@ async fn waiters_get_the_notifications_of_a_slow_server() {
 async fn records_reach_a_slow_server() {
     let server = RedisServer::start().await;
     let proxy = slow_proxy(server.port(), Duration::from_millis(4_300)).await;
-    let records = RedisRecords::from_redlock(&redlock(proxy.url())).unwrap();
+    let records =
+        RedisRecords::from_redlock(&redlock(proxy.url()), Persistence::NotRequired).await.unwrap();
     eventually(HANG, "an answer", async || records.delete_expired().await).await;
     assert!(proxy.accepted() <= 4, "{}", proxy.accepted());
 }

@@ -20,12 +20,12 @@ use redlock_tests::{Fleet, HANG, Postgres, clean_command, eventually, provision}
 use sqlx::AnyPool;
 use sqlx::any::AnyPoolOptions;
 use tokio::sync::watch;
-#[cfg(feature = "bb8-redis")]
-use tower_redlock::idempotency::RedisRecords;
 use tower_redlock::idempotency::{
     Attempt, Entry, Existing, IdempotencyLayer, PendingRecord, Record, RecordId, RecordStore,
     SqlRecords, Unfinished, WriteResult,
 };
+#[cfg(feature = "bb8-redis")]
+use tower_redlock::idempotency::{Persistence, RedisRecords};
 use tower_redlock::layer::Lost;
 
 use crate::send;
@@ -76,7 +76,10 @@ impl Records for RedisRecords {
     const IS_IN_DATABASE: bool = false;
 
     async fn open(locks: &str, _: &AnyPool) -> Self {
-        eventually(HANG, "a connection", async || Self::connect(locks).await).await
+        eventually(HANG, "a connection", async || {
+            Self::connect(locks, Persistence::NotRequired).await
+        })
+        .await
     }
 }
 

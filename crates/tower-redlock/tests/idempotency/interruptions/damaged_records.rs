@@ -9,8 +9,8 @@ use redlock_tests::{Fleet, HANG, Log, Postgres, eventually, own_process};
 use sqlx::{AnyPool, AssertSqlSafe};
 use tokio::time::{advance, pause, resume};
 use tower_redlock::idempotency::{
-    Attempt, Entry, Existing, Fingerprint, IdempotencyLayer, RecordId, RecordStore, RedisRecords,
-    SqlRecords,
+    Attempt, Entry, Existing, Fingerprint, IdempotencyLayer, Persistence, RecordId, RecordStore,
+    RedisRecords, SqlRecords,
 };
 use tracing::Instrument;
 
@@ -43,8 +43,11 @@ async fn damaged_table(url: &str, last_damage: &str) -> (SqlRecords, AnyPool) {
 }
 
 async fn damaged_redis(fleet: &Fleet) -> RedisRecords {
-    let store =
-        RedisRecords::connect(&fleet.urls()[0]).await.unwrap().key_prefix("").keep_expired();
+    let store = RedisRecords::connect(&fleet.urls()[0], Persistence::NotRequired)
+        .await
+        .unwrap()
+        .key_prefix("")
+        .keep_expired();
     for number in [1, 2, 3, SOUND] {
         begin(&store, number).await;
     }

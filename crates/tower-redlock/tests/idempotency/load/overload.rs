@@ -356,7 +356,7 @@ impl<T: RecordStore> RecordStore for Counted<T> {
 #[cfg(all(feature = "bb8-redis", feature = "sqlite"))]
 #[tokio::test]
 async fn real_stores_begin_requests_before_they_have_looked_up_a_whole_burst() {
-    use tower_redlock::idempotency::{RedisRecords, SqlRecords};
+    use tower_redlock::idempotency::{Persistence, RedisRecords, SqlRecords};
 
     const BURST: usize = 1000;
 
@@ -376,7 +376,10 @@ async fn real_stores_begin_requests_before_they_have_looked_up_a_whole_burst() {
     sqlite.create_table().await.unwrap();
     assert!(calls_before_the_first_handler(sqlite).await < BURST);
     let server = redlock_tests::RedisServer::start().await;
-    let redis = RedisRecords::connect(&server.url()).await.unwrap().key_prefix("");
+    let redis = RedisRecords::connect(&server.url(), Persistence::NotRequired)
+        .await
+        .unwrap()
+        .key_prefix("");
     assert!(calls_before_the_first_handler(redis).await < BURST);
 }
 

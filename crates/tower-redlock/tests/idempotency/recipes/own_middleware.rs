@@ -18,7 +18,7 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{LONG_TTL, RedisServer, assert_printed};
 use tokio::runtime::Runtime;
 use tokio::task::spawn_blocking;
-use tower_redlock::idempotency::{IdempotencyLayer, RedisRecords, Unfinished};
+use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RedisRecords, Unfinished};
 use tower_redlock::{RedlockLayer, key};
 
 use crate::support::{Gate, text};
@@ -145,7 +145,8 @@ impl Service {
     }
 
     async fn once(&self) -> IdempotencyLayer<RedisRecords> {
-        let records = RedisRecords::connect(&self.server.url()).await.unwrap();
+        let records =
+            RedisRecords::connect(&self.server.url(), Persistence::NotRequired).await.unwrap();
         only_successes(&self.redlock, records)
     }
 

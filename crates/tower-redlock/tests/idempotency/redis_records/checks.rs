@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Router;
 use redlock_tests::{HANG, Optional, Proxy, RedisServer, eventually, needs};
-use tower_redlock::idempotency::{RecordStore, RedisRecords, Unfinished};
+use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords, Unfinished};
 
 use super::{attempt, begin, id, key, layer, now, pay, skip};
 use crate::Work;
@@ -17,7 +17,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a service that has just handled a new request, and the key of that request.
 async fn accepted(url: &str, policy: Unfinished, work: &Work) -> (Router, String) {
-    let records = RedisRecords::connect(url).await.unwrap();
+    let records = RedisRecords::connect(url, Persistence::NotRequired).await.unwrap();
     let app = work.app(layer(&records).on_unfinished(policy));
     let key = fastrand::u64(..).to_string();
     assert_eq!(pay(&app, &key).await, (201, false));
@@ -54,7 +54,8 @@ async fn a_new_connection_is_checked_before_a_handler_runs() {
     {
         let address = Proxy::in_front_of(&safe).await;
         let work = Work::ungated();
-        let records = RedisRecords::connect(&address.url()).await.unwrap();
+        let records =
+            RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
         let app = work.app(layer(&records).on_unfinished(policy));
 
         assert!(records.find(&id(1)).await.unwrap().is_none());
@@ -124,7 +125,7 @@ async fn a_later_setting_stops_new_requests_within_a_second_and_no_replay() {
 #[tokio::test]
 async fn a_read_only_replica_is_not_trusted_about_an_attempt_even_right_after_a_check() {
     let (server, other) = tokio::join!(RedisServer::start(), RedisServer::start());
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
 
     other.pause();
     begin(&records, 1, attempt(1, u64::MAX)).await;
@@ -158,7 +159,7 @@ async fn a_permission_that_is_taken_away_stops_the_next_handler() {
 #[tokio::test]
 async fn the_lookup_before_the_lock_finds_what_the_script_finds() {
     let server = RedisServer::start().await;
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
 
     for (number, expires_at) in [(1, u64::MAX), (2, now()), (3, u64::MAX), (4, now())] {
         begin(&records, number, attempt(1, expires_at)).await;

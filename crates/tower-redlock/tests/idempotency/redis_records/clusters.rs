@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, Optional, RedisCluster, eventually, needs, provision};
-use tower_redlock::idempotency::{Existing, IdempotencyLayer, RecordStore, RedisRecords};
+use tower_redlock::idempotency::{
+    Existing, IdempotencyLayer, Persistence, RecordStore, RedisRecords,
+};
 
 use super::{attempt, begin, id, key, layer, pay, pool, refusal};
 use crate::Work;
@@ -25,7 +27,7 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
     let owner = cluster.owner(&key(0)).await;
     let other = (owner + 1) % 3;
     let replica = cluster.replica_of(owner).await;
-    let records = RedisRecords::connect(&cluster.url()).await.unwrap();
+    let records = RedisRecords::connect(&cluster.url(), Persistence::NotRequired).await.unwrap();
 
     // The tags `a`, `b` and `c` are on three different nodes.
     for prefix in ["", "app:", "{a}:", "{b}:", "{c}:"] {
@@ -46,11 +48,14 @@ async fn any_node_of_a_cluster_leads_to_the_records_and_a_pool_is_told_to_use_co
         cluster.node_url(replica),
         format!(" \"{spelled}/0?protocol=resp3\"\n"),
     ] {
-        let records = RedisRecords::connect(&url).await.unwrap();
+        let records = RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap();
         assert!(records.find(&id(4)).await.unwrap().is_some(), "{url}");
     }
 
-    let error = refusal(&RedisRecords::new(pool(&cluster.node_url(other)))).await;
+    let error = refusal(
+        &RedisRecords::new(pool(&cluster.node_url(other)), Persistence::NotRequired).await.unwrap(),
+    )
+    .await;
     assert!(error.contains("`RedisRecords::connect(\"redis+cluster://"), "{error}");
 }
 
@@ -63,7 +68,10 @@ async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks()
     let config = Config::servers([cluster.url()]).server_deadline(Duration::from_secs(4));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
-    let records = RedisRecords::from_redlock(&redlock).unwrap().key_prefix("{records}:");
+    let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired)
+        .await
+        .unwrap()
+        .key_prefix("{records}:");
     let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
 
     assert_eq!([pay(&app, "a").await, pay(&app, "a").await], [(201, false), (201, true)]);
@@ -81,7 +89,7 @@ async fn records_follow_a_planned_failover_and_a_crash_in_a_cluster() {
     let first = cluster.owner(&key(0)).await;
     let second = cluster.replica_of(first).await;
     let url = cluster.url_with_seeds([second, (first + 1) % 3]);
-    let records = RedisRecords::connect(&url).await.unwrap();
+    let records = RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap();
     let work = Work::ungated();
     let app = work.app(layer(&records));
     assert_eq!(pay(&app, "a").await, (201, false));
@@ -108,11 +116,14 @@ async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cl
     let old = cluster.owner(&key(0)).await;
     let new = cluster.replica_of(old).await;
     let url = cluster.url_with_seeds([old, (old + 1) % 3]);
-    let records = RedisRecords::connect(&url).await.unwrap();
+    let records = RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap();
     for node in cluster.iter() {
         node.run(&["ACL", "SETUSER", "few", "on", ">pw", "~*", "+@all", "-cluster"]).await;
     }
-    let redirected = RedisRecords::connect(&url.replace("://", "://few:pw@")).await.unwrap();
+    let redirected =
+        RedisRecords::connect(&url.replace("://", "://few:pw@"), Persistence::NotRequired)
+            .await
+            .unwrap();
 
     for records in [&records, &redirected] {
         assert!(records.find(&id(1)).await.unwrap().is_none());
@@ -120,7 +131,8 @@ async fn records_leave_a_cut_off_owner_and_need_the_node_timeout_only_without_cl
 
     cluster.partition(&[old]);
     cluster.take_over(new).await;
-    let on_new = RedisRecords::connect(&cluster.node_url(new)).await.unwrap();
+    let on_new =
+        RedisRecords::connect(&cluster.node_url(new), Persistence::NotRequired).await.unwrap();
     begin(&on_new, 1, attempt(1, u64::MAX)).await;
 
     let has_left = async |records: &RedisRecords| matches!(records.find(&id(1)).await, Ok(Some(_)));
@@ -135,13 +147,16 @@ async fn a_half_migrated_slot_does_not_look_like_a_missing_record() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let target = (cluster.owner(&key(0)).await + 1) % 3;
-    let records = RedisRecords::connect(&cluster.url()).await.unwrap();
+    let records = RedisRecords::connect(&cluster.url(), Persistence::NotRequired).await.unwrap();
 
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let migration = cluster.begin_migration(&key(1), target).await;
     for moved in [key(1)].into_iter().chain(migration.keys().await) {
         migration.move_key(&moved).await;
-        let through_target = RedisRecords::connect(&cluster.node_url(target)).await.unwrap();
+        let through_target =
+            RedisRecords::connect(&cluster.node_url(target), Persistence::NotRequired)
+                .await
+                .unwrap();
         for records in [&records, &through_target] {
             let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
             for error in [records.find(&id(1)).await.unwrap_err(), begun.unwrap_err()] {

@@ -3,6 +3,7 @@
 
 mod checks;
 mod clusters;
+mod persistence;
 mod prefixes;
 mod reads;
 mod released;
@@ -27,8 +28,8 @@ use redlock_tests::{
     guarded_config, needs, own_process,
 };
 use tower_redlock::idempotency::{
-    Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Record, RecordId,
-    RecordStore, RedisRecords, Unfinished, WriteResult,
+    Attempt, EXPIRES_IN, Entry, Existing, Fingerprint, IdempotencyLayer, Persistence, Record,
+    RecordId, RecordStore, RedisRecords, Unfinished, WriteResult,
 };
 use tracing::Level;
 
@@ -41,8 +42,8 @@ fn pool(url: &str) -> Pool<RedisConnectionManager> {
     Pool::builder().max_size(1).build_unchecked(RedisConnectionManager::new(url).unwrap())
 }
 
-fn records(server: &RedisServer) -> RedisRecords {
-    RedisRecords::new(pool(&server.url()))
+async fn records(server: &RedisServer) -> RedisRecords {
+    RedisRecords::new(pool(&server.url()), Persistence::NotRequired).await.unwrap()
 }
 
 fn layer(records: &RedisRecords) -> IdempotencyLayer<RedisRecords> {
@@ -108,16 +109,21 @@ async fn skip_a_minute() {
 #[tokio::test]
 async fn redis_records_are_not_replaced_with_an_older_token() {
     let server = RedisServer::start().await;
-    check_store(&records(&server), id(1), id(2)).await;
+    check_store(&records(&server).await, id(1), id(2)).await;
     // Another prefix has other records.
-    let resp3 = RedisRecords::connect(&format!("{}?protocol=resp3", server.url())).await.unwrap();
+    let resp3 = RedisRecords::connect(
+        &format!("{}?protocol=resp3", server.url()),
+        Persistence::NotRequired,
+    )
+    .await
+    .unwrap();
     check_store(&resp3.key_prefix("app:"), id(1), id(2)).await;
 }
 
 #[tokio::test]
 async fn tokens_that_lua_can_not_tell_apart_as_numbers_are_compared_exactly() {
     let server = RedisServer::start().await;
-    let records = records(&server);
+    let records = records(&server).await;
 
     let forever = attempt(1, u64::MAX);
     for (token, result) in [
@@ -183,8 +189,8 @@ async fn format_1_is_read_and_written_byte_by_byte() {
     }
     server.run(&["ZADD", "{redlock}:records:unfinished", "1700000000", &ids[0]]).await;
 
-    let old = records(&server);
-    let new = records(&server).key_prefix("app:");
+    let old = records(&server).await;
+    let new = records(&server).await.key_prefix("app:");
     let [a, b, c] = ids.each_ref().map(|id| id.parse::<RecordId>().unwrap());
     let begun = attempt(1_700_000_000, 9_999_999_999);
     assert_eq!(old.unfinished(9).await.unwrap(), [(a, begun)]);
@@ -226,7 +232,7 @@ async fn format_1_is_read_and_written_byte_by_byte() {
 #[tokio::test]
 async fn an_entry_that_can_not_be_read_is_an_error_and_is_not_replaced() {
     let server = RedisServer::start().await;
-    let records = records(&server);
+    let records = records(&server).await;
     for (number, field, value, error) in [
         (1, "version", "2", "has format version 2"),
         (2, "state", "other", "the field `state`"),
@@ -249,7 +255,7 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
     let pool = pool(&fleet[0].url());
     // The store works while the application holds all connections of the pool.
     let _taken = pool.get_owned().await.unwrap();
-    let records = RedisRecords::new(pool);
+    let records = RedisRecords::new(pool, Persistence::NotRequired).await.unwrap();
     let body: Vec<u8> = (0..=255).cycle().take(1 << 20).collect();
     let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
     let headers = HeaderMap::new();
@@ -282,7 +288,7 @@ async fn a_large_binary_response_is_written_in_one_round_trip_and_read_in_one() 
 #[tokio::test]
 async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
     let server = RedisServer::start().await;
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
     let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
     let body = Some(vec![7; 17 << 20].into());
     let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
@@ -296,7 +302,7 @@ async fn a_response_that_is_longer_than_any_reply_to_a_lock_is_read() {
 #[tokio::test]
 async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
     let server = RedisServer::start().await;
-    let records = records(&server);
+    let records = records(&server).await;
 
     // More than one page of each kind. The expired ones are the oldest, and must not hide the
     // others.
@@ -331,7 +337,7 @@ async fn expired_entries_are_deleted_once_a_minute_and_live_ones_stay() {
 #[tokio::test]
 async fn an_instance_whose_clock_is_ahead_of_the_server_deletes_no_entry() {
     let server = RedisServer::options().own_clock().start().await;
-    let records = records(&server);
+    let records = records(&server).await;
 
     begin(&records, 1, attempt(1, now())).await;
     server.set_clock(-3_600_000);
@@ -346,7 +352,7 @@ async fn an_instance_whose_clock_is_ahead_of_the_server_deletes_no_entry() {
 async fn records_stay_while_volatile_lru_evicts_a_cache() {
     let server = RedisServer::options().maxmemory(4 << 20, "volatile-lru").start().await;
     let work = Work::ungated();
-    let app = work.app(layer(&records(&server)));
+    let app = work.app(layer(&records(&server).await));
     let cached = "x".repeat(50_000);
 
     for replayed in [false, true] {
@@ -371,8 +377,9 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
     redlock_tests::keep_entries([&server], &processes[0]).await;
     redlock_tests::all_vote(&processes[1]).await;
     let work = Work::default();
-    let [one, other] =
-        processes.map(|redlock| work.app(IdempotencyLayer::new(redlock, records(&server))));
+    let [one, other] = processes;
+    let one = work.app(IdempotencyLayer::new(one, records(&server).await));
+    let other = work.app(IdempotencyLayer::new(other, records(&server).await));
     let running = start(&work, &one, "running").await;
     let cached = "x".repeat(10_000);
     let cache = async || {
@@ -398,7 +405,7 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
 #[tokio::test]
 async fn a_full_cache_of_few_large_values_refuses_no_request() {
     let server = RedisServer::options().maxmemory(8 << 20, "volatile-lru").start().await;
-    let records = records(&server);
+    let records = records(&server).await;
     for number in 1..=2_000 {
         begin(&records, number, attempt(1, u64::MAX)).await;
     }
@@ -433,7 +440,7 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
         for redlock in &processes {
             redlock_tests::all_vote(redlock).await;
         }
-        let records = records(&server);
+        let records = records(&server).await;
         let work = Work::default();
 
         let [one, other] =
@@ -471,7 +478,7 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
 async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
     // Without a memory limit, the policy has no effect.
     let server = RedisServer::options().maxmemory(0, "allkeys-lru").start().await;
-    let records = records(&server);
+    let records = records(&server).await;
     let work = Work::default();
     let app = work.app(layer(&records));
 
@@ -488,7 +495,10 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
             [(503, false), (201, true)]
         );
 
-        let connected = RedisRecords::connect(&server.url()).await.unwrap_err().to_string();
+        let connected = RedisRecords::connect(&server.url(), Persistence::NotRequired)
+            .await
+            .unwrap_err()
+            .to_string();
         let begun = records.begin(&id(1), attempt(1, u64::MAX), Existing::Keep, None).await;
         for error in [connected, begun.unwrap_err().to_string()] {
             assert!(error.contains(&format!("`maxmemory-policy {policy}`")), "{error}");
@@ -504,7 +514,7 @@ async fn allkeys_eviction_is_refused_within_a_second_after_it_is_turned_on() {
 async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_ones() {
     for policy in [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun] {
         let server = RedisServer::start().await;
-        let records = records(&server);
+        let records = records(&server).await;
         let work = Work::default();
         let layer = layer(&records).on_unfinished(policy);
         let app = work.app(layer.clone());
@@ -536,7 +546,7 @@ async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_
 async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_credentials() {
     let server = RedisServer::start().await;
     let work = Work::default();
-    let app = work.app(layer(&records(&server)));
+    let app = work.app(layer(&records(&server).await));
     let request = |scheme| keyed("k").header("authorization", format!("{scheme} 1"));
 
     let fill = async {
@@ -559,7 +569,7 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
         server.config_set("repl-diskless-sync-delay", "0").await;
     }
     let address = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::new(pool(&address.url()));
+    let records = RedisRecords::new(pool(&address.url()), Persistence::NotRequired).await.unwrap();
     let work = Work::ungated();
     let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
 
@@ -587,7 +597,7 @@ async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_pri
 async fn a_response_is_stored_after_its_connection_and_the_script_were_lost() {
     let server = RedisServer::start().await;
     let address = Proxy::in_front_of(&server).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap();
+    let records = RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
     let work = Work::default();
     // With this policy, the layer does not repeat a save.
     let app = work.app(layer(&records).on_unfinished(Unfinished::Rerun));
@@ -616,14 +626,11 @@ async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
         .start()
         .await;
     let login = |user| pool(&format!("redis://{user}:secret@127.0.0.1:{}", server.port()));
-    let warnings = || ["appendonly yes", "can't check"].map(|text| log.lines(text).len());
+    let warnings = || ["no append-only file", "can't check"].map(|text| log.lines(text).len());
 
-    for (user, appends, expected) in
-        [("all", "yes", [0, 0]), ("all", "no", [1, 0]), ("blind", "no", [2, 1])]
-    {
-        server.config_set("appendonly", appends).await;
+    for (user, expected) in [("all", [0, 0]), ("blind", [1, 1])] {
         server.run(&["FLUSHALL"]).await;
-        let records = RedisRecords::new(login(user));
+        let records = RedisRecords::new(login(user), Persistence::Required).await.unwrap();
 
         check_store(&records, id(1), id(2)).await;
 
@@ -634,7 +641,8 @@ async fn the_documented_permissions_suffice_and_each_warning_is_logged_once() {
         assert_eq!(warnings(), expected, "{}", log.text());
     }
 
-    let error = refusal(&RedisRecords::new(login("few"))).await;
+    let error =
+        refusal(&RedisRecords::new(login("few"), Persistence::NotRequired).await.unwrap()).await;
     assert!(error.contains("lacks a permission"), "{error}");
 }
 
@@ -648,7 +656,7 @@ async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
             .run(&["ACL", "SETUSER", command, "on", ">pw", "~*", "+@all", &format!("-{command}")])
             .await;
         let url = format!("redis://{command}:pw@127.0.0.1:{}", server.port());
-        let records = RedisRecords::connect(&url).await.unwrap();
+        let records = RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap();
         let work = Work::ungated();
 
         let paid = pay(&work.app(layer(&records)), "k").await;
@@ -666,7 +674,8 @@ async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
     let users = include_str!("../../../../../deploy/redis/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}", server.port());
-    let records = RedisRecords::connect(&url).await.unwrap().key_prefix("app:");
+    let records =
+        RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap().key_prefix("app:");
 
     check_store(&records, id(1), id(2)).await;
 
@@ -691,12 +700,14 @@ async fn errors_and_debug_output_contain_no_password() {
         (format!("redis+cluster://:hunter/2@{address}"), "in a password"),
         (format!("redis+sentinel://:hunter2@{address}/main"), "its Sentinels"),
     ] {
-        let error = RedisRecords::connect(&url).await.unwrap_err();
+        let error = RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap_err();
         let error = format!("{error} {error:?}");
         assert!(error.contains(advice) && !error.contains("hunter"), "{error}");
     }
 
-    let records = RedisRecords::connect(&format!(" {}\n", server.url())).await.unwrap();
+    let records = RedisRecords::connect(&format!(" {}\n", server.url()), Persistence::NotRequired)
+        .await
+        .unwrap();
     assert!(!format!("{records:?}").contains("hunter"));
 }
 
@@ -707,7 +718,7 @@ async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
     let options = RedisServer::options().config("appendonly", "yes");
     let server = options.config("appendfsync", "always").start().await;
     let handler = async || fastrand::u64(..).to_string();
-    let app = Router::new().route("/", post(handler)).layer(layer(&records(&server)));
+    let app = Router::new().route("/", post(handler)).layer(layer(&records(&server).await));
 
     let first = crate::support::text(send(&app, keyed("k"), "").await).await;
     server.restart_torn(0).await;

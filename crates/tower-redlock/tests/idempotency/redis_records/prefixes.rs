@@ -5,7 +5,7 @@ use redlock_core::{Config, Redlock};
 use redlock_tests::{
     Log, Optional, RedisCluster, RedisServer, guarded_config, needs, own_process, provision,
 };
-use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
+use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::{attempt, begin, id, now, pay, records};
@@ -19,18 +19,18 @@ fn service(prefix: &str, records: RedisRecords) -> Router {
 #[tokio::test]
 async fn records_have_the_key_prefix_of_the_locks_unless_the_store_has_its_own() {
     let server = RedisServer::start().await;
-    let of_bank = records(&server);
+    let of_bank = records(&server).await;
     assert_eq!(pay(&service("bank:", of_bank.clone()), "order-1").await, (201, false));
-    assert_eq!(pay(&service("shop:", records(&server)), "order-1").await, (201, false));
-    assert_eq!(pay(&service("", records(&server)), "order-1").await, (201, false));
-    assert_eq!(pay(&service("bank:", records(&server)), "order-1").await, (201, true));
-    let kept = records(&server).key_prefix("bank:");
+    assert_eq!(pay(&service("shop:", records(&server).await), "order-1").await, (201, false));
+    assert_eq!(pay(&service("", records(&server).await), "order-1").await, (201, false));
+    assert_eq!(pay(&service("bank:", records(&server).await), "order-1").await, (201, true));
+    let kept = records(&server).await.key_prefix("bank:");
     assert_eq!(pay(&service("{bank}:", kept), "order-1").await, (201, true));
 
     // A clone that the application has kept follows the layer.
     begin(&of_bank, 1, attempt(now(), now() + 600)).await;
-    assert_eq!(records(&server).key_prefix("bank:").unfinished(9).await.unwrap().len(), 1);
-    assert_eq!(records(&server).unfinished(9).await.unwrap().len(), 0);
+    assert_eq!(records(&server).await.key_prefix("bank:").unfinished(9).await.unwrap().len(), 1);
+    assert_eq!(records(&server).await.unfinished(9).await.unwrap().len(), 0);
 }
 
 #[tokio::test]
@@ -40,21 +40,21 @@ async fn a_store_that_may_share_its_records_with_another_service_logs_one_warnin
     let server = RedisServer::start().await;
     let warnings =
         || ["has no key prefix", "different key prefixes"].map(|text| log.lines(text).len());
-    let chosen = records(&server).key_prefix("");
+    let chosen = records(&server).await.key_prefix("");
     for prefix in ["shop:", "bank:"] {
         pay(&service(prefix, chosen.clone()), "k").await;
-        pay(&service("", records(&server)), "k").await;
+        pay(&service("", records(&server).await), "k").await;
     }
     assert_eq!(warnings(), [0, 0]);
 
     // No layer reaches a store inside a wrapper that does not forward the prefix.
-    let wrapped = records(&server);
+    let wrapped = records(&server).await;
     for _ in 0..2 {
         wrapped.find(&id(1)).await.unwrap();
     }
     assert_eq!(warnings(), [1, 0]);
 
-    let shared = records(&server);
+    let shared = records(&server).await;
     let _services = ["shop:", "shop:", "bank:"].map(|prefix| service(prefix, shared.clone()));
     assert_eq!(warnings(), [1, 1]);
 }
@@ -68,13 +68,13 @@ async fn records_that_a_move_of_the_locks_to_or_from_a_cluster_leaves_behind_are
     for (before, after) in [("", "{locks}:"), ("{locks}:", ""), ("app:", "{app}:")] {
         server.run(&["FLUSHALL"]).await;
         let advice = format!("`RedisRecords::key_prefix({before:?})`");
-        assert_eq!(pay(&service(before, records(&server)), "k").await, (201, false));
-        let kept = service(after, records(&server).key_prefix(before));
+        assert_eq!(pay(&service(before, records(&server).await), "k").await, (201, false));
+        let kept = service(after, records(&server).await.key_prefix(before));
         assert_eq!(pay(&kept, "k").await, (201, true));
-        pay(&service(after, records(&server).key_prefix(after)), "k").await;
+        pay(&service(after, records(&server).await.key_prefix(after)), "k").await;
         assert_eq!(log.lines(&advice).len(), 0, "{}", log.text());
 
-        let moved = service(after, records(&server));
+        let moved = service(after, records(&server).await);
         for key in ["a", "b"] {
             assert_eq!(pay(&moved, key).await, (201, false));
         }
@@ -105,18 +105,24 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
     ] {
         let work = Work::ungated();
         let old = locks(old_url, old_prefix).await;
-        let records = RedisRecords::from_redlock(&old).unwrap();
+        let records = RedisRecords::from_redlock(&old, Persistence::NotRequired).await.unwrap();
         let before = work.app(IdempotencyLayer::new(old, records));
         assert_eq!(pay(&before, "k").await, (201, false));
 
         let new = locks(new_url, new_prefix).await;
-        let pinned = RedisRecords::connect(old_url).await.unwrap().key_prefix(old_prefix);
+        let pinned = RedisRecords::connect(old_url, Persistence::NotRequired)
+            .await
+            .unwrap()
+            .key_prefix(old_prefix);
         let after = work.app(IdempotencyLayer::new(new.clone(), pinned));
         assert_eq!(pay(&after, "k").await, (201, true), "{new_url}");
         assert_eq!(work.times(), 1, "{new_url}");
 
         // The prefix alone is enough only on the same server and database.
-        let following = RedisRecords::from_redlock(&new).unwrap().key_prefix(old_prefix);
+        let following = RedisRecords::from_redlock(&new, Persistence::NotRequired)
+            .await
+            .unwrap()
+            .key_prefix(old_prefix);
         let after = work.app(IdempotencyLayer::new(new, following));
         assert_eq!(pay(&after, "k").await, (201, old_url == new_url), "{new_url}");
     }

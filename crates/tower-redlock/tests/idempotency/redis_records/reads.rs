@@ -1,7 +1,7 @@
 //! What the store reads besides the record of a request: the server's role, database 0, and lists.
 
 use redlock_tests::RedisServer;
-use tower_redlock::idempotency::{RecordStore, RedisRecords};
+use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, key, now};
 
@@ -11,7 +11,10 @@ async fn connecting_to_a_replica_is_an_error() {
     // The server then stays a replica that never loads data.
     primary.pause();
     replica.run(&["REPLICAOF", "127.0.0.1", &primary.port().to_string()]).await;
-    let error = RedisRecords::connect(&replica.url()).await.unwrap_err().to_string();
+    let error = RedisRecords::connect(&replica.url(), Persistence::NotRequired)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("is a replica"), "{error}");
 }
 
@@ -19,7 +22,10 @@ async fn connecting_to_a_replica_is_an_error() {
 #[tokio::test]
 async fn a_record_in_database_0_refuses_its_request_only_until_it_expires() {
     let server = RedisServer::start().await;
-    let records = RedisRecords::connect(&format!("{}?db=3", server.url())).await.unwrap();
+    let records =
+        RedisRecords::connect(&format!("{}?db=3", server.url()), Persistence::NotRequired)
+            .await
+            .unwrap();
     for (expires_at, is_refused) in
         [(u64::MAX.to_string(), true), ("damaged".into(), true), ((now() - 60).to_string(), false)]
     {
@@ -32,7 +38,7 @@ async fn a_record_in_database_0_refuses_its_request_only_until_it_expires() {
 async fn a_short_list_of_unfinished_requests_does_not_load_all_of_them() {
     const REQUESTS: u64 = 300;
     let server = RedisServer::start().await;
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
 
     for number in 1..=REQUESTS {
         begin(&records, number, attempt(number, u64::MAX)).await;

@@ -7,7 +7,7 @@ use http::request::Parts;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Optional, RedisServer, needs, plain_config};
-use tower_redlock::idempotency::{EventId, IdempotencyLayer, RedisRecords};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer, Persistence, RedisRecords};
 
 use super::records;
 use crate::{is_replayed, send};
@@ -33,9 +33,15 @@ async fn each_constructor_replays_the_records_that_the_released_version_stored()
             let server = RedisServer::options().data(format!("{DATA}/{file}")).start().await;
             let locks = plain_config([server.url()]).key_prefix(prefix).build().unwrap();
             let records = match constructor {
-                "from_redlock" => RedisRecords::from_redlock(&Redlock::new(locks)).unwrap(),
-                "connect" => RedisRecords::connect(&server.url()).await.unwrap(),
-                _ => records(&server),
+                "from_redlock" => {
+                    RedisRecords::from_redlock(&Redlock::new(locks), Persistence::NotRequired)
+                        .await
+                        .unwrap()
+                }
+                "connect" => {
+                    RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap()
+                }
+                _ => records(&server).await,
             };
             check(&records, prefix, constructor).await;
         }

@@ -11,7 +11,7 @@ use redlock_core::internals::resolve_by;
 use redlock_tests::{
     HANG, Log, Proxy, RedisServer, eventually, free_port, own_process, plain_config,
 };
-use tower_redlock::idempotency::{RecordStore, RedisRecords};
+use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::{attempt, begin, id, layer, pay, pool, records, skip};
@@ -32,16 +32,16 @@ async fn concurrent_requests_of_an_idle_store_leave_no_record_on_a_cut_off_prima
         let name = Proxy::in_front_of(&old).await;
         let work = Work::ungated();
         let store = if has_pool {
-            RedisRecords::new(pool(&name.url()))
+            RedisRecords::new(pool(&name.url()), Persistence::NotRequired).await.unwrap()
         } else {
-            RedisRecords::connect(&name.url()).await.unwrap()
+            RedisRecords::connect(&name.url(), Persistence::NotRequired).await.unwrap()
         };
         assert!(store.find(&id(0)).await.unwrap().is_none());
         name.lead_new_connections_to(&[&new]);
         skip(if has_pool { MAX_AGE } else { MAX_AGE_BY_URL }).await;
 
         let keys = ["a", "b", "c", "d"];
-        for (store, replayed) in [(store, false), (records(&new), true)] {
+        for (store, replayed) in [(store, false), (records(&new).await, true)] {
             let app = work.app(layer(&store));
             assert_eq!(join_all(keys.map(|key| pay(&app, key))).await, [(201, replayed); 4]);
         }
@@ -61,7 +61,8 @@ async fn a_store_on_the_server_of_the_locks_leaves_a_cut_off_primary_within_half
         .max_ttl(max_ttl)
         .build()
         .unwrap();
-    let store = RedisRecords::from_redlock(&Redlock::new(config)).unwrap();
+    let store =
+        RedisRecords::from_redlock(&Redlock::new(config), Persistence::NotRequired).await.unwrap();
 
     begin(&store, 1, attempt(1, u64::MAX)).await;
     name.lead_new_connections_to(&[&new]);
@@ -85,7 +86,10 @@ async fn the_store_waits_for_a_slow_resolver_and_follows_its_host_name_before_th
         std::thread::sleep(Duration::from_millis(1300));
         Ok(vec![before.into()])
     });
-    let store = RedisRecords::connect(&format!("redis://records.test:{port}")).await.unwrap();
+    let store =
+        RedisRecords::connect(&format!("redis://records.test:{port}"), Persistence::NotRequired)
+            .await
+            .unwrap();
 
     begin(&store, 1, attempt(1, u64::MAX)).await;
     resolve_by("records.test", move || Ok(vec![after.into()]));
@@ -100,7 +104,7 @@ async fn the_old_connection_serves_requests_while_no_new_one_can_be_opened() {
     let log = Log::listen(Level::WARN);
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     let name = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::new(pool(&name.url()));
+    let records = RedisRecords::new(pool(&name.url()), Persistence::NotRequired).await.unwrap();
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let is_on_old = async || records.find(&id(1)).await.unwrap().is_some();
 
@@ -135,7 +139,7 @@ async fn connections(server: &RedisServer) -> u64 {
 #[tokio::test]
 async fn busy_and_idle_times_of_a_store_need_no_new_connection() {
     let server = RedisServer::start().await;
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
 
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let before = connections(&server).await;
@@ -153,7 +157,7 @@ async fn busy_and_idle_times_of_a_store_need_no_new_connection() {
 async fn a_store_outlives_the_runtime_of_its_first_request() {
     let server = RedisServer::start().await;
     for ends in [true, false] {
-        let records = RedisRecords::connect(&server.url()).await.unwrap();
+        let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
         let clone = records.clone();
         let first = tokio::task::spawn_blocking(move || {
             let runtime =
@@ -177,7 +181,7 @@ async fn a_store_outlives_the_runtime_of_its_first_request() {
 async fn a_silent_connection_is_replaced() {
     let server = RedisServer::start().await;
     let address = Proxy::in_front_of(&server).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap();
+    let records = RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
 
     begin(&records, 1, attempt(1, u64::MAX)).await;
     address.hold_open_connections();
@@ -196,9 +200,9 @@ async fn a_connection_that_was_silent_gets_no_call_while_its_address_leads_to_no
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
         let address = Proxy::in_front_of(&old).await;
         let records = if has_pool {
-            RedisRecords::new(pool(&address.url()))
+            RedisRecords::new(pool(&address.url()), Persistence::NotRequired).await.unwrap()
         } else {
-            RedisRecords::connect(&address.url()).await.unwrap()
+            RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap()
         };
         begin(&records, 1, attempt(1, u64::MAX)).await;
         let id = id(1);
@@ -229,7 +233,7 @@ async fn a_connection_that_was_silent_gets_no_call_while_its_address_leads_to_no
 async fn a_store_does_not_return_to_a_primary_that_was_replaced_during_its_stall() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     let address = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap();
+    let records = RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
     begin(&records, 1, attempt(1, u64::MAX)).await;
 
     address.hold_open_connections();
@@ -250,7 +254,7 @@ async fn a_store_does_not_return_to_a_primary_that_was_replaced_during_its_stall
 async fn a_call_that_waited_during_a_stall_goes_to_the_new_primary() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     let address = Proxy::in_front_of(&old).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap();
+    let records = RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
     begin(&records, 1, attempt(1, u64::MAX)).await;
     let id = id(1);
 
@@ -283,7 +287,7 @@ async fn a_closed_connection_is_replaced_although_the_server_refuses_tls_session
     let server = options.start().await;
     let trusting = Server::from(server.tls_url()).tls_ca(server.ca_pem());
     let redlock = Redlock::new(plain_config([trusting]).build().unwrap());
-    let records = RedisRecords::from_redlock(&redlock).unwrap();
+    let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap();
     let answers = async || records.find(&id(1)).await.map(drop);
     eventually(HANG, "the first connection", answers).await;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlock_tests::{HANG, Proxy, RedisServer, eventually};
 use tempfile::NamedTempFile;
 use tokio::time::timeout;
-use tower_redlock::idempotency::{RecordStore, RedisRecords};
+use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
 
 use super::{attempt, begin, id, pool, skip};
 
@@ -49,9 +49,9 @@ impl Failover {
             }
         };
         let records = if route == Route::Pool {
-            RedisRecords::new(pool(&url))
+            RedisRecords::new(pool(&url), Persistence::NotRequired).await.unwrap()
         } else {
-            RedisRecords::connect(&url).await.unwrap()
+            RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap()
         };
         Self { old, new, address, records, _authorities: authorities }
     }
@@ -129,7 +129,7 @@ async fn a_store_without_a_connection_takes_a_handshake_that_times_out_for_a_sta
 async fn a_store_returns_to_its_server_after_a_stall_without_a_failover() {
     let server = RedisServer::start().await;
     let address = Proxy::in_front_of(&server).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap();
+    let records = RedisRecords::connect(&address.url(), Persistence::NotRequired).await.unwrap();
 
     assert!(finds_record_after_stall(&records, &address, &server, &server).await);
     eventually(HANG, "the other connections to close", async || address.connections() == 1).await;
@@ -140,7 +140,10 @@ async fn a_store_returns_to_its_server_after_a_stall_without_a_failover() {
 async fn a_store_uses_a_server_whose_handshakes_all_exceed_the_first_time_limit() {
     let server = RedisServer::start().await;
     let address = Proxy::in_front_of(&server).await;
-    let records = RedisRecords::connect(&address.url()).await.unwrap().key_prefix("");
+    let records = RedisRecords::connect(&address.url(), Persistence::NotRequired)
+        .await
+        .unwrap()
+        .key_prefix("");
 
     address.delay_handshakes(Duration::from_millis(4_200));
     let found = eventually(HANG, "an answer", async || records.find(&id(1)).await).await;

@@ -10,7 +10,7 @@ use redlock_tests::{
     HANG, Log, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
     own_process, plain_config,
 };
-use tower_redlock::idempotency::{IdempotencyLayer, RecordStore, RedisRecords};
+use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RecordStore, RedisRecords};
 use tracing::Level;
 
 use super::clusters::replicate;
@@ -30,8 +30,8 @@ impl Service {
         let locks = || Redlock::new(plain_config([url]).build().unwrap());
         let work = Work::ungated();
         let first = locks();
-        let of_locks = RedisRecords::from_redlock(&first).unwrap();
-        let connected = RedisRecords::connect(url).await.unwrap();
+        let of_locks = RedisRecords::from_redlock(&first, Persistence::NotRequired).await.unwrap();
+        let connected = RedisRecords::connect(url, Persistence::NotRequired).await.unwrap();
         let instances = [(first, of_locks), (locks(), connected)]
             .map(|(redlock, records)| work.app(IdempotencyLayer::new(redlock, records)));
         Self { url: url.into(), work, instances }
@@ -98,7 +98,8 @@ async fn tls() {
     Service::start(&url).await.pays("a").await;
 
     server.config_set("tls-auth-clients", "yes").await;
-    let refused = RedisRecords::connect(&url).await.unwrap_err().to_string();
+    let refused =
+        RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap_err().to_string();
     assert!(refused.contains("can't connect"), "{refused}");
     let cert = server.certificates().cert_path();
     let key = server.certificates().key_path();
@@ -175,7 +176,7 @@ async fn a_service_starts_while_redis_is_down_and_pays_when_it_is_back() {
     server.kill();
     let config = plain_config([server.url()]).server_deadline(Duration::from_secs(1));
     let redlock = Redlock::new(config.build().unwrap());
-    let records = RedisRecords::from_redlock(&redlock).unwrap();
+    let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap();
     let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
 
     assert_eq!(pay(&app, "k").await, (503, false));
@@ -188,8 +189,13 @@ async fn a_service_starts_while_redis_is_down_and_pays_when_it_is_back() {
 async fn locks_without_a_single_server_do_not_choose_one_for_the_records() {
     let fleet = redlock_tests::Fleet::start(3).await;
     for config in [Config::servers(fleet.urls()), Config::memory()] {
-        let error = RedisRecords::from_redlock(&Redlock::new(config.build().unwrap())).unwrap_err();
-        assert!(error.fix().contains("`RedisRecords::connect`"), "{error}");
+        let error = RedisRecords::from_redlock(
+            &Redlock::new(config.build().unwrap()),
+            Persistence::NotRequired,
+        )
+        .await
+        .unwrap_err();
+        assert!(error.to_string().contains("`RedisRecords::connect`"), "{error}");
     }
 }
 
@@ -200,7 +206,11 @@ async fn a_record_that_the_released_version_left_in_database_0_prevents_a_second
     let server = RedisServer::start().await;
     let work = Work::ungated();
     let app = async |end: &str| {
-        work.app(layer(&RedisRecords::connect(&format!("{}{end}", server.url())).await.unwrap()))
+        work.app(layer(
+            &RedisRecords::connect(&format!("{}{end}", server.url()), Persistence::NotRequired)
+                .await
+                .unwrap(),
+        ))
     };
 
     assert_eq!(pay(&app("?db=0").await, "old").await, (201, false));
@@ -238,8 +248,13 @@ async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
 
     for (before, (url, meaning)) in urls.into_iter().enumerate() {
         let number = before.try_into().unwrap();
-        begin(&RedisRecords::connect(&url).await.unwrap(), number, attempt(1, u64::MAX)).await;
-        let same = RedisRecords::connect(&meaning).await.unwrap();
+        begin(
+            &RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap(),
+            number,
+            attempt(1, u64::MAX),
+        )
+        .await;
+        let same = RedisRecords::connect(&meaning, Persistence::NotRequired).await.unwrap();
         assert!(same.find(&id(number)).await.unwrap().is_some(), "{url}");
         assert_eq!(log.lines("which ignores most parameters").len(), before + 1, "{url}");
     }
@@ -291,7 +306,7 @@ async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_co
     ] {
         let url = format!("{scheme}://:hunter2@127.0.0.1:{port}{end}");
 
-        let error = RedisRecords::connect(&url).await.unwrap_err();
+        let error = RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap_err();
 
         let text = error.to_string();
         assert_eq!(proxy.accepted(), 0, "{url}");
@@ -323,7 +338,7 @@ async fn a_parameter_for_tls_is_ignored_if_it_is_off_or_the_url_has_no_plain_tcp
         format!("{unix}?ssl=true"),
         format!("{unix}?scheme=tls"),
     ] {
-        let records = RedisRecords::connect(&url).await;
+        let records = RedisRecords::connect(&url, Persistence::NotRequired).await;
 
         assert!(records.is_ok(), "{url}: {records:?}");
     }
@@ -334,8 +349,8 @@ async fn records_need_no_server_that_knows_hello() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let server = RedisServer::options().config("rename-command", "HELLO HI").start().await;
-    begin(&records(&server), 1, attempt(1, u64::MAX)).await;
-    let connected = RedisRecords::connect(&server.url()).await.unwrap();
+    begin(&records(&server).await, 1, attempt(1, u64::MAX)).await;
+    let connected = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
     assert!(connected.find(&id(1)).await.unwrap().is_some());
 
     let warning = log.lines("has connected").concat();
@@ -349,7 +364,10 @@ async fn no_error_shows_a_password_whose_start_looks_like_an_address() {
     for scheme in ["redis", "redis+cluster"] {
         for name in ["x", "protocol", "tls", "cert"] {
             let url = format!("{scheme}://:a@127.0.0.1:{port}?{name}=b@127.0.0.1:1");
-            let error = RedisRecords::connect(&url).await.unwrap_err().to_string();
+            let error = RedisRecords::connect(&url, Persistence::NotRequired)
+                .await
+                .unwrap_err()
+                .to_string();
             assert!(!error.contains(&port.to_string()) && error.contains("%3F"), "{error}");
         }
     }

@@ -11,8 +11,8 @@ use redlock_tests::{HANG, Postgres, RedisServer, eventually, provision};
 use sqlx::postgres::PgPoolOptions;
 use tokio::net::{TcpStream, UnixStream};
 use tower_redlock::idempotency::{
-    Attempt, Begun, EXPIRES_IN, Existing, Fingerprint, IdempotencyLayer, RecordId, RecordStore,
-    RedisRecords, SqlRecords,
+    Attempt, Begun, EXPIRES_IN, Existing, Fingerprint, IdempotencyLayer, Persistence, RecordId,
+    RecordStore, RedisRecords, SqlRecords,
 };
 
 use super::network::Network;
@@ -71,7 +71,11 @@ async fn a_request_takes_four_round_trips_and_a_replay_one_with_records_in_redis
     let network = Arc::default();
     let (_server, url) = redis(&network).await;
     let redlock = locks(&url).await;
-    let app = app(&Work::ungated(), &redlock, RedisRecords::from_redlock(&redlock).unwrap());
+    let app = app(
+        &Work::ungated(),
+        &redlock,
+        RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap(),
+    );
     assert_eq!(round_trips(&network, &app).await, [4, 1]);
 }
 
@@ -131,7 +135,11 @@ async fn check_lost_replies(network: &Network, records: impl RecordStore + Clone
 async fn a_lost_reply_of_redis_costs_no_request() {
     let network = Arc::default();
     let (_server, url) = redis(&network).await;
-    check_lost_replies(&network, RedisRecords::connect(&url).await.unwrap()).await;
+    check_lost_replies(
+        &network,
+        RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap(),
+    )
+    .await;
 }
 
 #[tokio::test]

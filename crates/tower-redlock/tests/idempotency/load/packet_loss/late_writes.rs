@@ -9,7 +9,9 @@ use redlock_core::Redlock;
 use redlock_tests::{
     HANG, RedisServer, Sentinels, eventually, guarded_config, plain_config, provision,
 };
-use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, RedisRecords};
+use tower_redlock::idempotency::{
+    EXPIRES_IN, IdempotencyLayer, Persistence, RecordStore, RedisRecords,
+};
 
 use super::firewall::Firewall;
 use super::payment;
@@ -31,7 +33,8 @@ struct Servers {
 impl Servers {
     async fn start() -> Self {
         let sentinels = Sentinels::start().await;
-        let connect = async || RedisRecords::connect(&sentinels.url()).await;
+        let connect =
+            async || RedisRecords::connect(&sentinels.url(), Persistence::NotRequired).await;
         let records = eventually(HANG, "the primary", connect).await.key_prefix("");
         let locks = RedisServer::start().await;
         let redlock = Redlock::new(guarded_config([locks.url()]).build().unwrap());
@@ -150,7 +153,7 @@ async fn with_plain_locks_a_removal_arrives_although_its_packets_are_lost_until_
     let locks = RedisServer::start().await;
     let server = RedisServer::start().await;
     let redlock = Redlock::new(plain_config([locks.url()]).build().unwrap());
-    let records = RedisRecords::connect(&server.url()).await.unwrap();
+    let records = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
     let layer = IdempotencyLayer::new(redlock, records).caller(|_: &Parts| "alice");
     let layer = layer.record_if(|response| response.status != 429);
     let work = Work::default();

@@ -18,7 +18,7 @@ use redlock_tests::{
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tower_redlock::idempotency::{
-    IdempotencyLayer, RecordId, RecordStore, RedisRecords, SqlRecords,
+    IdempotencyLayer, Persistence, RecordId, RecordStore, RedisRecords, SqlRecords,
 };
 use tower_redlock::{LockResource, Locked, RedlockLayer, key};
 
@@ -183,6 +183,6 @@ async fn a_payment_succeeds_although_the_reply_of_redis_to_its_attempt_is_droppe
     let Some(firewall) = Firewall::in_own_network() else { return };
     let server = RedisServer::start().await;
     firewall.track_flows(server.port());
-    let connect = async || RedisRecords::connect(&server.url()).await;
+    let connect = async || RedisRecords::connect(&server.url(), Persistence::NotRequired).await;
     check_lost_reply(&firewall, "Redis", eventually(HANG, "Redis", connect).await).await;
 }
