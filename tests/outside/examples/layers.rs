@@ -34,7 +34,7 @@ async fn serve() -> Result<(), Box<dyn Error>> {
     let app = Router::new()
         .route("/accounts/{id}/payments", post(pay))
         .route_layer(lock.finish_within(Duration::from_secs(60))?)
-        .route_layer(IdempotencyLayer::new(redlock.clone(), records));
+        .route_layer(IdempotencyLayer::new(redlock.clone(), records).shared_between_callers());
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     tower_redlock::serve(listener, app, redlock).await?;
     Ok(())

@@ -77,6 +77,7 @@ const IDEMPOTENCY: &[Module<'_>] = &[
     ("pending", "settings, store, identity"),
     ("settings", ALL_BELOW),
     ("warnings", "identity"),
+    ("caller_state", ""),
     ("outcome", ""),
     ("body", "framing"),
     ("framing", ""),

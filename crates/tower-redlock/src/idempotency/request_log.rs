@@ -30,7 +30,7 @@ impl RequestLog {
         }
         let caller = match &settings.callers {
             // An error of this function has rejected the request before it got here.
-            Callers::Named(name) => name(parts).ok().flatten(),
+            Callers::Named(name) => name(parts).ok(),
             Callers::Credentials | Callers::Shared | Callers::Anonymous => None,
         };
         let path = normalized_path(parts).into_owned();

@@ -43,7 +43,7 @@ async fn list_and_show_give_the_time_of_the_latest_attempt_or_say_that_it_is_unk
 #[tokio::test]
 async fn a_repeated_settle_with_older_than_leaves_the_attempt_of_a_retry_alone() {
     let shop = Shop::start(Safety::Guarded).await;
-    let ann = shop.layer().caller(|_: &Parts| Some("ann"));
+    let ann = shop.layer().caller(|_: &Parts| "ann");
     let app = shop.app(ann.on_unfinished(Unfinished::PassToHandler));
 
     let id = shop.handle(&app, "lost", 504).await;

@@ -30,7 +30,8 @@ fn payments(charges: &Arc<AtomicUsize>) -> Router {
         let number = charges.fetch_add(1, Ordering::SeqCst) + 1;
         async move { (StatusCode::CREATED, format!("charge {number}")) }
     };
-    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let once =
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     Router::new().route("/", post(charge)).layer(once)
 }
 

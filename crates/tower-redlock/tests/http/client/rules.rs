@@ -166,7 +166,8 @@ async fn a_response_has_the_key_of_its_tries_and_a_call_with_that_key_does_no_wo
         sleep(Duration::from_secs(100)).await;
         "paid"
     };
-    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let once =
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     let timeout = Duration::from_secs(1);
     let timeout = TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, timeout);
     let service = Router::new().route("/", post(pay)).layer(once).layer(timeout);
@@ -198,7 +199,8 @@ async fn pay_behind_a_failing_proxy(retries: RetryLayer, failure: Builder) -> (u
         count.fetch_add(1, Ordering::SeqCst);
         StatusCode::CREATED
     };
-    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let once =
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     let service = Router::new().route("/", post(pay)).layer(once.shared_between_callers());
     let failure = Arc::new(Mutex::new(Some(failure.body(Body::empty()).unwrap())));
     let proxy = service.layer(map_response(move |response: Response<Body>| {

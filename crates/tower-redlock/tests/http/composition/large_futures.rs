@@ -59,7 +59,7 @@ fn lock() -> RedlockLayer {
 }
 
 fn once() -> IdempotencyLayer<MemoryRecords> {
-    IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::default())
+    IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::default()).shared_between_callers()
 }
 
 #[test]

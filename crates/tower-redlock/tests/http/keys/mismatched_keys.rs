@@ -223,7 +223,8 @@ fn wrapped(routes: Router, layers: &[Layer], redlock: &Redlock) -> Router {
             app.layer(with_tenant(RedlockLayer::scope_only(redlock.clone()), tenant))
         }
         Layer::Idempotency(tenant) => {
-            let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
+            let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
+                .shared_between_callers();
             let once = once.shared_between_callers().optional();
             app.layer(once.lock(|lock| Ok(with_tenant(lock, tenant))).unwrap())
         }

@@ -40,7 +40,8 @@ async fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
 fn app(redlock: &Redlock, gate: &Gate, wait: Duration) -> Router {
     let pass = gate.handler();
     let layer = RedlockLayer::new(redlock.clone(), key::path()).wait(wait);
-    let records = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
+    let records =
+        IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers();
     let records = records.lock(|lock| Ok(lock.wait(wait))).unwrap();
     let scopes = RedlockLayer::scope_only(redlock.clone()).wait(wait);
     let in_locked = pass.clone();

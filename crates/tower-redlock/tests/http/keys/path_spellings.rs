@@ -60,7 +60,8 @@ async fn a_stored_response_is_replayed_for_every_spelling_of_the_path() {
     let runs = Arc::new(AtomicUsize::new(0));
     let counting = Arc::clone(&runs);
     let pay = move || async move { counting.fetch_add(1, Ordering::SeqCst).to_string() };
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     let app = Router::new().route("/orders/{id}/payments", post(pay)).layer(layer);
 
     for spelling in ["/orders/42/payments", "/orders/4%32/payments", "/orders/%34%32/payments"] {

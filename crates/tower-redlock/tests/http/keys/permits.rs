@@ -180,7 +180,8 @@ async fn the_responses_to_requests_without_a_permit_can_be_changed() {
 #[tokio::test]
 async fn a_request_with_an_idempotency_key_runs_alone_whatever_the_permits() {
     let gate = Gate::default();
-    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let once =
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     let once = once.lock(|lock| lock.permits(5)).unwrap();
     let app = Router::new().route("/", post(gate.handler())).layer(once);
     let pay = || Request::post("/").header("idempotency-key", "1");

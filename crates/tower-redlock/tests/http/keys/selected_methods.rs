@@ -60,7 +60,8 @@ async fn a_cors_preflight_needs_no_key_unless_options_is_selected() {
 #[tokio::test]
 async fn an_idempotency_layer_locks_every_selected_method() {
     let gate = Gate::default();
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
     let layer = layer.methods([Method::OPTIONS]);
     let app = Router::new().route("/", any(gate.handler())).layer(layer);
     let request =

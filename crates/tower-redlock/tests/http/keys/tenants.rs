@@ -39,7 +39,9 @@ async fn in_scope(scope: LockScope) -> Result<(), Rejection> {
 /// An application with one route for each way to lock account 7.
 fn accounts(redlock: &Redlock) -> Router {
     let layer = RedlockLayer::new(redlock.clone(), |_: &Parts| "account:7").tenant(tenant);
-    let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).optional();
+    let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
+        .shared_between_callers()
+        .optional();
     let locked = || any(async |_: Locked<Path<AccountId>>| ());
     Router::new()
         .route("/argument/{id}", locked())

@@ -65,8 +65,11 @@ async fn every_other_detached_handler_finishes() {
     let gate = Gate::default();
     let handler = || any(gate.handler());
     let detaching = || unlocked().on_disconnect(Disconnect::Detach);
-    let once =
-        || IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).methods([Method::GET]);
+    let once = || {
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new())
+            .shared_between_callers()
+            .methods([Method::GET])
+    };
     let cases = [
         (handler().layer(limited()), Method::POST),
         (handler().layer(limited()), Method::DELETE),

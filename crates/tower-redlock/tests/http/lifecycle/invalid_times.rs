@@ -27,7 +27,7 @@ fn a_layer_is_not_built_with_a_ttl_or_max_hold_that_the_configuration_does_not_a
 
     let error = keyed(&redlock).max_hold(Duration::ZERO).unwrap_err();
     assert!(error.to_string().contains("max_hold"), "{error}");
-    let once = IdempotencyLayer::new(redlock, MemoryRecords::new());
+    let once = IdempotencyLayer::new(redlock, MemoryRecords::new()).shared_between_callers();
     assert!(once.lock(|lock| lock.ttl(Duration::MAX)).is_err());
 }
 

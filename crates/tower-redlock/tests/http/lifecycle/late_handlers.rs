@@ -50,7 +50,9 @@ async fn a_handler_that_finishes_after_its_lock_was_lost_gets_a_500_and_a_warnin
 
 #[tokio::test(start_paused = true)]
 async fn a_recorded_handler_that_finishes_after_its_lock_was_lost_does_not_run_again() {
-    let once = || IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let once = || {
+        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers()
+    };
     for once in [once(), once().record_if(|response| response.status.is_success())] {
         let lock = RedlockLayer::new(Redlock::in_memory(), key::path());
         let lock = lock.max_hold(Duration::from_secs(1)).unwrap();

@@ -172,7 +172,8 @@ impl Health for Accounts {
 #[tokio::test]
 async fn a_tonic_handler_can_tell_what_was_done() {
     let redlock = Redlock::in_memory();
-    let layer = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new());
+    let layer =
+        IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).shared_between_callers();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Server::builder().layer(layer).add_service(HealthServer::new(Accounts));

@@ -37,7 +37,8 @@ impl Layers {
             lock: RedlockLayer::new(redlock.clone(), key::path()),
             fence: FenceLayer::new(MemoryFences::new(), key::path()),
             body: ReadBodyLayer::new(0, Duration::from_secs(60)),
-            once: IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()),
+            once: IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
+                .shared_between_callers(),
         }
     }
 

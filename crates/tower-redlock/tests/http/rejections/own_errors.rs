@@ -30,7 +30,9 @@ async fn each_layer_converts_its_rejections_to_an_error_with_their_code() {
     let redlock = Redlock::in_memory();
     let convert = Rejection::convert::<ApiError>;
     let lock = RedlockLayer::new(redlock.clone(), key::path()).on_rejection(convert);
-    let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).on_rejection(convert);
+    let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
+        .shared_between_callers()
+        .on_rejection(convert);
     let fence = FenceLayer::new(MemoryFences::new(), key::path()).on_rejection(convert);
     let app = Router::new()
         .route("/locked", post(async || ()).layer(lock))

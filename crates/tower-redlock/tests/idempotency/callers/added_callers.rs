@@ -16,7 +16,7 @@ use tower_redlock::idempotency::{
 use crate::callers::default_callers::{interrupt, jwt};
 use crate::support::{problem, text};
 use crate::test_store::TestStore;
-use crate::{Store, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, guessing, is_replayed, keyed, send};
 
 const POLICIES: [Unfinished; 3] =
     [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
@@ -56,7 +56,7 @@ fn stages<T>(before: IdempotencyLayer<T>) -> [IdempotencyLayer<T>; 3] {
 }
 
 fn waiting(policy: Unfinished) -> IdempotencyLayer<Store> {
-    once(&Store::default()).on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap()
+    guessing(&Store::default()).on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap()
 }
 
 /// The stages that run side by side, in both orders.
@@ -73,7 +73,7 @@ async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
             let case = format!("{credentials:?}, {policy:?}, from {first} to {second}");
             let work = Work::default();
             let store = Store::default();
-            let apps = stages(once(&store).on_unfinished(policy)).map(|layer| work.app(layer));
+            let apps = stages(guessing(&store).on_unfinished(policy)).map(|layer| work.app(layer));
             let app = apps[first].clone();
             let request = ann(credentials);
 
@@ -193,16 +193,12 @@ async fn users_with_one_earlier_id_get_their_own_responses_once_they_are_named()
 #[tokio::test]
 async fn a_guest_does_not_get_the_response_of_a_named_user() {
     let work = Work::ungated();
-    let layer = once(&Store::default())
-        .caller(|parts: &Parts| parts.headers.contains_key("x-consumer-id").then(|| user(parts)));
-    let apps = [layer.clone().previously_without_caller(), layer].map(|layer| work.app(layer));
+    let [_, during, _] = stages(guessing(&Store::default())).map(|layer| work.app(layer));
 
-    send(&apps[0], of("ann"), "").await;
+    send(&during, of("user:ann"), "").await;
+    let guest = send(&during, of("guest:1"), "").await;
 
-    for app in &apps {
-        assert_eq!(send(app, keyed("order-1"), "").await.status(), 422);
-    }
-    assert_eq!(work.times(), 1);
+    assert_eq!(text(guest).await, "2");
 }
 
 #[tokio::test]
@@ -221,7 +217,7 @@ async fn a_request_that_did_no_work_is_handled_by_an_instance_without_a_caller()
 async fn a_request_is_not_handled_unless_an_instance_without_a_caller_can_find_it() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).guessing_callers();
 
     let [before, during, _] =
         stages(layer.on_unfinished(Unfinished::Rerun)).map(|layer| work.app(layer));
@@ -248,7 +244,7 @@ async fn the_other_ways_to_name_a_caller_can_be_added_too() {
 
     for (before, change) in changes {
         let work = Work::ungated();
-        let before = before(once(&Store::default()));
+        let before = before(guessing(&Store::default()));
         let apps = [before.clone(), change(before).previously_without_caller()]
             .map(|layer| work.app(layer));
         for first in [0, 1] {

@@ -1,25 +1,22 @@
 //! Separation of callers, and credentials in stored responses.
 
-use std::sync::Arc;
-
 use axum::routing::any;
 use axum::{Extension, Router};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
-use redlock_core::Redlock;
 use tower_redlock::idempotency::{
-    Attempt, CREDENTIAL_HEADERS, Entry, Existing, Fingerprint, IdempotencyLayer, PendingRecord,
-    Record, RecordId, RecordStore, Unfinished,
+    Attempt, CREDENTIAL_HEADERS, Existing, Fingerprint, IdempotencyLayer, PendingRecord, Record,
+    RecordId, RecordStore, Unfinished,
 };
 use tower_redlock::key::KeyRejection;
 
 use crate::support::text;
-use crate::{Store, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, guessing, is_replayed, keyed, once, send};
 
 #[tokio::test]
 async fn a_response_is_not_replayed_to_another_caller() {
     let work = Work::ungated();
-    let app = work.app(once(&Store::default()));
+    let app = work.app(guessing(&Store::default()));
     let of = |credentials: &str| keyed("k").header(header::AUTHORIZATION, credentials);
 
     assert_eq!(text(send(&app, of("Bearer alice"), "").await).await, "1");
@@ -39,7 +36,7 @@ async fn a_response_is_not_replayed_to_another_caller() {
 
 #[tokio::test]
 async fn a_response_is_not_replayed_to_a_caller_with_another_api_key() {
-    let app = Work::ungated().app(once(&Store::default()));
+    let app = Work::ungated().app(guessing(&Store::default()));
     let of = |api_key: &str| keyed("k").header("x-api-key", api_key);
     for (request, replayed) in
         [(of("alice"), false), (of("mallory"), false), (keyed("k"), false), (of("alice"), true)]
@@ -52,7 +49,8 @@ async fn a_response_is_not_replayed_to_a_caller_with_another_api_key() {
 async fn a_named_caller_replaces_the_credentials() {
     let work = Work::ungated();
     let tenant = |parts: &Parts| parts.headers.get("tenant").map(|name| name.as_bytes().to_vec());
-    let tenant = move |parts: &Parts| tenant(parts).map(redlock_core::Key::hashed);
+    let tenant =
+        move |parts: &Parts| tenant(parts).map(redlock_core::Key::hashed).ok_or("no tenant");
     let app = work.app(once(&Store::default()).caller(tenant));
     let of = |tenant: &str, credentials: &str| {
         keyed("k").header("tenant", tenant).header(header::AUTHORIZATION, credentials)
@@ -61,11 +59,6 @@ async fn a_named_caller_replaces_the_credentials() {
     send(&app, of("acme", "alice"), "").await;
     assert!(is_replayed(&send(&app, of("acme", "alice with a new token"), "").await));
     assert!(!is_replayed(&send(&app, of("other", "alice"), "").await));
-
-    let without_tenant = |credentials: &str| keyed("k").header(header::AUTHORIZATION, credentials);
-    assert!(!is_replayed(&send(&app, without_tenant("alice"), "").await));
-    assert!(!is_replayed(&send(&app, without_tenant("bob"), "").await));
-    assert!(is_replayed(&send(&app, without_tenant("alice"), "").await));
 }
 
 #[tokio::test]
@@ -172,7 +165,7 @@ async fn the_spelling_of_credentials_does_not_change_the_caller() {
         ("x-api-key", vec![utf_8, latin_1]),
     ] {
         let work = Work::ungated();
-        let app = work.app(once(&Store::default()));
+        let app = work.app(guessing(&Store::default()));
         for (number, value) in spellings.iter().enumerate() {
             let request = keyed("k").header(name, HeaderValue::from_bytes(value).unwrap());
             let is_first = number == 0;
@@ -203,6 +196,10 @@ fn released() -> (RecordId, Fingerprint) {
     (id.parse().unwrap(), Fingerprint::from_bytes(fingerprint))
 }
 
+fn upgraded(store: &Store) -> IdempotencyLayer<Store> {
+    once(store).caller(|_: &Parts| "ann").previously_without_caller()
+}
+
 fn lower_case() -> http::request::Builder {
     keyed("k").header(header::AUTHORIZATION, "bearer t")
 }
@@ -216,7 +213,7 @@ async fn a_record_of_release_0_2_is_found_by_a_client_with_an_unusual_spelling()
     let record = Record::new(fingerprint, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
 
     store.save(&id, record, None).await.unwrap();
-    let again = send(&work.app(once(&store)), lower_case(), "").await;
+    let again = send(&work.app(upgraded(&store)), lower_case(), "").await;
 
     assert!(is_replayed(&again));
     assert_eq!(text(again).await, "paid");
@@ -230,7 +227,7 @@ async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_it
     let store = Store::default();
     let attempt = Attempt::new(fingerprint, 1, u64::MAX);
     store.begin(&id, attempt, Existing::Keep, None).await.unwrap();
-    let refused = send(&work.app(once(&store)), lower_case(), "").await;
+    let refused = send(&work.app(upgraded(&store)), lower_case(), "").await;
     assert_eq!(refused.status(), StatusCode::CONFLICT);
     assert_eq!(work.times(), 0);
 
@@ -238,40 +235,11 @@ async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_it
         assert_eq!(record.id(), id);
         id.to_string()
     };
-    let layer = once(&store).on_unfinished(Unfinished::PassToHandler);
+    let layer = upgraded(&store).on_unfinished(Unfinished::PassToHandler);
     let app = Router::new().route("/", any(handler)).layer(layer);
     assert_eq!(text(send(&app, lower_case(), "").await).await, id.to_string());
     let usual = keyed("k").header(header::AUTHORIZATION, "Bearer t");
     assert!(is_replayed(&send(&app, usual, "").await));
-}
-
-#[tokio::test]
-async fn an_instance_of_release_0_2_finds_the_lock_and_the_record_of_an_unusual_spelling() {
-    let (id, fingerprint) = released();
-    let work = Work::default();
-    let store = Store::default();
-    let redlock = Redlock::in_memory();
-    let app = work.app(IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)));
-    let held = redlock.lock(format!("idempotency:{id}")).await.unwrap();
-    let locked = send(&app, lower_case(), "").await;
-    assert_eq!(locked.status(), StatusCode::LOCKED);
-    held.release().await;
-
-    let first = tokio::spawn(async move { send(&app, lower_case(), "").await });
-    work.gate.entered().await;
-    assert!(redlock.inspect(format!("idempotency:{id}")).await.unwrap().held);
-
-    let begun = store.find(&id).await.unwrap();
-    assert!(
-        matches!(begun, Some(Entry::Unfinished(attempt)) if attempt.fingerprint == fingerprint)
-    );
-
-    work.gate.open();
-    assert_eq!(first.await.unwrap().status(), StatusCode::CREATED);
-
-    let Some(Entry::Finished(record)) = store.find(&id).await.unwrap() else { panic!("no record") };
-    assert_eq!(record.fingerprint, fingerprint);
-    assert_eq!(record.body, Some("1".into()));
 }
 
 #[tokio::test]

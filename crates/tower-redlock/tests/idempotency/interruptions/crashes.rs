@@ -128,7 +128,9 @@ impl<T: Records> Service<T> {
 
     fn layer(&self, policy: Unfinished) -> IdempotencyLayer<StoppingStore<T>> {
         let store = StoppingStore { records: self.records.clone(), stop: self.stop.clone() };
-        let layer = IdempotencyLayer::new(self.redlock.clone(), store).on_unfinished(policy);
+        let layer = IdempotencyLayer::new(self.redlock.clone(), store)
+            .shared_between_callers()
+            .on_unfinished(policy);
         // A request that has stopped stays there, even if a busy machine renews its lock too late.
         layer.lock(|lock| Ok(lock.wait(HANG).on_lost(Lost::Continue))).unwrap()
     }

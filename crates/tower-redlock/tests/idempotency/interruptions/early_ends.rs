@@ -26,7 +26,7 @@ async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
     let work = Work::ungated();
     let gate = Gate::default();
     let store = TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() };
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
     let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
     let app = work.app(layer.clone());
     let recovery = layer.recovery();
@@ -60,6 +60,7 @@ async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
         inside.done.fetch_add(1, Ordering::SeqCst);
     };
     let layer = IdempotencyLayer::new(redlock, Arc::clone(&store))
+        .shared_between_callers()
         .lock(|lock| lock.ttl(Duration::from_secs(3)))
         .unwrap();
     let app = Router::new().route("/", any(handler)).layer(layer);
@@ -79,7 +80,8 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
         let gate = Gate::default();
         let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
         let redlock = Redlock::in_memory();
-        let layer = interruptible(IdempotencyLayer::new(redlock.clone(), store));
+        let layer =
+            interruptible(IdempotencyLayer::new(redlock.clone(), store).shared_between_callers());
         let app = Work::ungated().app(layer.clone());
         let detached = layer.detached();
         let first = app.clone();

@@ -35,7 +35,7 @@ fn layer<T: RecordStore + Clone>(
     safety: Safety,
     policy: Unfinished,
 ) -> IdempotencyLayer<T> {
-    IdempotencyLayer::new(locks(safety), store.clone()).on_unfinished(policy)
+    IdempotencyLayer::new(locks(safety), store.clone()).guessing_callers().on_unfinished(policy)
 }
 
 /// Returns a store whose writes of attempts wait at the gate.
@@ -64,11 +64,12 @@ async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_f
             let (store, gate) = slow_store();
             let work = Work::ungated();
             let redlock = locks(safety);
-            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
+            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone())
+                .shared_between_callers();
             interrupt(&work.app(first), keyed("k")).await;
             sleep(SECOND).await;
 
-            let layer = IdempotencyLayer::new(redlock, Arc::clone(&store));
+            let layer = IdempotencyLayer::new(redlock, Arc::clone(&store)).shared_between_callers();
             let app = work.app(layer.clone().on_unfinished(PassToHandler));
             store.begin_fails.store(fails, SeqCst);
             if !is_late {
@@ -120,12 +121,13 @@ async fn a_write_without_a_reply_keeps_the_trace_of_an_earlier_handler() {
             let store = Arc::new(silent_store());
             let work = Work::ungated();
             let redlock = locks(safety);
-            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone());
+            let first = IdempotencyLayer::new(redlock.clone(), store.records.clone())
+                .shared_between_callers();
 
             interrupt(&work.app(first), keyed("k")).await;
             sleep(SECOND).await;
             store.finds_nothing.store(is_unseen, SeqCst);
-            let retry = IdempotencyLayer::new(redlock, Arc::clone(&store));
+            let retry = IdempotencyLayer::new(redlock, Arc::clone(&store)).shared_between_callers();
             let app = work.app(retry.clone().on_unfinished(PassToHandler));
             assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
 
@@ -194,14 +196,16 @@ async fn a_late_attempt_does_not_remove_that_of_the_next_holder() {
         for (policy, fails) in [(Refuse, false), (Refuse, true), (PassToHandler, false)] {
             let (store, gate) = slow_store();
             let redlock = locks(safety);
-            let slow = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
+            let slow =
+                IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
             let app = Work::ungated().app(slow.clone().on_unfinished(policy));
 
             assert_eq!(send(&app, keyed("k"), "").await.status(), 503);
 
             // The write keeps its key locked for only 30 seconds.
             sleep(60 * SECOND).await;
-            let next = IdempotencyLayer::new(redlock, store.records.clone());
+            let next =
+                IdempotencyLayer::new(redlock, store.records.clone()).shared_between_callers();
             interrupt(&Work::ungated().app(next), keyed("k")).await;
             store.begin_fails.store(fails, SeqCst);
             gate.open();
@@ -425,7 +429,8 @@ async fn a_database_that_refuses_an_attempt_still_returns_the_response_of_a_dupl
 #[tokio::test]
 async fn a_response_that_is_stored_while_a_retry_is_handled_answers_the_retry() {
     let store = Arc::new(TestStore::default());
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers();
     let layer = layer.on_unfinished(Rerun);
     let inside = Arc::clone(&store);
     // The transaction of the first request is committed while its retry runs.

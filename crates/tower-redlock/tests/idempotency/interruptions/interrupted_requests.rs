@@ -64,7 +64,8 @@ async fn a_tenant_of_an_outer_layer_does_not_change_the_key_of_the_recovery() {
 async fn duplicates_of_a_request_that_is_being_recovered_are_423() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers();
     let app = work.app(layer.clone());
     let recovery = layer.recovery();
     store.save_fails.store(true, Ordering::SeqCst);
@@ -110,7 +111,8 @@ async fn a_paused_handler_does_not_replace_the_response_of_the_recovery() {
 async fn the_response_of_the_recovery_is_stored_for_as_long_as_the_interrupted_request_was() {
     let store = Arc::new(TestStore::default());
     store.save_fails.store(true, Ordering::SeqCst);
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers();
     let app = Work::ungated().app(layer.clone());
     let recovery = layer.recovery();
 
@@ -135,7 +137,9 @@ async fn an_interrupted_request_is_stored_for_at_least_30_days() {
     let day = Duration::from_secs(24 * 60 * 60);
     for (keep_for, days) in [(Duration::ZERO, 30), (day, 30), (60 * day, 60)] {
         let store = TestStore { save_fails: true.into(), ..TestStore::default() };
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), store).keep_for(keep_for);
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), store)
+            .shared_between_callers()
+            .keep_for(keep_for);
         send(&Work::ungated().app(layer.clone()), keyed("k"), "").await;
         let (_, attempt) = layer.recovery().unfinished(1).await.unwrap()[0];
         let stored_for = attempt.expires_at - attempt.started_at;
@@ -148,7 +152,7 @@ async fn a_request_with_a_fencing_token_is_not_recovered_with_plain_locks() {
     let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
     let layer = |safety| {
         let config = Config::memory().safety(safety).build().unwrap();
-        IdempotencyLayer::new(config, Arc::clone(&store))
+        IdempotencyLayer::new(config, Arc::clone(&store)).shared_between_callers()
     };
 
     send(&Work::ungated().app(layer(Safety::Guarded)), keyed("k"), "").await;
@@ -164,7 +168,7 @@ async fn a_request_with_a_fencing_token_is_not_recovered_with_plain_locks() {
 async fn a_request_whose_lock_has_passed_to_another_one_is_503_and_not_handled() {
     let work = Work::ungated();
     let store = TestStore { begin_is_superseded: true.into(), ..TestStore::default() };
-    let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), store));
+    let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers());
 
     let lost = send(&app, keyed("k"), "").await;
 
@@ -195,7 +199,9 @@ async fn without_fencing_tokens_the_retry_of_a_request_that_had_one_is_refused()
     let store = Store::default();
     let layer = |safety| {
         let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
-        IdempotencyLayer::new(redlock, Arc::clone(&store)).on_unfinished(Unfinished::PassToHandler)
+        IdempotencyLayer::new(redlock, Arc::clone(&store))
+            .shared_between_callers()
+            .on_unfinished(Unfinished::PassToHandler)
     };
     let unfinished =
         any(async |record: PendingRecord| record.leave_unfinished(StatusCode::OK.into_response()));
@@ -226,7 +232,9 @@ async fn a_retry_of_an_interrupted_request_is_409_unless_it_may_be_handled() {
     ] {
         for safety in [Safety::Guarded, Safety::Plain] {
             let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
-            let layer = IdempotencyLayer::new(redlock, Store::default()).on_unfinished(policy);
+            let layer = IdempotencyLayer::new(redlock, Store::default())
+                .shared_between_callers()
+                .on_unfinished(policy);
             let work = Work::default();
             let app = work.app(interruptible(layer));
 

@@ -23,7 +23,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// tasks run.
 fn inline<T: RecordStore>(safety: Safety, store: T) -> IdempotencyLayer<T> {
     let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
-    let layer = IdempotencyLayer::new(redlock, store);
+    let layer = IdempotencyLayer::new(redlock, store).shared_between_callers();
     layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap()
 }
 

@@ -24,7 +24,8 @@ const LONGEST_WRITE: Duration = Duration::from_secs(31);
 async fn a_store_failure_is_503_before_the_handler_and_ignored_after_it() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers();
     let app = work.app(layer.clone());
     let detached = layer.detached();
 
@@ -66,7 +67,8 @@ async fn the_end_of_a_request_is_stored_although_the_answers_of_the_store_are_lo
         let answer = inside.handle(request).await;
         if is_refused { record.discard(answer) } else { answer }
     };
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+    let layer =
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers();
     let app = Router::new().route("/", any(handler)).layer(layer);
 
     for (request, number, replayed) in [
@@ -88,7 +90,8 @@ async fn an_error_of_the_handler_during_an_outage_of_the_store_is_not_final() {
     for (status, grpc) in [(500, "0"), (200, "14")] {
         let store = Arc::new(TestStore::default());
         store.save_fails.store(true, Ordering::SeqCst);
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store))
+            .shared_between_callers();
         let status = StatusCode::from_u16(status).unwrap();
         let fails = any(async move || (status, [("grpc-status", grpc)]));
         let app = Router::new().route("/", fails).layer(layer.clone());
@@ -106,7 +109,9 @@ async fn an_error_of_the_handler_during_an_outage_of_the_store_is_not_final() {
 async fn a_store_that_hangs_is_a_503_and_keeps_the_request_locked_for_30_seconds() {
     let work = Work::ungated();
     let store = Arc::new(TestStore::default());
-    let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)));
+    let app = work.app(
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers(),
+    );
 
     store.begin_hangs.store(true, Ordering::SeqCst);
     let refused = send(&app, keyed("k"), "").await;
@@ -130,7 +135,7 @@ async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
         let abort_delay = Duration::from_secs(20);
         let store = TestStore { begin_gate, abort_delay, ..TestStore::default() };
         let redlock = Redlock::new(Config::memory().safety(safety).build().unwrap());
-        let layer = IdempotencyLayer::new(redlock, store);
+        let layer = IdempotencyLayer::new(redlock, store).shared_between_callers();
         let app = work.app(layer.clone());
         let recovery = layer.recovery();
 
@@ -151,7 +156,7 @@ async fn a_request_that_was_stored_too_late_does_not_count_as_interrupted() {
 #[tokio::test(start_paused = true)]
 async fn a_store_that_never_answers_does_not_keep_tasks_running() {
     let store = TestStore { save_gate: Some(Gate::default()), ..TestStore::default() };
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
     let app = Work::ungated().app(layer.clone());
     let detached = layer.detached();
 
@@ -164,7 +169,7 @@ async fn a_store_that_never_answers_does_not_keep_tasks_running() {
 async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
     let gate = Gate::default();
     let store = TestStore { save_gate: Some(gate.clone()), ..TestStore::default() };
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
     let app = Work::ungated().app(layer.clone());
     let detached = layer.detached();
 
@@ -187,7 +192,8 @@ async fn a_response_is_sent_after_five_seconds_if_the_store_hangs() {
 async fn without_a_lock_service_new_requests_are_503_and_stored_responses_are_replayed() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
-    let app = work.app(IdempotencyLayer::new(redlock.clone(), Store::default()));
+    let app =
+        work.app(IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers());
 
     assert_eq!(send(&app, keyed("done"), "").await.status(), StatusCode::CREATED);
 

@@ -196,7 +196,7 @@ async fn a_long_pass_reports_its_remaining_failures_at_its_end() {
 #[tokio::test(start_paused = true)]
 async fn the_recovery_neither_visits_nor_locks_the_alias_of_an_interrupted_request() {
     let store = Store::default();
-    let layer = once(&store);
+    let layer = once(&store).guessing_callers();
     let token = format!("Bearer {}", jwt(r#"{"sub":"ann","exp":1}"#));
     interrupt(&Work::ungated().app(layer.clone()), keyed("a").header("authorization", token)).await;
     let entries = store.unfinished(9).await.unwrap();

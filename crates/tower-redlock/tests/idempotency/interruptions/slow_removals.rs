@@ -38,7 +38,8 @@ impl Shop {
     fn new(abort_delay: Duration, policy: Unfinished) -> Self {
         let redlock = Redlock::new(Config::memory().safety(Safety::Plain).build().unwrap());
         let store = Arc::new(TestStore { abort_delay, ..TestStore::default() });
-        let layer = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
+        let layer =
+            IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
         let layer = layer.shared_between_callers().on_unfinished(policy);
         Self { redlock, store, layer }
     }

@@ -37,7 +37,8 @@ impl Outage {
             abort_fails: true.into(),
             ..TestStore::default()
         });
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store))
+            .shared_between_callers();
         let layer = layer.shared_between_callers();
         let app = Router::new().route("/", handler).layer(layer.clone());
 

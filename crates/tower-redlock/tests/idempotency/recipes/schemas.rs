@@ -30,7 +30,8 @@ async fn retries_run_again_with_a_table_in_each_schema_and_not_after_the_tables_
     for schema in ["acme", "globex"] {
         run(format!("CREATE SCHEMA {schema}; SET search_path = {schema}; {create_table}")).await;
     }
-    let once = IdempotencyLayer::new(redlock_on(&fleet), SqlRecords::from_pool(pool.clone()));
+    let once = IdempotencyLayer::new(redlock_on(&fleet), SqlRecords::from_pool(pool.clone()))
+        .shared_between_callers();
     let app = Work::ungated().app(once.shared_between_callers());
     let receipt = async |schema: &str, key: &str| {
         run(format!("SET search_path = {schema}, public")).await;

@@ -24,7 +24,8 @@ fn ending_with(work: impl Future<Output = ()> + Send + 'static) -> Body {
 /// Sends a request, disconnects when the response has begun, and returns the status of the retry.
 async fn disconnect_and_retry(routes: Router) -> u16 {
     let fleet = Fleet::start(1).await;
-    let once = IdempotencyLayer::new(redlock_on(&fleet), MemoryRecords::new());
+    let once =
+        IdempotencyLayer::new(redlock_on(&fleet), MemoryRecords::new()).shared_between_callers();
     let app = routes.layer(once.shared_between_callers());
     let mut client = TcpStream::connect(serve(app.clone()).await).await.unwrap();
     let request = "POST / HTTP/1.1\r\nhost: localhost\r\nidempotency-key: a\r\n\r\n";

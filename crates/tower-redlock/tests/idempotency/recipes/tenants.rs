@@ -60,8 +60,8 @@ async fn each_user_of_each_company_gets_a_receipt_of_their_own_for_one_key() {
 #[tokio::test]
 async fn a_response_that_was_stored_with_the_caller_of_0_2_10_is_replayed() {
     let released = |request: &Parts| {
-        let SignedIn { company, user } = request.extensions.get()?;
-        Some(format!("{company}:{user}"))
+        let SignedIn { company, user } = request.extensions.get().unwrap();
+        format!("{company}:{user}")
     };
     let store = Store::default();
     let work = Work::ungated();

@@ -72,7 +72,7 @@ async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks()
         .await
         .unwrap()
         .key_prefix("{records}:");
-    let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
+    let app = Work::ungated().app(IdempotencyLayer::new(redlock, records).shared_between_callers());
 
     assert_eq!([pay(&app, "a").await, pay(&app, "a").await], [(201, false), (201, true)]);
 

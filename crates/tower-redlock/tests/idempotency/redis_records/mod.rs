@@ -47,7 +47,7 @@ async fn records(server: &RedisServer) -> RedisRecords {
 }
 
 fn layer(records: &RedisRecords) -> IdempotencyLayer<RedisRecords> {
-    IdempotencyLayer::new(Redlock::in_memory(), records.clone())
+    IdempotencyLayer::new(Redlock::in_memory(), records.clone()).shared_between_callers()
 }
 
 fn id(number: u64) -> RecordId {
@@ -378,8 +378,9 @@ async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests
     redlock_tests::all_vote(&processes[1]).await;
     let work = Work::default();
     let [one, other] = processes;
-    let one = work.app(IdempotencyLayer::new(one, records(&server).await));
-    let other = work.app(IdempotencyLayer::new(other, records(&server).await));
+    let one = work.app(IdempotencyLayer::new(one, records(&server).await).shared_between_callers());
+    let other =
+        work.app(IdempotencyLayer::new(other, records(&server).await).shared_between_callers());
     let running = start(&work, &one, "running").await;
     let cached = "x".repeat(10_000);
     let cache = async || {
@@ -443,8 +444,9 @@ async fn a_request_is_handled_once_if_records_fill_the_server_until_it_evicts_th
         let records = records(&server).await;
         let work = Work::default();
 
-        let [one, other] =
-            processes.map(|redlock| work.app(IdempotencyLayer::new(redlock, records.clone())));
+        let [one, other] = processes.map(|redlock| {
+            work.app(IdempotencyLayer::new(redlock, records.clone()).shared_between_callers())
+        });
         let running = start(&work, &one, "running").await;
 
         let fingerprint = Fingerprint::from_bytes(FINGERPRINT);
@@ -546,7 +548,8 @@ async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_
 async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_credentials() {
     let server = RedisServer::start().await;
     let work = Work::default();
-    let app = work.app(layer(&records(&server).await));
+    let app = work
+        .app(layer(&records(&server).await).guessing_callers().on_unfinished(Unfinished::Rerun));
     let request = |scheme| keyed("k").header("authorization", format!("{scheme} 1"));
 
     let fill = async {

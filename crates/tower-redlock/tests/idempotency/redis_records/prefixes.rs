@@ -13,7 +13,7 @@ use crate::Work;
 
 fn service(prefix: &str, records: RedisRecords) -> Router {
     let redlock = Redlock::new(Config::memory().key_prefix(prefix).build().unwrap());
-    Work::ungated().app(IdempotencyLayer::new(redlock, records))
+    Work::ungated().app(IdempotencyLayer::new(redlock, records).shared_between_callers())
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
         let work = Work::ungated();
         let old = locks(old_url, old_prefix).await;
         let records = RedisRecords::from_redlock(&old, Persistence::NotRequired).await.unwrap();
-        let before = work.app(IdempotencyLayer::new(old, records));
+        let before = work.app(IdempotencyLayer::new(old, records).shared_between_callers());
         assert_eq!(pay(&before, "k").await, (201, false));
 
         let new = locks(new_url, new_prefix).await;
@@ -114,7 +114,7 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
             .await
             .unwrap()
             .key_prefix(old_prefix);
-        let after = work.app(IdempotencyLayer::new(new.clone(), pinned));
+        let after = work.app(IdempotencyLayer::new(new.clone(), pinned).shared_between_callers());
         assert_eq!(pay(&after, "k").await, (201, true), "{new_url}");
         assert_eq!(work.times(), 1, "{new_url}");
 
@@ -123,7 +123,7 @@ async fn records_with_their_own_url_and_prefix_stay_when_the_locks_move() {
             .await
             .unwrap()
             .key_prefix(old_prefix);
-        let after = work.app(IdempotencyLayer::new(new, following));
+        let after = work.app(IdempotencyLayer::new(new, following).shared_between_callers());
         assert_eq!(pay(&after, "k").await, (201, old_url == new_url), "{new_url}");
     }
 }

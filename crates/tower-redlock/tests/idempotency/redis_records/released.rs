@@ -52,13 +52,14 @@ async fn check(records: &RedisRecords, prefix: &str, constructor: &str) {
     // The locks on the server are in quarantine after its start.
     let redlock = Redlock::new(Config::memory().key_prefix(prefix).build().unwrap());
     let once = || IdempotencyLayer::new(redlock.clone(), records.clone());
-    let user = |parts: &Parts| Some(parts.headers.get("x-user")?.to_str().ok()?.to_owned());
+    let user = |parts: &Parts| parts.headers["x-user"].to_str().unwrap().to_owned();
+    let upgraded = once().caller(|_: &Parts| "ann").previously_without_caller();
     let delivery = EventId::header(HeaderName::from_static("x-github-delivery"));
     let app = Router::new()
         .route("/caller", post(handle).layer(once().caller(user)))
         .route("/forever", post(handle).layer(once().caller(user).service("billing")))
         .route("/expired", post(handle).layer(once().caller(user)))
-        .route("/default", post(handle).layer(once()))
+        .route("/default", post(handle).layer(upgraded))
         .route("/stripe", post(handle).layer(once().webhooks(EventId::field("id"))))
         .route("/github", post(handle).layer(once().webhooks(delivery)));
     assert_eq!(once().recovery().unfinished(100).await.unwrap().len(), 3);

@@ -32,8 +32,9 @@ impl Service {
         let first = locks();
         let of_locks = RedisRecords::from_redlock(&first, Persistence::NotRequired).await.unwrap();
         let connected = RedisRecords::connect(url, Persistence::NotRequired).await.unwrap();
-        let instances = [(first, of_locks), (locks(), connected)]
-            .map(|(redlock, records)| work.app(IdempotencyLayer::new(redlock, records)));
+        let instances = [(first, of_locks), (locks(), connected)].map(|(redlock, records)| {
+            work.app(IdempotencyLayer::new(redlock, records).shared_between_callers())
+        });
         Self { url: url.into(), work, instances }
     }
 
@@ -177,7 +178,7 @@ async fn a_service_starts_while_redis_is_down_and_pays_when_it_is_back() {
     let config = plain_config([server.url()]).server_deadline(Duration::from_secs(1));
     let redlock = Redlock::new(config.build().unwrap());
     let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired).await.unwrap();
-    let app = Work::ungated().app(IdempotencyLayer::new(redlock, records));
+    let app = Work::ungated().app(IdempotencyLayer::new(redlock, records).shared_between_callers());
 
     assert_eq!(pay(&app, "k").await, (503, false));
 

@@ -40,7 +40,7 @@ fn event_id() -> EventId {
 #[tokio::test(start_paused = true)]
 async fn a_request_whose_own_lock_is_refused_gets_an_error_and_can_be_retried() {
     let redlock = Redlock::in_memory();
-    let once = || IdempotencyLayer::new(redlock.clone(), Store::default());
+    let once = || IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
 
     for (layer, refused) in [
         (once().in_progress(StatusCode::ACCEPTED), 423),
@@ -123,7 +123,8 @@ async fn a_duplicate_of_a_running_request_is_423_or_409_or_waits_for_its_respons
     let work = Work::default();
     let store = Store::default();
     let redlock = Redlock::in_memory();
-    let layer = || IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
+    let layer =
+        || IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
     let app = work.app(layer());
     let first = tokio::spawn(async move { send(&app, keyed("k"), "").await });
     work.gate.entered().await;

@@ -79,7 +79,9 @@ async fn a_permit_of_an_inner_limit_is_returned_after_each_request() {
 #[tokio::test]
 async fn an_attempt_and_its_record_have_the_fencing_token_of_their_lock() {
     let store = Arc::new(TestStore::default());
-    let app = Work::ungated().app(IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)));
+    let app = Work::ungated().app(
+        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).shared_between_callers(),
+    );
 
     send(&app, keyed("a"), "").await;
     send(&app, keyed("b").header("answer", "500"), "").await;
@@ -95,7 +97,8 @@ async fn a_response_has_an_expiry_only_if_it_is_stored() {
     let failing = TestStore { save_fails: true.into(), ..TestStore::default() };
     let superseded = TestStore { save_is_superseded: true.into(), ..TestStore::default() };
     for (store, recorded) in [(TestStore::default(), true), (failing, false), (superseded, false)] {
-        let app = Work::ungated().app(IdempotencyLayer::new(Redlock::in_memory(), store));
+        let app = Work::ungated()
+            .app(IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers());
         let answer = send(&app, keyed("k"), "").await;
         assert_eq!(answer.status(), 201);
         assert_eq!(answer.headers()["number"], "1");
@@ -109,7 +112,8 @@ async fn services_with_one_store_and_different_names_have_different_records() {
     let redlock = Redlock::in_memory();
     let work = Work::ungated();
     let app = |service: &'static str| {
-        let layer = IdempotencyLayer::new(redlock.clone(), Arc::clone(&store));
+        let layer =
+            IdempotencyLayer::new(redlock.clone(), Arc::clone(&store)).shared_between_callers();
         work.app(layer.service(service))
     };
 
@@ -134,7 +138,8 @@ async fn a_request_is_locked_for_as_long_as_the_layer_tries_to_store_its_respons
         (Some(60), 62, 409),
     ] {
         let store = Arc::new(TestStore { save_fails: true.into(), ..TestStore::default() });
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store));
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store))
+            .shared_between_callers();
         let layer = layer.lock(|lock| match max_hold {
             Some(seconds) => lock.max_hold(Duration::from_secs(seconds)),
             None => Ok(lock),
@@ -157,7 +162,9 @@ async fn a_request_is_locked_for_as_long_as_the_layer_tries_to_store_its_respons
 async fn clones_of_a_store_in_memory_share_their_records() {
     let records = MemoryRecords::new();
     let work = Work::ungated();
-    let app = |records| work.app(IdempotencyLayer::new(Redlock::in_memory(), records));
+    let app = |records| {
+        work.app(IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers())
+    };
     send(&app(records.clone()), keyed("k"), "").await;
     assert!(is_replayed(&send(&app(records), keyed("k"), "").await));
     assert!(!is_replayed(&send(&app(MemoryRecords::new()), keyed("k"), "").await));

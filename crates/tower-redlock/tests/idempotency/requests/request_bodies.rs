@@ -22,7 +22,9 @@ async fn a_request_body_that_is_too_large_or_broken_locks_nothing() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
     redlock.close(Duration::ZERO).await;
-    let layer = IdempotencyLayer::new(redlock, Store::default()).max_request_body(4);
+    let layer = IdempotencyLayer::new(redlock, Store::default())
+        .shared_between_callers()
+        .max_request_body(4);
     let app = work.app(layer);
 
     let large = send(&app, keyed("k"), "12345").await;
@@ -116,7 +118,7 @@ async fn a_slow_request_body_is_408_after_ten_seconds_and_locks_nothing() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
     redlock.close(Duration::ZERO).await;
-    let app = work.app(IdempotencyLayer::new(redlock, Store::default()));
+    let app = work.app(IdempotencyLayer::new(redlock, Store::default()).shared_between_callers());
 
     let start = tokio::time::Instant::now();
     let late = send(&app, keyed("k"), trickle()).await;

@@ -21,7 +21,7 @@ async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
     // Each instance has its own locks, like servers that have forgotten a lock after a failover.
     let instance = || {
         let plain = Config::memory().safety(Safety::Plain).build().unwrap();
-        work.app(IdempotencyLayer::new(plain, Arc::clone(&store)))
+        work.app(IdempotencyLayer::new(plain, Arc::clone(&store)).shared_between_callers())
     };
     let first = instance();
     let second = instance();
@@ -60,7 +60,11 @@ async fn fifty_duplicates_at_two_instances_are_handled_once() {
     let fleet = Fleet::start(3).await;
     let work = Work::ungated();
     let store = Store::default();
-    let instance = || work.app(IdempotencyLayer::new(redlock_on(&fleet), Arc::clone(&store)));
+    let instance = || {
+        work.app(
+            IdempotencyLayer::new(redlock_on(&fleet), Arc::clone(&store)).shared_between_callers(),
+        )
+    };
     let instances = [instance(), instance()];
 
     for round in 1..=20 {

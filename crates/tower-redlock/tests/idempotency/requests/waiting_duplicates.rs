@@ -64,7 +64,9 @@ async fn other_settings_of_the_lock_keep_the_wait() {
 #[tokio::test(start_paused = true)]
 async fn the_wait_delays_the_503_of_an_outage() {
     let cluster = Cluster::new(1);
-    let layer = IdempotencyLayer::new(cluster.redlock(), MemoryRecords::new()).wait(WAIT);
+    let layer = IdempotencyLayer::new(cluster.redlock(), MemoryRecords::new())
+        .shared_between_callers()
+        .wait(WAIT);
     let app = Work::ungated().app(layer);
     cluster.server(0).pause();
     let start = Instant::now();
@@ -78,7 +80,9 @@ async fn the_wait_delays_the_503_of_an_outage() {
 #[tokio::test(start_paused = true)]
 async fn the_locks_of_the_handler_have_the_wait_too() {
     let redlock = Redlock::in_memory();
-    let layer = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).wait(WAIT);
+    let layer = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
+        .shared_between_callers()
+        .wait(WAIT);
     let handler = async |scope: LockScope| scope.lock("account:7").await.map(drop);
     let app = Router::new().route("/", post(handler)).layer(layer);
     let held = redlock.lock("account:7").await.unwrap();

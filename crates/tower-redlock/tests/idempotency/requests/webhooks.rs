@@ -131,7 +131,7 @@ async fn layers_with_and_without_the_call_find_the_events_of_each_other() {
 
 #[tokio::test]
 async fn the_accounts_of_a_sender_stay_apart_if_the_caller_was_set_before() {
-    let account = |parts: &http::request::Parts| parts.uri.query().map(str::to_owned);
+    let account = |parts: &http::request::Parts| parts.uri.query().unwrap().to_owned();
     let layer = once(&Store::default()).caller(account).webhooks(EventId::field("id"));
     let app = Work::ungated().app(layer);
     for (path, number) in [("/?ann", "1"), ("/?bob", "2"), ("/?ann", "1")] {
@@ -142,7 +142,7 @@ async fn the_accounts_of_a_sender_stay_apart_if_the_caller_was_set_before() {
 #[tokio::test(start_paused = true)]
 async fn each_temporary_refusal_of_a_delivery_is_a_503() {
     let redlock = Redlock::in_memory();
-    let once = IdempotencyLayer::new(redlock.clone(), Store::default());
+    let once = IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
     let once = once.in_progress(StatusCode::CONFLICT).webhooks(EventId::field("id"));
     let locks = async |scope: LockScope| scope.lock("account").await.map(drop);
     let route = Router::new().route("/", post(locks));

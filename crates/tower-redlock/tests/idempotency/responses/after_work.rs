@@ -49,7 +49,7 @@ fn locked<H: Handler<T, ()>, T: 'static>(redlock: &Redlock, handler: H) -> Route
 }
 
 fn recorded(redlock: &Redlock, app: Router) -> Router {
-    app.layer(IdempotencyLayer::new(redlock.clone(), Store::default()))
+    app.layer(IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers())
 }
 
 async fn pay(app: &Router) -> Response {

@@ -244,7 +244,10 @@ fn locks() -> Redlock {
 }
 
 fn recording<T: RecordStore>(store: T) -> IdempotencyLayer<T> {
-    IdempotencyLayer::new(locks(), store).max_response_body(MAX).max_response_wait(HANG)
+    IdempotencyLayer::new(locks(), store)
+        .shared_between_callers()
+        .max_response_body(MAX)
+        .max_response_wait(HANG)
 }
 
 /// Returns the name of each stack of layers, its application, and whether it replays.

@@ -182,7 +182,7 @@ mod save_in {
             transaction.commit().await.unwrap();
             response
         };
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), records);
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers();
         let app = Router::new().route("/", post(pay)).layer(layer);
 
         let first = call(&app, GRPC).await;

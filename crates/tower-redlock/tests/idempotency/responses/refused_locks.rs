@@ -45,7 +45,7 @@ fn stacks<H: Handler<T, ()>, T: 'static>(handler: H) -> (Redlock, Vec<Router>) {
     let cluster = Cluster::new(3);
     cluster.servers().for_each(|server| server.delay(Duration::from_millis(2)));
     let redlock = cluster.redlock();
-    let once = || IdempotencyLayer::new(redlock.clone(), Store::default());
+    let once = || IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
     let locks = RedlockLayer::new(redlock.clone(), key::path());
     let route = Router::new().route("/{account}", post(handler)).layer(Extension(redlock.clone()));
     let apps = vec![
@@ -330,7 +330,7 @@ async fn a_lock_that_the_handler_loses_leaves_the_request_unfinished() {
         let redlock = Redlock::in_memory();
         let inner = RedlockLayer::new(redlock.clone(), key::path()).on_disconnect(disconnect);
         let inner = inner.max_hold(Duration::from_secs(1)).unwrap();
-        let once = IdempotencyLayer::new(redlock, Store::default());
+        let once = IdempotencyLayer::new(redlock, Store::default()).shared_between_callers();
         let app = Router::new().route("/{account}", post(pending::<()>));
         let app = app.layer(inner.on_rejection(Rejection::convert::<ApiError>)).layer(once.clone());
 
@@ -462,7 +462,7 @@ async fn the_retry_of_a_charge_whose_later_lock_was_refused_knows_of_the_charge(
         let _ledger = state.0.lock("ledger").await?;
         Ok::<_, Rejection>(work.finish("booked"))
     };
-    let once = IdempotencyLayer::new(redlock.clone(), Store::default());
+    let once = IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
     // An error that `record_if` excludes would otherwise remove the attempt.
     let once = once.on_unfinished(Unfinished::PassToHandler).record_if(|ok| ok.status.is_success());
     let app = Router::new().route("/{account}", post(handler)).layer(once);

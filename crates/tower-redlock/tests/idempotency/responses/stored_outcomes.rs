@@ -92,7 +92,7 @@ async fn the_rejection_of_a_lock_in_the_handler_is_not_stored_without_a_lock_lay
         inside.done.fetch_add(1, Ordering::SeqCst);
         Ok::<_, Rejection>(StatusCode::CREATED)
     };
-    let once = IdempotencyLayer::new(redlock.clone(), Store::default());
+    let once = IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
     let app = Router::new().route("/", any(handler)).layer(once);
 
     let held = redlock.lock("account").await.unwrap();

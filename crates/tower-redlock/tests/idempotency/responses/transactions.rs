@@ -39,7 +39,7 @@ async fn prepare(pool: &AnyPool) -> IdempotencyLayer<SqlRecords> {
     sqlx::raw_sql("CREATE TABLE charges (id TEXT NOT NULL)").execute(pool).await.unwrap();
     let records = SqlRecords::new(pool.clone());
     records.create_table().await.unwrap();
-    IdempotencyLayer::new(Redlock::in_memory(), records)
+    IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers()
 }
 
 async fn charges(pool: &AnyPool) -> i64 {
@@ -174,7 +174,8 @@ async fn one_of_two_handlers_without_a_common_lock_commits_its_transaction() {
                 Err(error) => panic!("{error}"),
             }
         };
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), SqlRecords::new(pool.clone()));
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), SqlRecords::new(pool.clone()))
+            .shared_between_callers();
         Router::new().route("/", any(handler)).layer(layer.on_unfinished(Unfinished::Rerun))
     };
     let one = app();

@@ -135,7 +135,11 @@ impl Case {
         let _busy = redlock.lock("busy").await.unwrap();
         let store = Store::default();
         let layer = IdempotencyLayer::new(redlock, store.clone());
-        let layer = if self.guesses_caller { layer } else { layer.shared_between_callers() };
+        let layer = if self.guesses_caller {
+            layer.guessing_callers()
+        } else {
+            layer.shared_between_callers()
+        };
         let app = |layer: Layer| {
             if self.is_nested {
                 Router::new().fallback_service(routes()).layer(layer)

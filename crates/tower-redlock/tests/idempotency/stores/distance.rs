@@ -52,7 +52,8 @@ fn move_away(proxy: &Proxy, round_trip: Duration) {
 }
 
 fn app(records: SqlRecords) -> Router {
-    Work::ungated().app(IdempotencyLayer::new(Redlock::in_memory(), records))
+    Work::ungated()
+        .app(IdempotencyLayer::new(Redlock::in_memory(), records).shared_between_callers())
 }
 
 /// Sends new payments, each of which is dropped after `patience`, until one succeeds.

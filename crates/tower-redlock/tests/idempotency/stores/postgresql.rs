@@ -39,7 +39,7 @@ async fn records(url: &str) -> SqlRecords {
 }
 
 fn once(records: &SqlRecords) -> IdempotencyLayer<SqlRecords> {
-    IdempotencyLayer::new(Redlock::in_memory(), records.clone())
+    IdempotencyLayer::new(Redlock::in_memory(), records.clone()).shared_between_callers()
 }
 
 /// Sends requests with these keys at once. Returns their statuses, and whether they were replayed.

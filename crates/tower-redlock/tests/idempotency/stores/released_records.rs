@@ -8,7 +8,7 @@ use redlock_core::Redlock;
 use tower::ServiceExt;
 use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
 
-use crate::{is_replayed, send};
+use crate::is_replayed;
 
 const RECORDS: &[u8] = include_bytes!("../../../../../tests/data/released-0.2.0/records.db");
 
@@ -29,18 +29,14 @@ async fn responses_that_the_released_version_stored_are_replayed() {
 
     let once = || IdempotencyLayer::new(Redlock::in_memory(), records.clone());
     let acme = |_: &http::request::Parts| "acme";
+    let upgraded = || once().caller(acme).previously_without_caller();
 
-    #[expect(deprecated, reason = "released programs have this name")]
-    let tenant = once().tenant(acme);
     let mut app = Router::new()
-        .route("/tenant", post(handle).layer(tenant))
-        .route("/service", post(handle).layer(once().service("billing")));
+        .route("/tenant", post(handle).layer(once().caller(acme)))
+        .route("/service", post(handle).layer(upgraded().service("billing")));
     for route in ["/text", "/binary", "/empty", "/failed", "/large", "/unfinished", "/expired"] {
-        app = app.route(route, post(handle).layer(once()));
+        app = app.route(route, post(handle).layer(upgraded()));
     }
-    let renamed = Router::new().route("/tenant", post(handle).layer(once().caller(acme)));
-    let request = Request::post("/tenant").header("idempotency-key", "tenant-1");
-    assert!(is_replayed(&send(&renamed, request, "amount=5").await));
 
     let nobody = ("accept", "*/*");
     let text = "grüße".as_bytes();

@@ -99,7 +99,9 @@ async fn without_the_cache_a_start_under_load_behind_a_pooler_refuses_nothing_an
 
     for (name, records) in [("url", by_url), ("pool", on_pool)] {
         let work = Work::ungated();
-        let app = work.app(IdempotencyLayer::new(Redlock::in_memory(), records.clone()));
+        let app = work.app(
+            IdempotencyLayer::new(Redlock::in_memory(), records.clone()).shared_between_callers(),
+        );
         let client = async |client| {
             for payment in 0..8 {
                 let key = format!("{name}-{client}-{payment}");

@@ -44,8 +44,9 @@ impl Observer for Spy {
 async fn calls(caller: &str, authorization: &str, policy: Unfinished, requests: &[&str]) -> String {
     let store = Arc::new(Observed { store: MemoryRecords::new(), observer: Spy::default() });
     let spy = &store.observer;
-    let layer =
-        IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).on_unfinished(policy);
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store))
+        .guessing_callers()
+        .on_unfinished(policy);
     let layer = layer.record_if(|response| response.status != 429);
     let layer = layer.lock(|lock| Ok(lock.wait(HANG))).unwrap();
     let layer = match caller {

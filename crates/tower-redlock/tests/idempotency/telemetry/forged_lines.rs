@@ -62,7 +62,7 @@ async fn the_error_of_a_store_is_escaped() {
     own_process!();
     let log = Log::listen(Level::DEBUG);
     let store = TestStore { save_refusal: Some(FORGED), ..TestStore::default() };
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
     let app = Work::ungated().app(layer.clone());
 
     send(&app, keyed("k"), "").await;

@@ -30,7 +30,7 @@ async fn each_request_is_counted_once_with_its_outcome() {
     let snapshotter = recorder.snapshotter();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let work = Work::default();
-    let layer = once(&Store::default());
+    let layer = once(&Store::default()).guessing_callers();
     let incidents = ["outcome_unknown", "response_not_stored", "unavailable"];
     assert_eq!(outcomes(&snapshotter), incidents.map(|name| (name.to_owned(), 0)).into());
 

@@ -105,7 +105,7 @@ async fn a_retry_that_keeps_the_id_of_a_guessed_caller_has_no_hash_of_its_key() 
     own_process!();
     let store = Store::default();
     let request = || keyed("k").header("authorization", "Bearer secret");
-    interrupt(&Work::ungated().app(once(&store)), request()).await;
+    interrupt(&Work::ungated().app(once(&store).guessing_callers()), request()).await;
     let id = unfinished_id(&store).await;
     let layer = logging(&store).previously_without_caller();
     let app = Work::ungated().app(layer.on_unfinished(Unfinished::PassToHandler));
@@ -122,7 +122,9 @@ async fn a_request_is_logged_before_the_store_has_its_attempt() {
     let log = Log::listen(Level::INFO);
     let gate = Gate::default();
     let store = Arc::new(TestStore { begin_gate: Some(gate.clone()), ..TestStore::default() });
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), store).log_requests(true);
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), store)
+        .shared_between_callers()
+        .log_requests(true);
     let app = Work::ungated().app(layer);
 
     let at_the_store = async {
@@ -190,12 +192,9 @@ async fn the_retry_of_an_interrupted_request_is_logged_only_if_it_runs() {
 #[tokio::test]
 async fn a_request_with_several_ids_is_logged_once_with_the_listed_id_and_no_credentials() {
     own_process!();
-    let guessed = "method=POST path=/";
     let shared = format!("{KEY_HASH} method=POST path=/");
     let named = format!("{KEY_HASH} method=POST path=/ caller=alice");
-    let cases: [(Setting, &str); 4] = [
-        (|layer| layer, guessed),
-        (|layer| layer.caller(|_: &Parts| None::<String>), guessed),
+    let cases: [(Setting, &str); 2] = [
         (IdempotencyLayer::shared_between_callers, &shared),
         (|layer| layer.caller(|_: &Parts| "alice").previously_without_caller(), &named),
     ];

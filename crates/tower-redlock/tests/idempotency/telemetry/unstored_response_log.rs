@@ -33,7 +33,7 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
         (superseded, 200, ["WARN", "stored already", "check whether the work was done twice"]),
     ] {
         let earlier = log.text().len();
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), store);
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
         let app = Router::new().route("/", post(async || "done")).layer(layer.clone());
         let request = Request::post("/").header("idempotency-key", "very-secret");
 
@@ -55,7 +55,8 @@ async fn each_response_that_is_not_stored_is_logged_with_the_next_step_and_witho
         let earlier = log.text().len();
         let service =
             service_fn(move |_: Request<_>| ready(Ok::<_, Infallible>(Response::new(body()))));
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), TestStore::default());
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), TestStore::default())
+            .shared_between_callers();
         let request = Request::post("/").header("idempotency-key", "very-secret");
         let request = request.body(Body::empty()).unwrap();
 

@@ -8,7 +8,7 @@ use http::request::Parts;
 use http::{HeaderName, Method, Request, StatusCode};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, Log, own_process};
-use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, MemoryRecords, Unfinished};
+use tower_redlock::idempotency::{EventId, IdempotencyLayer, MemoryRecords, Unfinished};
 use tracing::Level;
 
 use crate::callers::default_callers::interrupt;
@@ -16,7 +16,7 @@ use crate::support::send;
 use crate::{Store, Work, is_replayed, keyed, once};
 
 #[tokio::test]
-async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_the_next_step() {
+async fn records_in_memory_beside_real_lock_servers_are_logged_once() {
     own_process!();
     let log = Log::listen(Level::INFO);
 
@@ -28,39 +28,6 @@ async fn users_that_share_a_key_and_a_layer_without_effect_are_logged_once_with_
         let _layer = IdempotencyLayer::new(redlock, MemoryRecords::new());
         assert_eq!(log.text().matches("`RedisRecords` in production").count(), warnings);
     }
-
-    let once = once(&Store::default());
-    let user = |parts: &Parts| (parts.headers.get("cookie")? == "user=alice").then_some("alice");
-    let by_user = once.clone().caller(user);
-    let longer = by_user.clone().keep_for(Duration::MAX);
-    let app =
-        |layer| Router::new().route("/", post(async || ())).layer::<IdempotencyLayer<_>>(layer);
-
-    let alice = ("cookie", "user=alice");
-    for (app, header, warning) in [
-        (app(by_user.clone()), alice, None),
-        (app(by_user.clone()).layer(by_user.clone()), alice, None),
-        (app(once.clone().shared_between_callers()), alice, None),
-        (app(once.clone().webhooks(EventId::header(HEADER))), alice, None),
-        (app(by_user.clone().previously_without_caller()), alice, None),
-        (app(by_user.clone()), ("cookie", "session=1"), Some("has returned `None`")),
-        (app(once.clone()), ("x-consumer-id", "alice"), Some("`previously_without_caller`")),
-        (app(once), ("authorization", "Bearer 1"), None),
-        (app(crate::once(&Store::default())), alice, Some("does not know whose requests")),
-        (app(longer).layer(by_user), alice, Some("add only one of them to each route")),
-    ] {
-        let earlier = log.text().len();
-        for _ in 0..2 {
-            let request = Request::post("/").header("idempotency-key", fastrand::u64(..));
-            let response = send(app.clone(), request.header(header.0, header.1)).await;
-            assert_eq!(response.status(), 200);
-        }
-        let logged = log.text().split_off(earlier);
-        assert_eq!(logged.lines().count(), usize::from(warning.is_some()), "{logged}");
-        assert!(logged.contains(warning.unwrap_or_default()), "{logged}");
-    }
-
-    assert_eq!(log.lines(" tower_redlock::idempotency::entries::matching: ").len(), 1);
 }
 
 #[tokio::test]

@@ -1,0 +1,8 @@
+use axum::Router;
+use redlock_core::Redlock;
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
+
+fn main() {
+    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
+    let _: Router = Router::new().route_layer(once.previously_without_caller());
+}
