@@ -31,7 +31,7 @@ fuzz_target!(|values: Vec<&[u8]>| {
         }
     }
     match key::prefixed("pay", key::header(IDEMPOTENCY_KEY))(&parts) {
-        Ok(key) => assert!(key.is_some() && values.len() == 1 && !values[0].is_empty()),
+        Ok(_) => assert!(values.len() == 1 && !values[0].is_empty()),
         Err(rejection) => assert_eq!(rejection.status(), StatusCode::BAD_REQUEST),
     }
     assert!(String::new().into_resource_key().is_err());

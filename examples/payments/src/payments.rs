@@ -25,7 +25,8 @@ pub(crate) async fn pay(
     JsonObject(new): JsonObject<NewPayment>,
 ) -> Result<Response> {
     check_amount(new.amount_cents)?;
-    let _shown = scope.lease().map(|lease| app.feed.show_lock(tenant, key, new.clone(), lease));
+    let _shown =
+        scope.leases().pop().map(|lease| app.feed.show_lock(tenant, key, new.clone(), lease));
     // ANCHOR: pay
     // The layer renews the lock for as long as the provider takes. From here on, an
     // error leaves the request unfinished, and a retry or the recovery finishes it.

@@ -207,7 +207,6 @@ pub mod keys {}
 pub mod more_keys {}
 
 /// [410]: crate::guide::client#with-reqwest-or-hyper
-/// [ensure]: crate::guide::keys#check-the-lock-before-a-write
 /// [limit]: crate::guide::placement#a-limit-on-a-route-with-idempotency-keys
 /// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics

@@ -207,12 +207,13 @@ async fn a_handler_passes_the_token_of_its_lock_to_another_service() {
         .route(
             "/layer",
             post(move |scope: LockScope| {
-                by_layer(scope.lease().and_then(|lease| lease.fencing_token()))
+                by_layer(scope.leases().pop().and_then(|lease| lease.fencing_token()))
             }),
         )
-        .layer(RedlockLayer::new(redlock, |parts: &http::request::Parts| {
-            (parts.uri.path() == "/layer").then_some("account:7")
-        }));
+        .layer(RedlockLayer::new(
+            redlock,
+            key::optional(|parts| (parts.uri.path() == "/layer").then_some("account:7")),
+        ));
     let mut last = 0_u64;
 
     for path in ["/argument/7", "/layer", "/argument/7"] {
@@ -230,7 +231,7 @@ async fn a_scope_returns_the_lease_of_its_layer_until_the_request_ends() {
     let keep = Arc::clone(&kept);
     let handler = move |scope: LockScope| async move {
         scope.lock("own").await.unwrap();
-        let own = scope.lease().map(|lease| format!("{:?}", lease.key()));
+        let own = scope.leases().pop().map(|lease| format!("{:?}", lease.key()));
         keep.lock().unwrap().replace(scope);
         format!("{own:?}")
     };
@@ -240,7 +241,7 @@ async fn a_scope_returns_the_lease_of_its_layer_until_the_request_ends() {
     let keyed = app.clone().layer(RedlockLayer::new(redlock.clone(), key::path()));
 
     assert_eq!(text(send(keyed, Request::post("/")).await).await, r#"Some("Key(\"path:/\")")"#);
-    assert!(kept.lock().unwrap().take().unwrap().lease().is_none(), "the request has ended");
+    assert!(kept.lock().unwrap().take().unwrap().leases().is_empty(), "the request has ended");
 
     let unkeyed = app.layer(RedlockLayer::scope_only(redlock));
     assert_eq!(text(send(unkeyed, Request::post("/")).await).await, "None");

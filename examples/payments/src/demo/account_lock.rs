@@ -43,10 +43,10 @@ async fn withdraw(
     JsonObject(Withdrawal { amount_cents }): JsonObject<Withdrawal>,
 ) -> Result<Response> {
     check_amount(amount_cents)?;
-    let fence = fence(scope.lease().and_then(|lease| lease.fencing_token()))?;
+    let fence = fence(scope.leases().pop().and_then(|lease| lease.fencing_token()))?;
     let key = format!("account:{id}");
     let shown = NewPayment { account: id.clone(), amount_cents };
-    let _shown = scope.lease().map(|lease| feed.show_lock(tenant, key, shown, lease));
+    let _shown = scope.leases().pop().map(|lease| feed.show_lock(tenant, key, shown, lease));
     sleep(WORK).await;
     in_time(store.withdraw(None, &id, amount_cents, fence)).await
 }

@@ -117,7 +117,8 @@ async fn charge(
     };
     let _running = Running::new(&app, account);
     let behavior = header(&headers, "x-behavior").unwrap_or_default();
-    let token = scope.and_then(|scope| i64::try_from(scope.lease()?.fencing_token()?.get()).ok());
+    let token =
+        scope.and_then(|scope| i64::try_from(scope.leases().pop()?.fencing_token()?.get()).ok());
     let charged = charge_once(&app, name, account, token, behavior).await;
     charged.unwrap_or((StatusCode::INTERNAL_SERVER_ERROR, "the ledger failed"))
 }

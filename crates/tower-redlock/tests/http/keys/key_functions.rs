@@ -30,6 +30,25 @@ async fn a_request_without_a_usable_key_gets_the_status_of_the_key_function() {
 }
 
 #[tokio::test]
+async fn an_optional_key_is_locked_unchanged_if_the_request_has_it() {
+    let redlock = Redlock::in_memory();
+    let room = |parts: &Parts| {
+        let name = parts.headers.get("x-room")?.to_str().ok()?;
+        Some(if name == "?" { Err(StatusCode::NOT_FOUND) } else { Ok(format!("room:{name}")) })
+    };
+    let layer = RedlockLayer::new(redlock.clone(), key::optional(room));
+    let app = Router::new().route("/", post(async || ())).layer(layer);
+    let _plain = redlock.lock("room:Atrium").await.unwrap();
+    let _hashed = redlock.lock(Key::hashed("room:Blue Room")).await.unwrap();
+
+    for (name, status) in [("Atrium", 423), ("Blue Room", 423), ("Attic", 200), ("?", 404)] {
+        let response = send(app.clone(), Request::post("/").header("x-room", name)).await;
+        assert_eq!(response.status(), status, "{name}");
+    }
+    assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);
+}
+
+#[tokio::test]
 async fn a_header_value_cannot_lock_a_resource_of_a_handler() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
@@ -77,7 +96,7 @@ async fn a_header_in_latin_1_and_in_utf_8_is_one_lock() {
     assert_eq!(send_in(utf_8).await.status(), StatusCode::LOCKED);
 
     held.release().await;
-    // An instance of version 0.2.0 locks the bytes as they were sent.
+    // A job may lock the bytes as they were sent.
     let held = redlock.lock(key(latin_1)).await.unwrap();
     assert_eq!(send_in(latin_1).await.status(), StatusCode::LOCKED);
 

@@ -52,7 +52,7 @@ fn shop(redlock: &Redlock, set: impl Fn(RedlockLayer) -> RedlockLayer) -> Router
     let scopes = set(RedlockLayer::scope_only(redlock.clone()));
     let in_path = |parts: &Parts| items(parts.uri.path()["/layer/".len()..].parse().unwrap());
     let layer = set(RedlockLayer::new(redlock.clone(), in_path));
-    let leases = async |scope: LockScope| assert!(scope.lease().is_some());
+    let leases = async |scope: LockScope| assert!(!scope.leases().is_empty());
     Router::new()
         .route("/argument/{count}", post(async |_: Locked<Path<Cart>>| ()))
         .route("/together/{count}", post(together))

@@ -98,7 +98,7 @@ fn parameter(random: &mut fastrand::Rng) -> Vec<u8> {
 #[tokio::test]
 async fn two_paths_have_the_same_key_only_if_the_router_decodes_the_same_parameters() {
     let handler = |scope: LockScope, Path((shop, id)): Path<(String, String)>| async move {
-        let key = scope.lease().unwrap().key().clone();
+        let key = scope.leases().pop().unwrap().key().clone();
         format!("{shop}\n{id}\n{}", key.as_bytes().escape_ascii())
     };
     let orders = Router::new()
@@ -140,7 +140,7 @@ async fn a_rewritten_path_changes_the_key_only_outside_of_the_outermost_router()
     let orders = || {
         let lock = RedlockLayer::new(Redlock::in_memory(), key::path());
         let handler = |scope: LockScope| async move {
-            scope.lease().unwrap().key().as_bytes().escape_ascii().to_string()
+            scope.leases().pop().unwrap().key().as_bytes().escape_ascii().to_string()
         };
         Router::new().route("/orders/{id}", any(handler)).layer(lock)
     };

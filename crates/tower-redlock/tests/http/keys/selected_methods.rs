@@ -21,7 +21,7 @@ async fn excluded_methods_and_requests_without_a_key_lock_nothing() {
     assert_eq!(send(posts.clone(), Request::get("/")).await.status(), StatusCode::OK);
     assert_eq!(send(posts, with_key("/", "k")).await.status(), StatusCode::LOCKED);
 
-    let never = app.layer(RedlockLayer::new(redlock, |_: &Parts| None::<String>));
+    let never = app.layer(RedlockLayer::new(redlock, key::optional(|_: &Parts| None::<String>)));
     assert_eq!(send(never, with_key("/", "k")).await.status(), StatusCode::OK);
 }
 

@@ -40,7 +40,8 @@ async fn abandon(route: MethodRouter, method: Method) {
 
 #[tokio::test(start_paused = true)]
 async fn the_unlocked_handler_of_a_safe_method_ends_one_limit_after_its_client_has_left() {
-    let without_key = RedlockLayer::new(Redlock::in_memory(), |_: &Parts| None::<String>);
+    let without_key =
+        RedlockLayer::new(Redlock::in_memory(), key::optional(|_: &Parts| None::<String>));
 
     for (layer, method) in [
         (locking().methods([Method::POST]), Method::GET),

@@ -5,17 +5,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::routing::{MethodRouter, post};
-use futures_util::FutureExt;
+use futures_util::{FutureExt, stream};
 use http::{Request, StatusCode};
-use redlock_core::{Key, Lease, Redlock, testing::Cluster};
-use redlock_tests::assert_printed;
+use redlock_core::{Key, Redlock, testing::Cluster};
+use redlock_tests::{Log, assert_printed, own_process};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
-use tower_redlock::layer::OnUnavailable;
-use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
+use tower_redlock::layer::{Hold, OnUnavailable};
+use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, key};
+use tracing::Level;
 
-use crate::support::send;
+use crate::support::{problem, send, text};
 
 /// The longest hold of an account.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -44,31 +46,27 @@ impl Bank {
 // The recipe begins.
 async fn withdraw(
     State(bank): State<Bank>,
-    scope: LockScope,
-    Path(id): Path<u64>,
+    account: Locked<Path<AccountId>>,
 ) -> axum::response::Result<()> {
-    let lease = scope.lock(Key::hashed(format!("account:{id}"))).await?;
+    let Path(AccountId(id)) = *account;
     let balance = bank.balance(id).await?;
-
-    // Fail if nothing is locked, or if the lock may end before the write does.
-    let lease = lease.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
-    if let Err(error) = lease.ensure(Duration::from_millis(500)) {
-        tracing::error!(error = error.to_string(), id, "the lock may end before the write");
-        return Err(Rejection::from(error).into());
-    }
+    account.ensure(Duration::from_millis(500))?;
     bank.set_balance(id, balance - 10).await?;
     Ok(())
 }
 // The recipe ends.
 
-/// The recipe, with a lease from elsewhere.
-async fn withdraw_under(lease: Option<Lease>, bank: Bank) -> axum::response::Result<()> {
+/// The recipe for an account that a layer has locked.
+async fn withdraw_under(scope: LockScope, State(bank): State<Bank>) -> axum::response::Result<()> {
     let balance = bank.balance(7).await?;
-
-    let lease = lease.ok_or(StatusCode::INTERNAL_SERVER_ERROR)?;
-    lease.ensure(Duration::from_secs(1)).map_err(Rejection::from)?;
+    scope.ensure(Duration::from_millis(500))?;
     bank.set_balance(7, balance - 10).await?;
     Ok(())
+}
+
+async fn lock_and_withdraw(scope: LockScope, bank: State<Bank>) -> axum::response::Result<()> {
+    scope.lock("account:7").await?;
+    withdraw_under(scope, bank).await
 }
 
 #[derive(serde::Deserialize)]
@@ -78,16 +76,6 @@ impl LockResource for AccountId {
     fn lock_key(&self) -> Key {
         Key::hashed(format!("account:{}", self.0))
     }
-}
-
-fn with_lease_of_argument() -> MethodRouter<Bank> {
-    post(async |State(bank), account: Locked<Path<AccountId>>| {
-        withdraw_under(account.lease().cloned(), bank).await
-    })
-}
-
-fn with_lease_of_layer() -> MethodRouter<Bank> {
-    post(async |State(bank), scope: LockScope| withdraw_under(scope.lease(), bank).await)
 }
 
 fn scope_only() -> RedlockLayer {
@@ -103,22 +91,31 @@ fn once() -> IdempotencyLayer<MemoryRecords> {
     IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers()
 }
 
-/// Returns each way of the guide to get the lease of the account, with its name.
-fn advised_routes() -> [(&'static str, MethodRouter<Bank>); 7] {
-    [
-        ("scope.lock", post(withdraw).route_layer(scope_only())),
-        ("scope.lock, recorded", post(withdraw).route_layer(scope_only()).route_layer(once())),
+/// A layer whose own key outlasts the pause.
+fn other_layer() -> RedlockLayer {
+    RedlockLayer::new(Redlock::in_memory(), key::path())
+}
+
+/// Returns each way to lock the account, with its name.
+fn advised_routes() -> Vec<(&'static str, MethodRouter<Bank>)> {
+    let by_argument = || post(withdraw);
+    let by_handler = || post(lock_and_withdraw);
+    let by_layer = || post(withdraw_under);
+    vec![
+        ("handler", by_handler().route_layer(scope_only())),
+        ("handler, recorded", by_handler().route_layer(scope_only()).route_layer(once())),
+        ("handler, recorded inside", by_handler().route_layer(once()).route_layer(scope_only())),
+        ("argument", by_argument().route_layer(scope_only())),
+        ("argument, recorded", by_argument().route_layer(scope_only()).route_layer(once())),
+        ("argument, recorded inside", by_argument().route_layer(once()).route_layer(scope_only())),
+        ("layer", by_layer().route_layer(account_layer())),
+        ("layer, recorded", by_layer().route_layer(account_layer()).route_layer(once())),
+        ("layer, recorded inside", by_layer().route_layer(once()).route_layer(account_layer())),
+        ("outer layer", by_layer().route_layer(other_layer()).route_layer(account_layer())),
         (
-            "scope.lock, recorded inside",
-            post(withdraw).route_layer(once()).route_layer(account_layer()),
+            "outer layer, argument",
+            by_argument().route_layer(other_layer()).route_layer(account_layer()),
         ),
-        ("argument", with_lease_of_argument().route_layer(scope_only())),
-        (
-            "argument, recorded",
-            with_lease_of_argument().route_layer(scope_only()).route_layer(once()),
-        ),
-        ("layer", with_lease_of_layer().route_layer(account_layer())),
-        ("layer, recorded", with_lease_of_layer().route_layer(account_layer()).route_layer(once())),
     ]
 }
 
@@ -176,38 +173,73 @@ async fn the_retry_after_a_failed_check_gets_its_500_again_or_a_409_if_the_lock_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_without_a_lease_does_not_write() {
+async fn a_failed_check_is_logged_and_begins_no_outage() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let almost_all = LIMIT - Duration::from_millis(250);
+
+    let (_, has_written) = withdrawal(post(withdraw).route_layer(scope_only()), almost_all).await;
+
+    assert!(!has_written);
+    assert_eq!(log.lines("`ensure` has failed").len(), 1, "{}", log.text());
+    assert!(!log.text().contains("outage"), "{}", log.text());
+    assert!(!log.text().contains("account:7"), "{}", log.text());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_without_a_lock_fails_the_check() {
+    let bank = Bank::default();
+    let route = post(withdraw_under).route_layer(scope_only());
+    let app = Router::new().route("/", route).with_state(bank.clone());
+
+    let problem = problem(send(app, Request::post("/")).await).await;
+
+    assert_eq!(problem["status"], 500);
+    assert!(problem["detail"].as_str().unwrap().contains("holds no lock"), "{problem}");
+    assert_eq!(bank.writes.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_may_run_during_an_outage_passes_the_check() {
     let cluster = Cluster::new(1);
     cluster.server(0).pause();
-    let unlocked = RedlockLayer::new(cluster.redlock(), key::path())
-        .on_unavailable(OnUnavailable::RunUnlocked);
-    let routes = [
-        ("the servers are down", post(withdraw).route_layer(unlocked)),
-        ("no layer has a key", with_lease_of_layer().route_layer(scope_only())),
-    ];
 
-    for (name, route) in routes {
-        let (status, has_written) = withdrawal(route, Duration::ZERO).await;
+    for policy in [OnUnavailable::RunUnlocked, OnUnavailable::ThisProcessOnly] {
+        let keyed = RedlockLayer::new(cluster.redlock(), key::path()).on_unavailable(policy);
+        let unkeyed = RedlockLayer::scope_only(cluster.redlock()).on_unavailable(policy);
+        let routes = [post(withdraw_under).route_layer(keyed), post(withdraw).route_layer(unkeyed)];
 
-        assert!(!has_written, "{name}");
-        assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{name}");
+        for route in routes {
+            let (status, has_written) = withdrawal(route, Duration::ZERO).await;
+
+            assert_eq!(status, StatusCode::OK, "{policy:?}");
+            assert!(has_written, "{policy:?}");
+        }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lease_of_the_scope_misses_the_account_if_the_idempotency_key_is_locked_further_in() {
-    let locks_in_handler = post(async |State(bank), scope: LockScope| {
-        scope.lock("account:7").await.unwrap();
-        withdraw_under(scope.lease(), bank).await
-    });
-    let routes = [
-        ("scope.lock", locks_in_handler.route_layer(scope_only()).route_layer(once())),
-        ("layer", with_lease_of_layer().route_layer(once()).route_layer(account_layer())),
+async fn a_stream_passes_the_check_only_while_no_layer_has_released_its_resource() {
+    let checks_in_stream = || {
+        post(async |scope: LockScope| {
+            let check = async move {
+                let has_passed = scope.ensure(Duration::from_millis(500)).is_ok();
+                Ok::<_, std::convert::Infallible>(has_passed.to_string())
+            };
+            Body::from_stream(stream::once(check))
+        })
+    };
+    let holds_body = || checks_in_stream().route_layer(other_layer().hold(Hold::Body));
+    let cases: [(_, MethodRouter, _); 4] = [
+        ("released", checks_in_stream().route_layer(account_layer()), "false"),
+        ("held", holds_body(), "true"),
+        ("held inside of a layer without keys", holds_body().route_layer(scope_only()), "true"),
+        ("held inside of a released account", holds_body().route_layer(account_layer()), "false"),
     ];
 
-    for (name, route) in routes {
-        let (_, has_written) = withdrawal(route, PAUSE).await;
+    for (name, route, expected) in cases {
+        let response = send(Router::new().route("/{id}", route), Request::post("/7")).await;
 
-        assert!(has_written, "{name}");
+        assert_eq!(text(response).await, expected, "{name}");
     }
 }

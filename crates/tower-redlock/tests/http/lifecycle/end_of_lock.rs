@@ -90,7 +90,7 @@ async fn a_scope_does_not_share_a_lost_lease() {
     let redlock = Redlock::in_memory();
     let thief = redlock.clone();
     let handler = move |scope: LockScope| async move {
-        let lease = scope.lease().unwrap();
+        let lease = scope.leases().pop().unwrap();
         steal(&thief, &lease).await;
         lease.lost().await;
         format!("{:?}", scope.lock("k").await.unwrap_err().kind())
@@ -196,7 +196,7 @@ async fn a_scope_that_outlives_a_cancelled_request_holds_and_acquires_no_lock() 
     let request = tokio::spawn(send(app, Request::post("/")));
     let scope = kept.recv().await.unwrap();
     gate.entered().await;
-    assert!(scope.lease().is_some());
+    assert!(!scope.leases().is_empty());
     assert!(is_held(&redlock, "other").await);
 
     request.abort();
@@ -205,7 +205,7 @@ async fn a_scope_that_outlives_a_cancelled_request_holds_and_acquires_no_lock() 
         eventually(HANG, "the lock is free", async || !is_held(&redlock, key).await).await;
     }
 
-    assert!(scope.lease().is_none());
+    assert!(scope.leases().is_empty());
     for key in ["k", "third"] {
         assert_eq!(scope.lock(key).await.unwrap_err().kind(), RejectionKind::Lost, "{key}");
         assert!(!is_held(&redlock, key).await);
@@ -369,10 +369,10 @@ async fn a_scope_that_outlives_a_dropped_body_holds_no_lock() {
 
     let response = send(app, Request::post("/")).await;
     let scope: LockScope = kept.recv().await.unwrap();
-    assert!(scope.lease().is_some());
+    assert!(!scope.leases().is_empty());
 
     drop(response);
-    assert!(scope.lease().is_none());
+    assert!(scope.leases().is_empty());
     eventually(HANG, "the lock is free", async || !is_held(&redlock, "k").await).await;
 }
 

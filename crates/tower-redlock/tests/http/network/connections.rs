@@ -196,7 +196,7 @@ async fn upgrade(
     scope: LockScope,
     mut request: Request,
 ) -> Result<Response<Body>, Rejection> {
-    assert!(scope.lease().is_some(), "the upgrade itself is locked");
+    assert!(!scope.leases().is_empty(), "the upgrade itself is locked");
     let guard = redlock.try_lock("connection").await?;
     let upgrading = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {

@@ -33,7 +33,7 @@ async fn keys_and_tokens_are_in_neither_logs_nor_responses() {
     let halves = Arc::new(Mutex::new(Vec::new()));
     let tokens = Arc::clone(&halves);
     let handler = move |scope: LockScope| async move {
-        let lease = scope.lease().unwrap();
+        let lease = scope.leases().pop().unwrap();
         let token = lease.token().to_string();
         tokens.lock().push(token.rsplit_once(':').unwrap().1.to_owned());
         assert!(format!("{lease:?}").contains("ward:…"));

@@ -54,7 +54,7 @@ async fn a_request_that_loses_its_lock_is_500_and_its_outcome_is_unknown() {
     let thief = redlock.clone();
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
-        let lease = scope.lease().unwrap();
+        let lease = scope.leases().pop().unwrap();
         thief.unlock(lease.key(), lease.token()).await.unwrap();
         inside.gate.pass().await;
         inside.done.fetch_add(1, Ordering::SeqCst);

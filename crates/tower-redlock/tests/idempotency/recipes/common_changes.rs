@@ -110,7 +110,7 @@ async fn a_page_loads_while_its_user_is_locked_if_only_writes_are_locked() {
 #[tokio::test(start_paused = true)]
 async fn the_ttl_is_five_seconds_instead_of_ten() -> Result<(), Box<dyn Error>> {
     let remaining = async |scope: LockScope| {
-        let lease = scope.lease().unwrap();
+        let lease = scope.leases().pop().unwrap();
         format!("{:.0}", lease.remaining().as_secs_f64())
     };
     let redlock = Redlock::in_memory();

@@ -115,7 +115,7 @@ async fn lock_keys_and_record_ids_do_not_contain_the_idempotency_key() {
     let seen: Arc<parking_lot::Mutex<Option<(Key, RecordId)>>> = Arc::default();
     let see = Arc::clone(&seen);
     let handler = move |scope: LockScope, id: axum::Extension<RecordId>| async move {
-        *see.lock() = Some((scope.lease().unwrap().key().clone(), id.0));
+        *see.lock() = Some((scope.leases().pop().unwrap().key().clone(), id.0));
     };
     let layer = IdempotencyLayer::new(redlock, Store::default()).caller(|_: &_| "acme");
     let app = Router::new().route("/", any(handler)).layer(layer);

@@ -357,7 +357,7 @@ async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again(
     let inside = work.clone();
     let handler = move |scope: LockScope| async move {
         inside.done.fetch_add(1, Ordering::SeqCst);
-        let lease = scope.lease().unwrap();
+        let lease = scope.leases().pop().unwrap();
         thief.unlock(lease.key(), lease.token()).await.unwrap();
         inside.gate.pass().await;
     };

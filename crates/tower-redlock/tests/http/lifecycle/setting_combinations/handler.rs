@@ -145,7 +145,7 @@ pub(super) async fn handle(request: Request) -> Result<Response, &'static str> {
         sleep_until(context.start + END_OF_HANGS).await;
     }
     if call.end == End::LosesItsLock
-        && let Some(lease) = scope.lease()
+        && let Some(lease) = scope.leases().pop()
     {
         history.lock().was_unlocked_by_operator = true;
         if context.redlock.unlock(lease.key().clone(), lease.token()).await.is_ok() {

@@ -338,7 +338,7 @@ fn session_key(request: &Parts) -> Option<Key> {
 async fn the_lock_of_a_session_is_free_after_each_fault() -> Result<(), LockError> {
     let add_item = faulty;
     // The recipe begins.
-    let per_session = RedlockLayer::new(Redlock::in_memory(), session_key)
+    let per_session = RedlockLayer::new(Redlock::in_memory(), key::optional(session_key))
         .wait(Duration::from_secs(10))
         .finish_within(Duration::from_secs(60))?;
     let app: Router = Router::new()
