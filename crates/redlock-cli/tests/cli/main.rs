@@ -6,6 +6,7 @@ mod causes;
 mod cluster;
 mod config_file;
 mod deployment;
+mod doctor_procedures;
 mod exclusion;
 mod exit_codes;
 mod first_process;
@@ -24,7 +25,6 @@ mod records;
 mod reports;
 mod scheduled_jobs;
 mod signals;
-mod upgrades;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;

@@ -1,4 +1,4 @@
-//! The procedures with `redlock doctor` that the guides of version 0.2.0 describe.
+//! `redlock doctor` before a move of keys, after a restart, and beside a prefix in quotes.
 
 use std::time::Duration;
 
