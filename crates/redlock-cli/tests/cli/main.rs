@@ -13,11 +13,14 @@ mod first_process;
 mod group_names;
 mod help;
 mod keys;
+mod killed;
+mod lingering;
 mod logins;
 mod long_holds;
 mod lost_data;
 mod memory;
 mod moves;
+mod passwords;
 mod prefixes;
 mod printed_jobs;
 #[cfg(feature = "sql")]
@@ -161,6 +164,14 @@ impl Running {
         let mut line = String::new();
         timeout(HANG, self.stdout.read_line(&mut line)).await.expect("a line").unwrap();
         line.trim_end().to_owned()
+    }
+
+    /// The next line of standard error. It is read byte by byte, so that `ended` gets the rest.
+    async fn message(&mut self) -> String {
+        let mut stderr = BufReader::with_capacity(1, self.child.stderr.as_mut().unwrap());
+        let mut line = String::new();
+        timeout(HANG, stderr.read_line(&mut line)).await.expect("a message").unwrap();
+        line
     }
 
     fn send(&self, signal: Signal) {
