@@ -28,7 +28,7 @@ pub(super) fn strings(reply: Reply) -> Result<Vec<Vec<u8>>, Failure> {
     list(reply)?.into_iter().map(string).collect()
 }
 
-/// Parses the reply to `HGETALL`, in which names and values alternate.
+/// Parses a reply in which names and values alternate, such as that to `HGETALL`.
 pub(super) fn fields(reply: Reply) -> Result<Fields, Failure> {
     let mut strings = strings(reply)?.into_iter();
     let mut fields = Vec::with_capacity(strings.len() / 2);
