@@ -92,20 +92,38 @@ async fn an_attempt_without_a_time_counts_as_recent_until_it_is_certainly_old() 
 }
 
 #[tokio::test]
-async fn without_older_than_a_recent_attempt_is_settled_with_a_warning() {
+async fn without_older_than_not_done_leaves_the_attempts_of_the_last_15_minutes() {
     let shop = Shop::start(Safety::Guarded).await;
-    for format in [&[][..], &["--json"]] {
-        let number = 2 * format.len();
+    let old = plant(&shop.store, 1, attempt(25 * 60)).await;
+    let retried = attempt(HOUR).with_latest_at(Some(now() - 8 * 60));
+    let recent = plant(&shop.store, 2, retried).await;
 
-        let old = plant(&shop.store, number, attempt(HOUR)).await;
-        let retried = attempt(HOUR).with_latest_at(Some(now() - 60));
-        let recent = plant(&shop.store, number + 1, retried).await;
-        let told =
-            shop.run(&[&["settle", "--not-done", "--yes", &old, &recent], format].concat()).await;
+    let told = shop.run(&["settle", "--not-done", "--yes", "--json", &old, &recent]).await;
+    assert_eq!(results(&told), ["settled", "recent"]);
+    assert_eq!(told.code, Some(75), "{told:?}");
 
-        assert_eq!(told.code, Some(0));
-        assert_eq!(shop.store.unfinished(9).await.unwrap().len(), 0);
-        assert!(told.stderr.contains(&recent) && !told.stderr.contains(&old), "{told:?}");
+    let told = shop.run(&["settle", "--not-done", "--yes", &recent]).await;
+    assert!(told.stdout.contains("--older-than is 15m"), "{told:?}");
+
+    let told = shop.run(&["settle", "--not-done", "--older-than", "1m", "--json", &recent]).await;
+    assert_eq!(results(&told), ["settled"]);
+}
+
+#[tokio::test]
+async fn older_than_refuses_a_unit_that_may_mean_minutes_or_months() {
+    let shop = Shop::start(Safety::Guarded).await;
+    let id = plant(&shop.store, 1, attempt(HOUR)).await;
+
+    for command in [&["list"][..], &["settle", "--not-done", &id]] {
+        for time in ["1M", "1h 1M"] {
+            let told = shop.run(&[command, &["--older-than", time]].concat()).await;
+            assert_eq!(told.code, Some(64), "{told:?}");
+        }
+    }
+    for (time, listed) in [("1m", 1), ("30d", 0), ("0s", 1)] {
+        let told = shop.run(&["list", "--older-than", time]).await;
+        assert_eq!(told.code, Some(0), "{told:?}");
+        assert_eq!(told.stdout.lines().count(), listed, "{told:?}");
     }
 }
 
