@@ -16,7 +16,10 @@ services:
     working_dir: &data /var/lib/redis # `dir` in redis.conf. The image gives this folder to its user `valkey`.
     restart: unless-stopped
     ports: ["127.0.0.1:6381:6379"]
-    volumes: ["../redis:/etc/redis:ro", "locks-1:/var/lib/redis"]
+    volumes:
+      - &config ../redis/redis.conf:/etc/redis/redis.conf:ro
+      - &users ./users.acl:/etc/redis/users.acl:ro # Its password is public, so the ports stay on 127.0.0.1.
+      - locks-1:/var/lib/redis
 
   locks-2:
     image: *image
@@ -24,7 +27,7 @@ services:
     working_dir: *data
     restart: unless-stopped
     ports: ["127.0.0.1:6382:6379"]
-    volumes: ["../redis:/etc/redis:ro", "locks-2:/var/lib/redis"]
+    volumes: [*config, *users, "locks-2:/var/lib/redis"]
 
   locks-3:
     image: *image
@@ -32,7 +35,7 @@ services:
     working_dir: *data
     restart: unless-stopped
     ports: ["127.0.0.1:6383:6379"]
-    volumes: ["../redis:/etc/redis:ro", "locks-3:/var/lib/redis"]
+    volumes: [*config, *users, "locks-3:/var/lib/redis"]
 
   # Lets new servers grant locks at once. Without it they do so 30 seconds after the first connection. The profile keeps it out of
   # `docker compose up`, because servers that lost their data may have forgotten locks.

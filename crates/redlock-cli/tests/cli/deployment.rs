@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 const REDIS_CONF: &str = include_str!("../../../../deploy/redis/redis.conf");
-const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
+const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
 const COMPOSE: &str = include_str!("../../../../deploy/docker/compose.yaml");
 const DOCKERFILE: &str = include_str!("../../../../deploy/docker/Dockerfile");
 const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes/locks.yaml");
@@ -32,7 +32,7 @@ fn words(command: &Value) -> Vec<&str> {
     command.as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect()
 }
 
-/// The server that this command starts, with the configuration files of `deploy/redis`.
+/// The server that this command starts, with `deploy/redis/redis.conf` and the users of Compose.
 async fn start(command: &[&str]) -> RedisServer {
     let [binary, "/etc/redis/redis.conf", settings @ ..] = command else { panic!("{command:?}") };
     let binary = Path::new(binary).file_name().unwrap().to_str().unwrap();
@@ -70,6 +70,10 @@ async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
     for (name, service) in services.iter().filter(|(name, _)| name.starts_with("locks-")) {
         assert_eq!(service["working_dir"], data_dir());
         assert!(words(&service["volumes"]).contains(&&*format!("{name}:{}", data_dir())), "{name}");
+        assert!(
+            words(&service["volumes"]).contains(&"./users.acl:/etc/redis/users.acl:ro"),
+            "{name}"
+        );
         let server = start(&words(&service["command"])).await;
         assert!(urls.contains(&format!("@{name}")), "{name} is not in {urls}");
         urls = urls.replace(&format!("@{name}"), &format!("@127.0.0.1:{}", server.port()));

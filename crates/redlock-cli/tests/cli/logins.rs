@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use super::{DEADLINE, SECRET, answered, ended, redlock};
 
-const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
+const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
 
 /// A lock that a service holds on the server with this URL. It outlasts all tries to release it, so
 /// that an expired key does not look like a released one.

@@ -8,7 +8,7 @@ use tokio::process::Command;
 
 use super::{DEADLINE, Ended, Running, answered, ended, with_servers};
 
-const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
+const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
 
 /// A server with the shipped users, which has lost the key `job`. The service is connected again.
 struct Loss {

@@ -15,7 +15,7 @@ use redlock_tests::{
 };
 use tracing::Level;
 
-const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
+const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
 
 /// The prefix of a cluster by default.
 const DEFAULT: &str = "{locks}:";

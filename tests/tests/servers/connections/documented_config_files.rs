@@ -10,7 +10,7 @@ use redlock_tests::{Fleet, RedisServer, provision};
 
 const REDIS_CONF: &str = include_str!("../../../../deploy/redis/redis.conf");
 const TLS_CONF: &str = include_str!("../../../../deploy/redis/tls.conf");
-const USERS: &str = include_str!("../../../../deploy/redis/users.acl");
+const USERS: &str = include_str!("../../../../deploy/docker/users.acl");
 const GUIDE: &str = include_str!("../../../../crates/redlock-core/src/guide/servers.md");
 
 fn as_locker(url: String) -> Server {

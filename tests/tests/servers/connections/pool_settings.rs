@@ -97,7 +97,7 @@ async fn the_database_that_a_customizer_selects_can_be_set() {
 
 #[tokio::test]
 async fn the_database_of_a_customizer_can_be_set_for_a_user_who_may_not_ask_for_it() {
-    let users = include_str!("../../../../deploy/redis/users.acl");
+    let users = include_str!("../../../../deploy/docker/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}/", server.port());
     let redlock = |server| Redlock::new(plain_config([server]).key_prefix("app:").build().unwrap());

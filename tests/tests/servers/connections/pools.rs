@@ -81,7 +81,7 @@ async fn a_lock_takes_no_connection_out_of_the_pool() {
 async fn many_releases_use_only_the_rights_of_the_pools_user() {
     needs(Optional::Redis7); // Redis 6.2 names no subcommands
     const KEYS: usize = 40;
-    let users = include_str!("../../../../deploy/redis/users.acl");
+    let users = include_str!("../../../../deploy/docker/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}/", server.port());
     let server_pool = Server::from(pool(&url).await);

@@ -674,7 +674,7 @@ async fn no_request_is_handled_without_a_permission_that_its_end_needs() {
 
 #[tokio::test]
 async fn the_shipped_acl_file_has_the_permissions_of_the_store() {
-    let users = include_str!("../../../../../deploy/redis/users.acl");
+    let users = include_str!("../../../../../deploy/docker/users.acl");
     let server = RedisServer::options().acl_file(users).start().await;
     let url = format!("redis://locker:change-me@127.0.0.1:{}", server.port());
     let records =
