@@ -10,6 +10,7 @@ mod log;
 mod postgresql;
 mod real_sql;
 mod recipes;
+mod released;
 mod sqlite;
 #[allow(dead_code, reason = "only `postgresql` uses all of them")]
 #[path = "../../src/statements.rs"]

@@ -5,4 +5,5 @@ mod occupied_key_warnings;
 mod occupied_keys;
 mod read_only_requests;
 mod released_data;
+mod released_formats;
 mod reserved_keys;

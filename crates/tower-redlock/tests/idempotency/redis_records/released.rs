@@ -1,4 +1,4 @@
-//! Records that version 0.2.2 stored in Redis.
+//! Records that version 0.2.2 stored in Redis and in SQLite.
 
 use axum::Router;
 use axum::body::to_bytes;
@@ -7,7 +7,9 @@ use http::request::Parts;
 use http::{HeaderName, Request, StatusCode};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{Optional, RedisServer, needs, plain_config};
-use tower_redlock::idempotency::{EventId, IdempotencyLayer, Persistence, RedisRecords};
+use tower_redlock::idempotency::{
+    EventId, IdempotencyLayer, Persistence, RecordStore, RedisRecords,
+};
 
 use super::records;
 use crate::{is_replayed, send};
@@ -48,7 +50,14 @@ async fn each_constructor_replays_the_records_that_the_released_version_stored()
     }
 }
 
-async fn check(records: &RedisRecords, prefix: &str, constructor: &str) {
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn sqlite_replays_the_same_records() {
+    let (_folder, records) = crate::released_formats::in_sqlite("0.2.2").await;
+    check(&records, "", "sqlite").await;
+}
+
+async fn check(records: &(impl RecordStore + Clone), prefix: &str, constructor: &str) {
     // The locks on the server are in quarantine after its start.
     let redlock = Redlock::new(Config::memory().key_prefix(prefix).build().unwrap());
     let once = || IdempotencyLayer::new(redlock.clone(), records.clone());
