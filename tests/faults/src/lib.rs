@@ -133,7 +133,7 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     let callers = (options.client == Client::Http).then(|| Callers::start(&scene, options));
     // An idempotency layer always locks.
     let provider = provider.filter(|_| options.lock == Switch::On);
-    let mut payers = provider.map(|provider| Payers::start(provider, &scene.load.ports, options));
+    let mut payers = provider.map(|provider| Payers::start(provider, &scene.load.ports));
     let resharded = async {
         if options.reshard {
             Some(resharding::reshard(&scene, options).await.as_secs_f64())
@@ -216,7 +216,6 @@ pub async fn run(options: &Options, program: &Path) -> Report {
     } else {
         scene.counter_losses.resets(keys())
     };
-    let reported = CounterResets::reported_by(&history);
     let effective = injected.iter().filter(|done| done.ineffective.is_none());
     let effective: Vec<Kind> = effective.map(|done| done.fault.kind).collect();
     let mut faults = BTreeMap::new();
@@ -231,7 +230,6 @@ pub async fn run(options: &Options, program: &Path) -> Report {
         exclusion: check(&history),
         available_percent: report::available_percent(&history, first..last, options.ttl),
         tokens: check_tokens(&history, &resets),
-        strict_regressions: check_tokens(&history, &reported).regressions,
         unexplained: scene.counter_losses.unexplained(&history, keys()),
         charges,
         overload,

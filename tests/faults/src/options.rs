@@ -124,9 +124,8 @@ pub struct Options {
     #[arg(long, value_parser = parse_duration, help_heading = "Faults")]
     pub max_clock_skew: Option<Duration>,
     /// With `--client http`: replace the services in turn by processes of this program, and back.
-    /// It is this harness, built with the libraries of an earlier version. The payments keep to
-    /// what all versions support: no argument of the handler fails, references have 64 digits, and
-    /// the earlier version aborts no request.
+    /// It is the `faults` of the last release, which `scripts/build-released` builds.
+    #[serde(skip)]
     #[arg(long, value_name = "PROGRAM", requires = "client", conflicts_with_all = ["growth", "reshard"])]
     pub beside: Option<PathBuf>,
     /// The seed of the planned faults. Their effect still depends on the machine.
@@ -167,14 +166,6 @@ pub struct Options {
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(..=100))]
     #[arg(help_heading = "Checks")]
     pub expect_available: Option<u8>,
-    /// Check tokens by the reports of the locks instead of the counters on the servers. A counter
-    /// may then restart only if a lock of the same key reports the clock as its basis. That client
-    /// may have been killed, so a correct run can fail with this option.
-    #[arg(long, help_heading = "Checks")]
-    pub strict_tokens: bool,
-    /// Without effect, because the report is always JSON. For commands of earlier versions.
-    #[arg(long, hide = true)]
-    pub json: bool,
     /// Save the history, the faults and the missing counters in this folder.
     #[arg(long, help_heading = "Checks")]
     pub keep: Option<PathBuf>,

@@ -45,6 +45,7 @@ pub(crate) struct Job {
     /// The port of a web service.
     pub(crate) port: u16,
     /// Whether it runs the program of [`Options::beside`].
+    #[serde(skip)]
     pub(crate) is_earlier: bool,
     /// The folder of the run.
     pub(crate) folder: PathBuf,
@@ -57,8 +58,7 @@ pub(crate) struct Ended {
     /// When it had released its locks.
     pub(crate) at: Stamp,
     pub(crate) samples: Vec<Sample>,
-    /// The tokens whose adoption has failed. The clients of earlier versions do not report them.
-    #[serde(default)]
+    /// The tokens whose adoption has failed.
     pub(crate) unadopted: Vec<String>,
 }
 

@@ -69,8 +69,6 @@ pub struct Report {
     pub available_percent: usize,
     /// The check of the fencing tokens.
     pub tokens: TokenVerdict,
-    /// Tokens smaller than an earlier one, judged by the reports of the locks.
-    pub strict_regressions: Vec<TokenConflict>,
     /// Tokens that report the clock as their basis although no loss explains it.
     pub unexplained: Vec<Acquisition>,
     /// The charges of the web services.
@@ -105,9 +103,6 @@ impl Report {
         problems.extend(all("unexplained tokens by the clock", &self.unexplained));
         problems.extend(all("keys left behind", &self.orphans));
         problems.extend(self.overload.iter().flat_map(Overload::problems));
-        if options.strict_tokens {
-            problems.extend(all("unreported smaller tokens", &self.strict_regressions));
-        }
         if options.expect_overlaps.is_none() {
             problems.extend(all("holds that overlap an earlier one of the same key", overlaps));
         }
@@ -179,7 +174,6 @@ impl Report {
             "overlaps": self.exclusion.overlaps.len(),
             "tokens": self.tokens.checked,
             "tokens_by_clock": self.tokens.by_clock,
-            "token_regressions_strict": self.strict_regressions.len(),
             "charges": self.charges,
             "overload": self.overload,
             "clients": self.tally,

@@ -79,7 +79,6 @@ pub(crate) async fn run<S: Service>(
         exclusion: check(&history),
         available_percent: report::available_percent(&history, first..last, options.ttl),
         tokens: check_tokens(&history, &CounterResets::default()),
-        strict_regressions: Vec::new(),
         unexplained: Vec::new(),
         charges: None,
         overload: Vec::new(),

@@ -1,10 +1,7 @@
 //! A process that competes for locks until its standard input ends: `peer NAME URL…`.
 //!
-//! It prints each hold as the lines of a history. The tests of the released version compile this
-//! file twice, with this version of the library and with the released one. So it uses nothing else
-//! of this package.
-//!
-//! `peer --read URL…` instead waits until it may read the key `catalog`, and then exits.
+//! It prints each hold as the lines of a history. `released_versions.rs` runs it beside the same
+//! program of the last release.
 #![allow(clippy::unwrap_used)]
 
 use std::env::args;
@@ -12,7 +9,6 @@ use std::io::{Read, stdin};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use redlock_core::config::Safety;
 use redlock_core::fencing::FenceBasis;
 use redlock_core::{Config, Guard, Redlock};
 use rustix::time::{ClockId, clock_gettime};
@@ -33,9 +29,6 @@ async fn main() {
     let mut args = args().skip(1);
     let name = args.next().unwrap();
     let urls: Vec<String> = args.collect();
-    if name == "--read" {
-        return read(&urls).await;
-    }
     let config = Config::servers(urls.iter().map(String::as_str)).ttl(TTL).max_ttl(TTL);
     let redlock = Redlock::new(config.build().unwrap());
     let (stop, stopped) = watch::channel(false);
@@ -49,13 +42,6 @@ async fn main() {
         task.await.unwrap();
     }
     redlock.close(TTL).await;
-}
-
-async fn read(urls: &[String]) {
-    let hour = Duration::from_secs(3_600);
-    let config = Config::servers(urls.iter().map(String::as_str)).safety(Safety::Plain);
-    let redlock = Redlock::new(config.ttl(hour).max_ttl(hour).build().unwrap());
-    redlock.lock("catalog").read().wait(hour).await.unwrap().release().await;
 }
 
 async fn compete(redlock: Redlock, client: String, stopped: watch::Receiver<bool>) {

@@ -1,71 +1,17 @@
-//! Processes of each released version and of this one, on the same servers.
+//! Processes of the last release and of this version, on the same servers.
 //!
-//! `scripts/build-released` builds their programs beforehand, so that no compiler runs beside these
-//! tests.
+//! `scripts/build-released` builds the released program beforehand, so that no compiler runs beside
+//! these tests.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use redlock_core::Redlock;
 use redlock_tests::{
     CounterResets, Event, Fleet, HANG, History, RedisServer, check, check_tokens, clean_command,
-    eventually, plain_config,
+    eventually,
 };
 use tempfile::TempDir;
-
-/// Creates a module of tests for each release. Two tests run for every release. A `+` adds a
-/// further test, which older releases can't pass.
-macro_rules! releases {
-    ($($version:ident: $commit:literal $(+ $further:ident)*,)*) => {
-        $(mod $version {
-            pub(super) const COMMIT: &str = $commit;
-
-            tests!(take_over_the_servers_of_each_other, exclude_each_other $(, $further)*);
-        })*
-    };
-}
-
-/// Creates a test for each function, which calls it with the program of the module's release.
-macro_rules! tests {
-    ($($function:ident),*) => {
-        $(
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[ignore = "needs the programs of scripts/build-released: run by .ci/full"]
-            async fn $function() {
-                super::$function(&super::released(COMMIT)).await;
-            }
-        )*
-    };
-}
-
-// `scripts/build-released` reads the commits from these lines. `.ci/run` takes 0.2.0, 0.2.7 and the
-// last line, so add a new release at the end.
-releases! {
-    version_0_2_0: "d5efa79",
-    version_0_2_1: "5f2d8eb",
-    version_0_2_2: "3317d7b" + exclude_each_other_through_evictions,
-    version_0_2_3: "f3b14870" + exclude_each_other_through_evictions,
-    version_0_2_4: "cc9ef387" + exclude_each_other_through_evictions,
-    version_0_2_5: "befa7a87" + exclude_each_other_through_evictions,
-    version_0_2_6: "8fcd7ee1" + exclude_each_other_through_evictions,
-    version_0_2_7: "fab66fd7" + exclude_each_other_through_evictions,
-    version_0_2_8: "3d288785" + exclude_each_other_through_evictions,
-    version_0_2_9: "0acdd6f2" + exclude_each_other_through_evictions,
-    version_0_2_10: "272f8fa6" + exclude_each_other_through_evictions,
-    version_0_2_11: "e8a78245" + exclude_each_other_through_evictions,
-    version_0_2_12: "d45cfa77" + exclude_each_other_through_evictions,
-    version_0_2_13: "4cdc284d" + exclude_each_other_through_evictions,
-    version_0_2_14: "752b3228" + exclude_each_other_through_evictions,
-    version_0_2_15: "f16f2156" + exclude_each_other_through_evictions,
-    version_0_2_16: "c7022488" + exclude_each_other_through_evictions,
-    version_0_2_17: "790ea453" + exclude_each_other_through_evictions,
-    version_0_2_18: "953c1537" + exclude_each_other_through_evictions,
-    version_0_2_19: "3e47940c" + exclude_each_other_through_evictions,
-    version_0_2_20: "bc13667a" + exclude_each_other_through_evictions,
-    version_0_2_21: "ce9669d9" + exclude_each_other_through_evictions,
-    version_0_2_22: "2fbcc8b4" + exclude_each_other_through_evictions,
-}
 
 /// The holds of a process that show that it is at work.
 const SOME: usize = 5;
@@ -73,10 +19,10 @@ const SOME: usize = 5;
 /// The `peer` program, built with this version of the library.
 const CURRENT: &str = env!("CARGO_BIN_EXE_peer");
 
-/// The `peer` program, built with the library of this commit.
-fn released(commit: &str) -> PathBuf {
+/// The `peer` program of the last release.
+fn released() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
-    let program = target.join(format!("released/debug/peer-{commit}"));
+    let program = target.join("released/debug/peer");
     assert!(program.exists(), "{} is missing: run scripts/build-released", program.display());
     program
 }
@@ -146,8 +92,11 @@ fn assert_exclusive(histories: &TempDir) {
     assert_eq!(tokens.regressions, []);
 }
 
-async fn take_over_the_servers_of_each_other(released: &Path) {
-    let released = ("released", released);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn each_version_takes_over_the_servers_of_the_other() {
+    let program = released();
+    let released = ("released", program.as_path());
     let current = ("current", Path::new(CURRENT));
     for (servers, pair) in [(1, [released, current]), (3, [current, released])] {
         for [(first, opener), (second, follower)] in [pair, [pair[1], pair[0]]] {
@@ -166,12 +115,12 @@ async fn take_over_the_servers_of_each_other(released: &Path) {
     }
 }
 
-async fn exclude_each_other_on(servers: usize, released: &Path) {
+async fn exclude_each_other_on(servers: usize) {
     let fleet = Fleet::start(servers).await;
     let histories = TempDir::new().unwrap();
     let replica = RedisServer::start().await;
     let peers = [
-        Peer::start("released", released, &fleet, &histories),
+        Peer::start("released", &released(), &fleet, &histories),
         Peer::start("current", Path::new(CURRENT), &fleet, &histories),
     ];
     let work = async |when: &str| {
@@ -194,39 +143,15 @@ async fn exclude_each_other_on(servers: usize, released: &Path) {
 }
 
 /// Both runs spend their time in quarantines, so they run at once.
-async fn exclude_each_other(released: &Path) {
-    tokio::join!(exclude_each_other_on(1, released), exclude_each_other_on(3, released));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
+async fn both_versions_exclude_each_other() {
+    tokio::join!(exclude_each_other_on(1), exclude_each_other_on(3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the programs of scripts/build-released: run by .ci/run"]
-async fn a_waiting_reader_of_version_0_2_7_is_not_taken_for_a_writer() {
-    let fleet = Fleet::start(1).await;
-    let histories = TempDir::new().unwrap();
-    let process = || Redlock::new(plain_config(fleet.urls()).build().unwrap());
-    let ours = process();
-    let theirs = process();
-    let mut held = Vec::new();
-    for _ in 0..32 {
-        held.push(theirs.lock("catalog").read().wait(HANG).await.unwrap());
-    }
-    let reader = Peer::start("--read", &released(version_0_2_7::COMMIT), &fleet, &histories);
-    let has_its_turn = async || fleet[0].get("catalog#w").await.is_some();
-
-    eventually(HANG, "the reader to lock the writer key", has_its_turn).await;
-    // It is killed, so it keeps that key and takes no slot.
-    drop(reader);
-    held.pop().unwrap().release().await;
-    for _ in 0..20 {
-        ours.try_lock("catalog").read().await.unwrap().release().await;
-    }
-
-    assert!(has_its_turn().await);
-}
-
-/// Version 0.2.2 writes no entries. If it uses a full cache, no process gets new locks until one
-/// `max_ttl` after it has left.
-async fn exclude_each_other_through_evictions(released: &Path) {
+async fn both_versions_exclude_each_other_through_evictions() {
     let server = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
     let fleet = Fleet::start_with(1, server).await;
     let histories = TempDir::new().unwrap();
@@ -246,15 +171,10 @@ async fn exclude_each_other_through_evictions(released: &Path) {
     let current = Peer::start("current", Path::new(CURRENT), &fleet, &histories);
     current.works("at first").await;
     works_during_evictions(&current, "on a full cache").await;
-    // It arrives while locks have entries, and before version 0.2.3 has no entries for its own.
-    let released = Peer::start("released", released, &fleet, &histories);
-    for _ in 0..2 {
-        released.works("between evictions").await;
-        for _ in 0..50 {
-            fleet[0].evict_all().await;
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    }
+    // It arrives while locks have entries.
+    let released = Peer::start("released", &released(), &fleet, &histories);
+    works_during_evictions(&released, "beside the current one").await;
+    works_during_evictions(&current, "beside the released one").await;
     released.stop();
     works_during_evictions(&current, "after the released one has left").await;
     current.stop();

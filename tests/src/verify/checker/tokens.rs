@@ -60,17 +60,6 @@ impl CounterResets {
         Self(merged.filter(|(_, spans)| !spans.is_empty()).collect())
     }
 
-    /// The periods that the history itself contains: a token reports that only a clock ordered it.
-    /// Periods are missing if their client was killed or did not acquire the lock.
-    #[must_use]
-    pub fn reported_by(history: &History) -> Self {
-        let spans = |acquisitions: Vec<Acquisition>| {
-            let by_clock = acquisitions.into_iter().filter(|acquisition| acquisition.by_clock);
-            by_clock.map(|begins| (begins.requested, begins.returned)).collect()
-        };
-        Self::of(acquisitions(history).into_iter().map(|(key, of_key)| (key, spans(of_key))))
-    }
-
     /// The periods of a key, in order.
     #[must_use]
     pub fn of_key(&self, key: &str) -> &[(Stamp, Stamp)] {
@@ -305,18 +294,6 @@ mod tests {
         let history = [(0, 10, 9), (26, 30, 5)];
         assert_eq!(with_resets(&history, &[(20, 28), (12, 25)]), (2, 0, 0));
         assert_eq!(merged(vec![(at(5), at(9)), (at(1), at(6)), (at(20), at(30))]).len(), 2);
-    }
-
-    #[test]
-    fn a_history_reports_a_counter_reset_only_if_a_lock_recorded_it() {
-        let reported = history(&[(0, 10, 9), (20, 30, 5), (40, 50, 6)], Some(5));
-        assert_eq!(CounterResets::reported_by(&reported).of_key("k"), [(at(20), at(30))]);
-        assert_eq!(check_tokens(&reported, &CounterResets::reported_by(&reported)).regressions, []);
-        let unreported = history(&[(0, 10, 9), (40, 50, 6)], None);
-        assert_eq!(
-            check_tokens(&unreported, &CounterResets::reported_by(&unreported)).regressions.len(),
-            1
-        );
     }
 
     #[test]

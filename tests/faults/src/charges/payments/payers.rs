@@ -18,7 +18,6 @@ use tower_redlock::idempotency::RecordStore as _;
 
 use super::provider::Provider;
 use super::{MIN_AGE, Mishap, Order, TRY, Try, unix_millis};
-use crate::Options;
 use crate::charges::Charges;
 use crate::charges::request::status_of;
 use crate::report::{Tally, all};
@@ -52,7 +51,6 @@ pub(crate) struct Payers {
 #[derive(Debug)]
 struct Paying {
     ports: Vec<u16>,
-    has_failing_argument: bool,
     /// The index is the order.
     payments: Mutex<Vec<Payment>>,
     tally: Mutex<Tally>,
@@ -67,10 +65,9 @@ struct Payment {
 
 impl Payers {
     /// Starts to pay at the services with these ports.
-    pub(crate) fn start(provider: Provider, ports: &[u16], options: &Options) -> Self {
+    pub(crate) fn start(provider: Provider, ports: &[u16]) -> Self {
         let paying = Arc::new(Paying {
             ports: ports.to_vec(),
-            has_failing_argument: options.beside.is_none(),
             payments: Mutex::default(),
             tally: Mutex::default(),
         });
@@ -150,19 +147,19 @@ impl Paying {
                 sleep(MIN_AGE).await;
                 self.pay(order, 1, || Some(Mishap::AnswerLost)).await;
             }
-            1 if self.has_failing_argument => {
+            1 => {
                 // By chance this sequence would be too rare for a short run.
                 self.pay(order, 1, || Some(Mishap::AnswerLost)).await;
                 self.pay(order, 1, failing_argument).await;
             }
-            2..4 => self.pay(order, fastrand::usize(1..=2), || self.mishap()).await,
-            _ => self.pay(order, usize::MAX, || self.mishap()).await,
+            2..4 => self.pay(order, fastrand::usize(1..=2), Self::mishap).await,
+            _ => self.pay(order, usize::MAX, Self::mishap).await,
         }
     }
 
-    fn mishap(&self) -> Option<Mishap> {
+    fn mishap() -> Option<Mishap> {
         Some(match fastrand::u8(..20) {
-            0..2 if self.has_failing_argument => failing_argument()?,
+            0..2 => failing_argument()?,
             2..5 => Mishap::CallLost,
             5..8 => Mishap::AnswerLost,
             8 => Mishap::Panic,

@@ -33,10 +33,6 @@ pub(in crate::charges) struct Shop {
 #[derive(Clone, Debug)]
 struct App {
     provider: Provider,
-    /// The length of a reference.
-    digits: usize,
-    /// Whether the recovery aborts requests that the provider does not know.
-    aborts: bool,
     recovered: Arc<Mutex<Tally>>,
 }
 
@@ -51,8 +47,7 @@ impl Shop {
             .caller(|_: &Parts| "shop")
             .on_unfinished(Unfinished::PassToHandler)
             .keep_for(Duration::MAX);
-        let digits = if job.options.beside.is_some() { 64 } else { 32 };
-        let app = App { provider, digits, aborts: !job.is_earlier, recovered: Arc::default() };
+        let app = App { provider, recovered: Arc::default() };
         let mut recovery = JoinSet::new();
         let task = app.clone();
         recovery.spawn(once.recovery().run(MIN_AGE, move |all, id| recover(task.clone(), all, id)));
@@ -69,11 +64,11 @@ impl Shop {
     }
 }
 
-impl App {
-    fn reference(&self, id: RecordId) -> String {
-        id.to_string()[..self.digits].to_owned()
-    }
+fn reference(id: RecordId) -> String {
+    id.to_string()[..32].to_owned()
+}
 
+impl App {
     async fn charge(&self, reference: &str, order: Order, this: Try) -> Option<Decision> {
         if this.mishap == Some(Mishap::CallLost) {
             return None;
@@ -103,7 +98,7 @@ async fn pay(
     order: String,
 ) -> Result<StatusCode, StatusCode> {
     let order = order.parse().map_err(|_| StatusCode::BAD_REQUEST)?;
-    let reference = app.reference(record.id());
+    let reference = reference(record.id());
     let work = record.begin_work();
     let earlier = match record.unfinished_since() {
         Some(_) => app.provider.find(&reference).await.map_err(|_| StatusCode::BAD_GATEWAY)?,
@@ -126,10 +121,9 @@ async fn recover(app: App, recovery: Recovery<SqlRecords>, id: RecordId) -> Resu
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     };
-    let (step, result) = match app.provider.find(&app.reference(id)).await? {
+    let (step, result) = match app.provider.find(&reference(id)).await? {
         Some(decision) => ("complete", request.complete_with(answer(decision)).await?),
-        None if app.aborts => ("abort", request.abort().await?),
-        None => return Ok(()),
+        None => ("abort", request.abort().await?),
     };
     app.recovered.lock().count(&format!("recovery: {step} {result:?}"));
     Ok(())
