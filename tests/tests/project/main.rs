@@ -3,7 +3,6 @@
 
 mod archives;
 mod imports;
-mod log_targets;
 mod markdown;
 mod packages;
 mod public_types;

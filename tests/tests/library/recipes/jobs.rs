@@ -37,50 +37,6 @@ async fn nightly_report(redlock: &Redlock, day: &str) -> Result<bool, BoxError> 
 
 include!("../../../../crates/redlock-core/tests/api/hourly_job/printed.rs");
 
-#[rustfmt::skip]
-// The recipe begins.
-async fn under_both_keys(redlock: &Redlock, day: &str) -> Result<bool, BoxError> {
-    let job = redlock
-        .lock("nightly-report")
-        .min_hold(Duration::from_secs(30))
-        .server_wait(Duration::from_secs(60));
-    match job.run(|_lease| old_nightly_report(redlock, day)).await {
-        Ok(result) => result,
-        Err(error) if error.is_contended() || error.is_closed() => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-// The recipe ends.
-
-/// The report with the day in its key, which `docs/upgrading-older.md` replaces.
-async fn old_nightly_report(redlock: &Redlock, day: &str) -> Result<bool, BoxError> {
-    let job = redlock.lock(format!("nightly-report:{day}")).min_hold(30 * SECOND);
-    match job.server_wait(60 * SECOND).run(|_lease| work()).await {
-        Ok(written) => written.map(|()| true),
-        Err(error) if error.is_contended() => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// The keys that an instance locks for the report.
-#[derive(Clone, Copy, Debug)]
-enum Keys {
-    Old,
-    Both,
-    New,
-}
-
-impl Keys {
-    async fn report(self, redlock: &Redlock) -> bool {
-        let has_run = match self {
-            Self::Old => old_nightly_report(redlock, "monday").await,
-            Self::Both => under_both_keys(redlock, "monday").await,
-            Self::New => nightly_report(redlock, "monday").await,
-        };
-        has_run.unwrap()
-    }
-}
-
 /// An instance of a service on these servers.
 fn instance(fleet: &Fleet, key_prefix: &str) -> Redlock {
     Redlock::new(plain_config(fleet.urls()).key_prefix(key_prefix).build().unwrap())
@@ -134,35 +90,6 @@ async fn an_instance_whose_clock_still_shows_the_previous_day_causes_no_second_r
     assert_ne!(runs.0.unwrap(), runs.1.unwrap());
 }
 
-#[tokio::test]
-async fn the_report_runs_once_during_each_deployment_that_changes_its_key() {
-    let fleet = Fleet::start(1).await;
-    WORK.set(Work::Takes(Duration::ZERO));
-    for (one, other, expected_runs) in [
-        (Keys::Old, Keys::Both, 1),
-        (Keys::Both, Keys::Old, 1),
-        (Keys::Both, Keys::Both, 1),
-        (Keys::Both, Keys::New, 1),
-        (Keys::New, Keys::Both, 1),
-        (Keys::Old, Keys::New, 2), // without the first deployment
-    ] {
-        for is_at_once in [true, false] {
-            let case = format!("{one:?}-{other:?}-{is_at_once}:");
-            let [first, second] = [(); 2].map(|()| instance(&fleet, &case));
-
-            FINISHED.set(0);
-            if is_at_once {
-                tokio::join!(one.report(&first), other.report(&second));
-            } else {
-                one.report(&first).await;
-                other.report(&second).await;
-            }
-
-            assert_eq!(FINISHED.get(), expected_runs, "{case}");
-        }
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_nightly_report_is_stopped_if_it_hangs_and_not_if_it_is_slow() {
     let redlock = Redlock::in_memory();
@@ -191,8 +118,7 @@ async fn the_hourly_job_runs_again_after_a_run_that_hangs() {
 #[test]
 fn the_guide_prints_the_tested_recipe() {
     let guide = include_str!("../../../../crates/redlock-core/src/guide/scheduled_jobs.md");
-    let upgrading = include_str!("../../../../docs/upgrading-older.md");
-    assert_printed(&[guide, upgrading].concat(), include_str!("jobs.rs"));
+    assert_printed(guide, include_str!("jobs.rs"));
 
     let hourly = include_str!("../../../../crates/redlock-core/tests/api/hourly_job/printed.rs");
     assert_printed(guide, hourly);

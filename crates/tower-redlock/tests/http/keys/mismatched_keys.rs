@@ -45,10 +45,8 @@ async fn withdraw(scope: LockScope, request: tonic::Request<String>) -> Result<(
 }
 
 async fn lock_both(scope: &LockScope, name: &str) -> Result<(), Rejection> {
-    // The recipe begins.
     let old = Key::new(name).unwrap_or_else(|_| Key::hashed(name));
     scope.lock_all([old, Key::hashed(name)]).await?;
-    // The recipe ends.
     Ok(())
 }
 
@@ -91,11 +89,8 @@ async fn warnings_of(ways: &[&str], id: &str) -> [usize; 3] {
 
 #[test]
 fn the_manual_has_the_hashed_keys_that_are_tested() {
-    let pages = [
-        include_str!("../../../src/lock/scope/mod.rs"),
-        include_str!("../../../../../docs/upgrading-older.md"),
-    ];
-    assert_printed(&pages.concat(), include_str!("mismatched_keys.rs"));
+    let page = include_str!("../../../src/lock/scope/mod.rs");
+    assert_printed(page, include_str!("mismatched_keys.rs"));
 }
 
 #[tokio::test(start_paused = true)]
