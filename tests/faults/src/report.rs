@@ -5,7 +5,7 @@ use std::fmt::{self, Debug};
 use std::ops::Range;
 use std::time::Duration;
 
-use redlock_tests::{Acquisition, Event, History, Stamp, TokenConflict, TokenVerdict, Verdict};
+use redlock_tests::{Acquisition, Event, History, Stamp, TokenVerdict, Verdict};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
