@@ -2,6 +2,7 @@
 
 use std::io;
 
+use bb8_redis::redis::cmd;
 use redlock_core::Redlock;
 use redlock_tests::{
     HANG, Log, Optional, RedisServer, eventually, needs, own_process, plain_config,
@@ -120,6 +121,8 @@ async fn a_service_starts_while_its_server_loads_the_file() {
     server.run(&["EVAL", fill, "0"]).await;
     server.config_set("key-load-delay", "200").await;
     let persistence = async || server.try_run::<String>("INFO persistence").await.unwrap();
+    let mut connection = server.connection().await;
+    let load = async { cmd("DEBUG").arg("LOADAOF").exec_async(&mut connection).await };
 
     let start = async {
         eventually(HANG, "the loading", async || persistence().await.contains("\nloading:1")).await;
@@ -128,8 +131,7 @@ async fn a_service_starts_while_its_server_loads_the_file() {
         server.kill();
         (records, meanwhile)
     };
-    let (_killed, (records, meanwhile)) =
-        tokio::join!(server.try_run::<()>("DEBUG LOADAOF"), start);
+    let (_killed, (records, meanwhile)) = tokio::join!(load, start);
 
     assert!(meanwhile.contains("\nloading:1"), "{meanwhile}");
     assert!(records.is_ok(), "{records:?}");

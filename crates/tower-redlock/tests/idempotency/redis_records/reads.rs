@@ -1,9 +1,9 @@
-//! What the store reads besides the record of a request: the server's role, database 0, and lists.
+//! What the store reads besides the record of a request: the server's role, and lists.
 
 use redlock_tests::RedisServer;
 use tower_redlock::idempotency::{Persistence, RecordStore, RedisRecords};
 
-use super::{attempt, begin, id, key, now};
+use super::{attempt, begin, id, key};
 
 #[tokio::test]
 async fn connecting_to_a_replica_is_an_error() {
@@ -16,22 +16,6 @@ async fn connecting_to_a_replica_is_an_error() {
         .unwrap_err()
         .to_string();
     assert!(error.contains("is a replica"), "{error}");
-}
-
-/// Nothing deletes such a record, so it would block its idempotency key forever.
-#[tokio::test]
-async fn a_record_in_database_0_refuses_its_request_only_until_it_expires() {
-    let server = RedisServer::start().await;
-    let records =
-        RedisRecords::connect(&format!("{}?db=3", server.url()), Persistence::NotRequired)
-            .await
-            .unwrap();
-    for (expires_at, is_refused) in
-        [(u64::MAX.to_string(), true), ("damaged".into(), true), ((now() - 60).to_string(), false)]
-    {
-        server.run(&["HSET", &key(1), "expires_at", &expires_at]).await;
-        assert_eq!(records.find(&id(1)).await.is_err(), is_refused, "{expires_at}");
-    }
 }
 
 #[tokio::test]

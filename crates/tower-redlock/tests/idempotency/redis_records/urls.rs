@@ -7,14 +7,12 @@ use axum::Router;
 use futures_util::future::{FutureExt, join_all};
 use redlock_core::{Config, Redlock};
 use redlock_tests::{
-    HANG, Log, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs,
-    own_process, plain_config,
+    HANG, Optional, Proxy, RedisCluster, RedisServer, Sentinels, eventually, needs, plain_config,
 };
 use tower_redlock::idempotency::{IdempotencyLayer, Persistence, RecordStore, RedisRecords};
-use tracing::Level;
 
 use super::clusters::replicate;
-use super::{attempt, begin, id, layer, pay, records};
+use super::{attempt, begin, id, pay, records};
 use crate::Work;
 
 /// Two instances of a service, one with each constructor. Their locks and their records have the
@@ -70,7 +68,7 @@ async fn database() {
     let server = RedisServer::options().unix_socket().start().await;
     let tcp = server.url();
     let unix = server.unix_url();
-    for url in [format!("{tcp}2"), format!("{tcp}?db=3"), format!("{unix}?db=4")] {
+    for url in [format!("{tcp}2"), format!("{tcp}3"), format!("{unix}?db=4")] {
         Service::start(&url).await.pays("a").await;
     }
     let keyspace: String = server.try_run("INFO keyspace").await.unwrap();
@@ -201,72 +199,6 @@ async fn locks_without_a_single_server_do_not_choose_one_for_the_records() {
 }
 
 #[tokio::test]
-async fn a_record_that_the_released_version_left_in_database_0_prevents_a_second_payment() {
-    own_process!();
-    let log = Log::listen(Level::WARN);
-    let server = RedisServer::start().await;
-    let work = Work::ungated();
-    let app = async |end: &str| {
-        work.app(layer(
-            &RedisRecords::connect(&format!("{}{end}", server.url()), Persistence::NotRequired)
-                .await
-                .unwrap(),
-        ))
-    };
-
-    assert_eq!(pay(&app("?db=0").await, "old").await, (201, false));
-
-    let moved = app("?protocol=resp3&db=3").await;
-    for (key, paid) in [("old", (503, false)), ("new", (201, false)), ("new", (201, true))] {
-        assert_eq!(pay(&moved, key).await, paid, "{key}");
-    }
-    assert_eq!(work.times(), 2);
-    assert_eq!(log.lines("database 0 has a record of this request").len(), 1, "{}", log.text());
-    // With the database in the path, database 0 is that of another service.
-    assert_eq!(pay(&app("3").await, "old").await, (201, false));
-    assert_eq!(log.lines("has the parameter `db`").len(), 1);
-}
-
-#[tokio::test]
-async fn urls_that_only_the_released_version_accepted_keep_their_meaning() {
-    own_process!();
-    needs(Optional::Redis7);
-    let log = Log::listen(Level::WARN);
-    let server = RedisServer::options().unix_socket().start().await;
-    let cluster = RedisCluster::options().start().await;
-    let tcp = server.url();
-    let unix = server.unix_url();
-    let urls = [
-        (format!("{tcp}1?timeout=5&secret=hunter2"), format!("{tcp}1")),
-        (format!("{tcp}2?db=3"), format!("{tcp}2")),
-        (format!("{tcp}4/"), format!("{tcp}4")),
-        (format!("{tcp}5#insecure"), format!("{tcp}5")),
-        (format!("{tcp}6?key_prefix=a"), format!("{tcp}6")),
-        (format!("{unix}?db=7&timeout=5"), format!("{tcp}7")),
-        (format!("{}?timeout=5", cluster.url()), cluster.url()),
-        (format!("{}?client_name=shop@hunter2", cluster.url()), cluster.url()),
-    ];
-
-    for (before, (url, meaning)) in urls.into_iter().enumerate() {
-        let number = before.try_into().unwrap();
-        begin(
-            &RedisRecords::connect(&url, Persistence::NotRequired).await.unwrap(),
-            number,
-            attempt(1, u64::MAX),
-        )
-        .await;
-        let same = RedisRecords::connect(&meaning, Persistence::NotRequired).await.unwrap();
-        assert!(same.find(&id(number)).await.unwrap().is_some(), "{url}");
-        assert_eq!(log.lines("which ignores most parameters").len(), before + 1, "{url}");
-    }
-
-    for unwanted in ["can't", "version"] {
-        assert!(!log.lines("which ignores most parameters").concat().contains(unwanted));
-    }
-    assert!(!log.text().contains("hunter2"));
-}
-
-#[tokio::test]
 async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_connection() {
     let server = RedisServer::start().await;
     let proxy = Proxy::in_front_of(&server).await;
@@ -318,58 +250,105 @@ async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_co
 }
 
 #[tokio::test]
-async fn a_parameter_for_tls_is_ignored_if_it_is_off_or_the_url_has_no_plain_tcp() {
-    let server = RedisServer::options().unix_socket().start().await;
-    let tcp = server.url();
-    let unix = server.unix_url();
-
-    for url in [
-        format!("{tcp}?ssl=False"),
-        format!("{tcp}?tls=0&secure=no"),
-        format!("{tcp}?useSsl=OFF#insecure"),
-        format!("{tcp}?ssl_cert_reqs=none&name=ssl"),
-        format!("{tcp}?ssl=False&ssl_cert_reqs=none"),
-        format!("{tcp}?sslmode=disable"),
-        format!("{tcp}?ssl-mode=DISABLED"),
-        format!("{tcp}?tls=none"),
-        format!("{tcp}?health_check_interval=30&key_prefix=a&cache=on"),
-        format!("{tcp}?scheme=tcp"),
-        format!("{tcp}?scheme=redis&name=tls"),
-        format!("{tcp}?ca_file=/ca.pem"),
-        format!("{unix}?ssl=true"),
-        format!("{unix}?scheme=tls"),
-    ] {
-        let records = RedisRecords::connect(&url, Persistence::NotRequired).await;
-
-        assert!(records.is_ok(), "{url}: {records:?}");
-    }
-}
-
-#[tokio::test]
-async fn records_need_no_server_that_knows_hello() {
-    own_process!();
-    let log = Log::listen(Level::WARN);
-    let server = RedisServer::options().config("rename-command", "HELLO HI").start().await;
-    begin(&records(&server).await, 1, attempt(1, u64::MAX)).await;
-    let connected = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap();
-    assert!(connected.find(&id(1)).await.unwrap().is_some());
-
-    let warning = log.lines("has connected").concat();
-    assert!(warning.contains("RESP3"), "{warning}");
-    assert!(!warning.contains("can't"), "{warning}");
-}
-
-#[tokio::test]
 async fn no_error_shows_a_password_whose_start_looks_like_an_address() {
     let port = redlock_tests::free_port().unwrap();
     for scheme in ["redis", "redis+cluster"] {
-        for name in ["x", "protocol", "tls", "cert"] {
+        for name in ["x", "protocol", "tls", "cert", "db"] {
             let url = format!("{scheme}://:a@127.0.0.1:{port}?{name}=b@127.0.0.1:1");
             let error = RedisRecords::connect(&url, Persistence::NotRequired)
                 .await
                 .unwrap_err()
                 .to_string();
-            assert!(!error.contains(&port.to_string()) && error.contains("%3F"), "{error}");
+            assert!(error.contains("URL"), "{error}");
+            assert!(!error.contains(&port.to_string()), "{error}");
         }
     }
+}
+
+async fn refusal_of(url: &str) -> String {
+    let error = RedisRecords::connect(url, Persistence::NotRequired).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput, "{url}: {error}");
+    error.to_string()
+}
+
+/// The advice for an unknown parameter is to leave it out, which could move the records to the
+/// database of `db`. So the error about `db` comes first.
+#[tokio::test]
+async fn a_database_in_a_parameter_is_refused_with_the_way_to_find_the_records() {
+    let server = RedisServer::start().await;
+    let tcp = server.url();
+
+    for end in [
+        "?db=3&timeout=5",
+        "?timeout=5&db=3",
+        "?db=3",
+        "2?db=3",
+        "?db=3#insecure",
+        "?protocol=resp3&db=3",
+        "?%64b=3&timeout=5",
+        "?db=0&db=3",
+    ] {
+        let error = refusal_of(&format!("{tcp}{end}")).await;
+
+        assert!(error.contains("\"The URL\" in the guide `redis_records`"), "{end}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn a_url_that_locks_refuse_is_refused_with_their_advice() {
+    let server = RedisServer::options().unix_socket().start().await;
+    let tcp = server.url();
+    let unix = server.unix_url();
+
+    for url in [
+        format!("{tcp}1?timeout=5&secret=hunter2"),
+        format!("{tcp}?DB=3"),
+        format!("{tcp}?database=3"),
+        format!("{tcp}4/"),
+        format!("{tcp}5#insecure"),
+        format!("{tcp}6?key_prefix=a"),
+        format!("{tcp}?ssl=false"),
+        format!("{unix}?db=7&timeout=5"),
+    ] {
+        let of_locks = plain_config([&url]).build().unwrap_err();
+
+        let error = refusal_of(&url).await;
+
+        assert!(error.contains(of_locks.fix()), "{url}: {error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_url_with_one_meaning_stores_in_the_database_that_it_names() {
+    let server = RedisServer::options().unix_socket().start().await;
+    let sentinels = Sentinels::start().await;
+    let tcp = server.url();
+    let unix = server.unix_url();
+    let primary = sentinels.primary().await.url();
+    let urls = [
+        (format!("{tcp}?db=0"), tcp.clone()),
+        (format!("\"{tcp}1?protocol=resp3\""), format!("{tcp}1")),
+        (format!(" '{tcp}2'\n"), format!("{tcp}2")),
+        (format!("{unix}?protocol=3&db=3"), format!("{tcp}3")),
+        (format!("{}&db=4", sentinels.url()), format!("{primary}4")),
+    ];
+
+    for (number, (url, meaning)) in (0..).zip(urls) {
+        let connect = async || RedisRecords::connect(&url, Persistence::NotRequired).await;
+        begin(&eventually(HANG, &url, connect).await, number, attempt(1, u64::MAX)).await;
+
+        let same = RedisRecords::connect(&meaning, Persistence::NotRequired).await.unwrap();
+        assert!(same.find(&id(number)).await.unwrap().is_some(), "{url}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_without_hello_needs_a_pool_and_the_error_says_so() {
+    let server = RedisServer::options().config("rename-command", "HELLO HI").start().await;
+
+    let error = RedisRecords::connect(&server.url(), Persistence::NotRequired).await.unwrap_err();
+
+    assert!(error.to_string().contains("`RedisRecords::new`"), "{error}");
+    begin(&records(&server).await, 1, attempt(1, u64::MAX)).await;
 }

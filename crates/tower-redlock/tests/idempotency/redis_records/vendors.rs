@@ -36,9 +36,15 @@ pub(super) async fn relay(server: &RedisServer, changes: Changes) -> (String, Jo
 async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, changes: Changes) {
     let mut buffer = vec![0; 1 << 16];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        let text = String::from_utf8_lossy(&buffer[..length]).into_owned();
-        let text = changes.iter().fold(text, |text, (old, new)| text.replace(old, new));
-        to.write_all(text.as_bytes()).await.unwrap();
+        let bytes = &mut buffer[..length];
+        for (old, new) in changes {
+            for at in 0..length {
+                if bytes[at..].starts_with(old.as_bytes()) {
+                    bytes[at..at + old.len()].copy_from_slice(new.as_bytes());
+                }
+            }
+        }
+        to.write_all(bytes).await.unwrap();
     }
 }
 
