@@ -101,10 +101,8 @@ pub(super) fn encode(entry: &Entry, fencing_token: Option<FencingToken>) -> Vec<
         }
     };
     let of_record = |field: fn(&Record) -> Bytes| record.map(field).unwrap_or_default();
-    // An attempt stores `latest_at` in the `body` field, and not in a separate field. The reason
-    // is that older versions, which do not know `latest_at`, may write the same entry. They clear
-    // `body` with each new attempt. They would not clear a separate field, which would then still
-    // hold the time of an earlier attempt.
+    // An attempt stores `latest_at` in the `body` field. Stored attempts have it there, and the
+    // other processes of a rolling deployment read and replace it there.
     let body = match entry {
         Entry::Unfinished(attempt) => attempt.latest_at.map(|time| time.to_string().into()),
         Entry::Finished(record) => record.body.clone(),
