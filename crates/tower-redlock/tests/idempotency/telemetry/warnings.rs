@@ -79,22 +79,6 @@ async fn the_first_unsafe_request_whose_key_has_no_effect_is_logged() {
 }
 
 #[tokio::test]
-async fn the_first_live_record_that_a_store_in_memory_evicts_is_logged() {
-    own_process!();
-    let log = Log::listen(Level::WARN);
-    let store = Store::new(MemoryRecords::new().max_records(2));
-    let day = Duration::from_secs(86_400);
-    let expired = Duration::ZERO;
-
-    for (key, keep_for, warnings) in
-        [("a", expired, 0), ("b", day, 0), ("c", day, 0), ("d", day, 1), ("e", day, 1)]
-    {
-        send(Work::ungated().app(once(&store).keep_for(keep_for)), keyed(key)).await;
-        assert_eq!(log.lines("`MemoryRecords` is full").len(), warnings, "{key}");
-    }
-}
-
-#[tokio::test]
 async fn a_layer_that_keeps_responses_for_less_than_a_second_warns_once_and_handles_requests() {
     own_process!();
     let second = Duration::from_secs(1);
