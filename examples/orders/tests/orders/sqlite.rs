@@ -59,7 +59,7 @@ struct Service {
 impl Service {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let url = format!("sqlite://{}", folder.path().join("shop.db").display());
+        let url = format!("sqlite://{}?mode=rwc", folder.path().join("shop.db").display());
         let records = SqlRecords::connect(&url).await.unwrap();
         records.create_table().await.unwrap();
         let pool = SqlitePool::connect(&url).await.unwrap();

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-use redlock_tests::{HANG, Log, Postgres, eventually, own_process};
+use redlock_tests::{HANG, Log, Optional, PgBouncer, Postgres, eventually, needs, own_process};
 use sqlx::any::{install_default_drivers, install_drivers};
 use sqlx::{AnyPool, Connection, PgConnection, PgPool};
 use tokio::net::TcpSocket;
@@ -47,7 +47,6 @@ async fn a_url_with_another_scheme_is_told_the_schemes_that_work() {
     }
 }
 
-/// Programs for version 0.2.0 may rely on both.
 #[tokio::test]
 async fn a_store_installs_the_default_drivers_and_the_application_may_install_them_again() {
     own_process!();
@@ -145,7 +144,7 @@ async fn connecting_logs_the_connection_limit_of_postgresql_and_goes_on_waiting(
 
 /// The parameter `host` sends each of these URLs to the socket of the test's own server.
 #[tokio::test]
-async fn the_error_of_a_mistyped_url_has_no_password_and_other_urls_are_unaffected() {
+async fn the_error_of_a_refused_url_has_the_reason_and_no_part_of_the_url() {
     let (postgres, url) = at_its_limit().await;
     let (_, socket) = url.split_once('?').unwrap();
     assert!(socket.starts_with("host=/"), "{socket}");
@@ -153,19 +152,19 @@ async fn the_error_of_a_mistyped_url_has_no_password_and_other_urls_are_unaffect
 
     let _ = postgres.run("CREATE DATABASE \"a:b@c\"");
     connect("postgres:///a:b@c?user=redlock").await.unwrap();
-    for (url, code) in [
-        ("postgres://redlock:s3cret@localhost/missing?", "3D000"),
-        ("postgres:///missing?user=redlock&password=s3cret:@", "3D000"),
-        ("postgres://missing%40shop:s3cret@localhost/postgres?", "28000"),
-        ("postgres://missing@shop:s3cret@localhost/postgres?", "28000"),
-        ("postgres://missing%40shop@localhost/postgres?", "28000"),
+    for (url, reason) in [
+        ("postgres://redlock@localhost/s3cret?", "the database does not exist"),
+        ("postgres://s3cret:app@localhost/postgres?", "the server has refused the user"),
+        ("postgres://redlock@localhost/postgres?options=-c%20s3cret%3D1", "the code 42704"),
+        ("postgres://redlock@localhost/postgres?sslmode=s3cret", "the URL is invalid"),
     ] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.as_database_error().unwrap().code().unwrap(), code);
-        assert!(error.to_string().contains("missing"), "{error}");
+
+        let text = format!("{error} {error:?}");
+        assert!(text.contains(reason), "{text}");
+        assert!(!text.contains("s3cret"), "{text}");
     }
 
-    let mut wrong = Vec::new();
     for url in [
         "postgres:app:s3cret@127.0.0.1/shop?user=redlock",
         "postgres:/app:s3cret@127.0.0.1/shop?user=redlock",
@@ -183,9 +182,20 @@ async fn the_error_of_a_mistyped_url_has_no_password_and_other_urls_are_unaffect
     ] {
         let error = connect(url).await.unwrap_err();
         let text = format!("{error} {error:?}");
-        if text.contains("s3cret") || !text.contains("postgres://USER:PASSWORD@") {
-            wrong.push(error.to_string());
-        }
+        assert!(!text.contains("s3cret"), "{url}: {text}");
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[tokio::test]
+async fn a_pooler_that_refuses_a_search_path_gets_advice_that_keeps_the_path() {
+    needs(Optional::PgBouncer);
+    let postgres = Postgres::start();
+    let pooler = PgBouncer::start(&postgres, "session");
+    let url = pooler.url("postgres");
+    eventually(HANG, "PgBouncer", async || SqlRecords::connect(&url).await).await;
+
+    let url = format!("{url}&options=-c%20search_path%3Dbilling");
+    let error = SqlRecords::connect(&url).await.unwrap_err().to_string();
+
+    assert!(error.contains("can lose its `search_path`"), "{error}");
 }

@@ -44,17 +44,23 @@ pub(super) fn install_drivers() {
     ONCE.call_once(|| _ = catch_unwind(sqlx::any::install_default_drivers));
 }
 
+/// Returns whether SQLx has no driver for the URL. It has no type for that error.
+pub(super) fn lacks_driver(error: &sqlx::Error) -> bool {
+    let sqlx::Error::Configuration(cause) = error else { return false };
+    cause.to_string().starts_with("no driver found")
+}
+
 /// If the error is about a missing driver, adds advice on how to enable the driver.
 pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
-    match error {
-        sqlx::Error::Configuration(cause) if cause.to_string().starts_with("no driver found") => {
+    match &error {
+        sqlx::Error::Configuration(cause) if lacks_driver(&error) => {
             let fix = format!(
                 "{cause}: enable the feature `postgres` or `sqlite` of `tower-redlock`; if the \
                  application calls `sqlx::any::install_drivers`, add the driver there"
             );
             sqlx::Error::Configuration(fix.into())
         }
-        other => other,
+        _ => error,
     }
 }
 

@@ -300,22 +300,21 @@ async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, Interruption> {
     }
 }
 
-/// If PgBouncer refuses a startup parameter, extends the error message with the next step.
+/// Returns the cause and the next step if PgBouncer has refused a startup parameter with this
+/// message. Its code is that of all its errors.
 ///
 /// PgBouncer drops each parameter that it is told to ignore. That is harmless only for
 /// `extra_float_digits`, which SQLx sends by itself.
-pub(super) fn explained(error: sqlx::Error) -> sqlx::Error {
-    let text = error.to_string();
-    let Some((_, parameter)) = text.split_once("unsupported startup parameter: ") else {
-        return error;
-    };
-    let fix = if parameter.starts_with("extra_float_digits") {
-        "add `extra_float_digits` to the list `ignore_startup_parameters` in pgbouncer.ini"
+pub(super) fn explanation(message: &str) -> Option<&'static str> {
+    let parameter = message.strip_prefix("unsupported startup parameter")?;
+    Some(if parameter.ends_with(": extra_float_digits") {
+        "PgBouncer refuses a startup parameter of SQLx: add `extra_float_digits` to the list \
+         `ignore_startup_parameters` in pgbouncer.ini"
     } else {
-        "if PgBouncer ignores it, the store can lose its `search_path` and miss its records, so \
-         follow \"Failovers, isolation levels and poolers\" in the docs of `SqlRecords`"
-    };
-    sqlx::Error::Configuration(format!("{text}: {fix}").into())
+        "PgBouncer refuses a startup parameter, such as `options` of the URL, and if it ignores \
+         that, the store can lose its `search_path` and miss its records: follow \"Poolers\" in \
+         the docs of `SqlRecords`"
+    })
 }
 
 #[cfg(test)]
@@ -324,17 +323,21 @@ mod tests {
 
     #[test]
     fn the_error_about_a_startup_parameter_names_the_setting_of_the_pooler() {
-        let text = "unsupported startup parameter: extra_float_digits";
-        let error = explained(sqlx::Error::Protocol(text.into())).to_string();
+        let error = explanation("unsupported startup parameter: extra_float_digits").unwrap();
         let fix = "add `extra_float_digits` to the list `ignore_startup_parameters`";
         assert!(error.contains(fix), "{error}");
     }
 
     #[test]
     fn the_error_about_the_options_of_a_url_does_not_advise_to_ignore_them() {
-        let text = "unsupported startup parameter: options";
-        let error = explained(sqlx::Error::Protocol(text.into())).to_string();
-        assert!(error.contains("`search_path`"), "{error}");
-        assert!(!error.contains("ignore_startup_parameters"), "{error}");
+        for message in [
+            "unsupported startup parameter: options",
+            "unsupported startup parameter in options: search_path",
+        ] {
+            let error = explanation(message).unwrap();
+
+            assert!(error.contains("`search_path`"), "{error}");
+            assert!(!error.contains("ignore_startup_parameters"), "{error}");
+        }
     }
 }
