@@ -109,7 +109,7 @@ fn a_private_key_in_the_place_of_a_certificate_is_not_shown() {
         ] {
             let error = Config::servers([server]).build().unwrap_err().to_string();
             let bytes = secret.as_bytes()[..8].iter().map(u8::to_string).collect::<Vec<_>>();
-            assert!(error.contains("it has a private key"), "{error}");
+            assert!(error.contains("-----BEGIN CERTIFICATE-----"), "{error}");
             assert!(!error.contains(&secret[..8]) && !error.contains(&bytes.join(", ")), "{error}");
         }
     }

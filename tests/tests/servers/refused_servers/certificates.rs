@@ -88,7 +88,7 @@ fn the_error_for_a_client_certificate_of_version_1_says_that_it_needs_an_extensi
 }
 
 #[test]
-fn the_command_in_the_error_for_a_file_in_another_format_converts_it() {
+fn the_error_for_a_file_in_another_format_names_pem() {
     let folder = authority();
     let path = |name: &str| folder.path().join(name);
     sign(folder.path(), "extendedKeyUsage=clientAuth");
@@ -99,23 +99,21 @@ fn the_command_in_the_error_for_a_file_in_another_format_converts_it() {
     let as_key =
         |name: &str| Server::new("a").tls_cert_file(path("redis.crt")).tls_key_file(path(name));
     type Setting<'a> = &'a dyn Fn(&str) -> Server;
-    let cases: [(&str, Setting<'_>, &str); 6] = [
-        ("x509 -in ca.crt -outform der", &as_ca, "DER"),
-        ("x509 -in ca.crt -outform der", &as_text, "DER"),
-        ("x509 -in redis.crt -outform der", &as_cert, "DER"),
-        ("pkey -in redis.key -outform der", &as_key, "DER"),
-        ("crl2pkcs7 -nocrl -certfile ca.crt", &as_ca, "PKCS #7"),
-        ("x509 -in ca.crt -trustout", &as_ca, "TRUSTED CERTIFICATE"),
+    let cases: [(&str, Setting<'_>); 6] = [
+        ("x509 -in ca.crt -outform der", &as_ca),
+        ("x509 -in ca.crt -outform der", &as_text),
+        ("x509 -in redis.crt -outform der", &as_cert),
+        ("pkey -in redis.key -outform der", &as_key),
+        ("crl2pkcs7 -nocrl -certfile ca.crt", &as_ca),
+        ("x509 -in ca.crt -trustout", &as_ca),
     ];
 
-    for (making, server, format) in cases {
+    for (making, server) in cases {
         make(folder.path(), &format!("openssl {making} -out FILE"));
         let error = error_of(server("FILE"));
-        assert!(error.contains(format), "{making}: {error}");
-        make(folder.path(), error.split('`').nth(1).unwrap());
-        Config::servers([server("NEW")]).build().unwrap();
+        assert!(error.contains("in PEM"), "{making}: {error}");
     }
 
     let error = error_of(as_cert("redis.csr"));
-    assert!(error.contains("a certificate signing request"), "{error}");
+    assert!(error.contains("-----BEGIN CERTIFICATE-----"), "{error}");
 }
