@@ -8,7 +8,8 @@ use http::{HeaderMap, Response, StatusCode};
 use http_body_util::Full;
 use sqlx::PgConnection;
 use tower_redlock::idempotency::{
-    Attempt, Existing, Fingerprint, PendingRecord, Record, RecordStore, Persistence, RedisRecords, SqlRecords,
+    Attempt, Existing, Fingerprint, PendingRecord, Persistence, Record, RecordStore, RedisRecords,
+    SqlRecords,
 };
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -48,7 +49,11 @@ fn main() -> Result<(), BoxError> {
         let sql = SqlRecords::connect(&std::env::var("DATABASE_URL")?).await?;
         sql.create_table().await?;
         call_all(sql).await?;
-        let redis = send_and_sync(RedisRecords::connect(&std::env::var("REDIS_URL")?, Persistence::Required)).await?;
+        let redis = send_and_sync(RedisRecords::connect(
+            &std::env::var("REDIS_URL")?,
+            Persistence::Required,
+        ))
+        .await?;
         send_and_sync(redis.delete_expired()).await?;
         call_all(redis).await
     })

@@ -1,5 +1,4 @@
-//! Locks over TLS in a process with a default crypto provider, with two providers among its
-//! dependencies.
+//! Locks over TLS in a process that has installed its own crypto provider.
 
 use std::time::Duration;
 

@@ -6,6 +6,7 @@ use redlock_core::config::{Safety, Server};
 use redlock_core::locks::Released;
 use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_outside::{Redis, block_on};
+use tower_redlock::idempotency::{Persistence, RedisRecords};
 
 fn redlock(server: Server) -> Redlock {
     // A busy machine needs seconds for a TLS handshake of a debug build.
@@ -30,12 +31,14 @@ fn locks_work_without_tls() {
     block_on(locks_and_releases(redis.plain()));
 }
 
+#[cfg(any(feature = "tls-aws-lc", feature = "tls-ring"))]
 #[test]
 fn locks_work_over_tls_without_an_installed_crypto_provider() {
     let redis = Redis::start();
     block_on(locks_and_releases(redis.tls()));
 }
 
+#[cfg(any(feature = "tls-aws-lc", feature = "tls-ring"))]
 #[test]
 fn the_error_for_an_untrusted_certificate_authority_names_the_certificate() {
     let redis = Redis::start();
@@ -45,6 +48,36 @@ fn the_error_for_an_untrusted_certificate_authority_names_the_certificate() {
     });
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().to_lowercase().contains("certificate"), "{error}");
+}
+
+#[cfg(not(any(feature = "tls-aws-lc", feature = "tls-ring")))]
+#[test]
+fn tls_without_a_provider_is_refused_at_the_start() {
+    for url in [
+        "rediss://localhost",
+        "valkeys://localhost",
+        "rediss+cluster://localhost",
+        "rediss+sentinel://localhost/main",
+    ] {
+        let of_locks = Config::servers([url]).key_prefix("{app}:").build().unwrap_err();
+        let of_records = block_on(RedisRecords::connect(url, Persistence::Required)).unwrap_err();
+
+        for error in [of_locks.to_string(), of_records.to_string()] {
+            assert!(error.contains("the feature `tls-aws-lc`"), "{url}: {error}");
+        }
+    }
+}
+
+#[test]
+fn records_in_redis_need_no_feature() {
+    let redis = Redis::start();
+
+    let deleted = block_on(async {
+        let records = RedisRecords::connect(&redis.url(), Persistence::NotRequired).await.unwrap();
+        records.delete_expired().await.unwrap()
+    });
+
+    assert_eq!(deleted, 0);
 }
 
 #[test]
