@@ -19,6 +19,7 @@ use super::mutant::Mutant;
 use super::names::{Event, Names};
 use super::order::Order;
 use super::overlaps::Overlaps;
+use super::probes::{LONGEST_PAUSE, Probes};
 use super::reclaim::Reclaim;
 use super::resharding::{Config, Resharding};
 use super::search::{Findings, Protocol, exhaust, refute, witness};
@@ -186,6 +187,7 @@ pub fn all() -> Vec<Case> {
     cases.extend(leases());
     cases.extend(quarantines());
     cases.extend(names());
+    cases.extend(probes());
     cases.extend(evictions());
     cases.extend(extensions());
     cases.extend(overlaps());
@@ -401,6 +403,30 @@ fn names() -> Vec<Case> {
         broken(Mutant::ReplicaForgotten, Names { lag: 0, ..short.clone() }),
         broken(Mutant::ReclaimedBesidePrevious, Names { lag: 0, ..short }),
         broken(Mutant::PromotedLikeRestarted, Names { lag: 0, ..longest }),
+    ]
+}
+
+fn probes() -> Vec<Case> {
+    let probes = |probes: Probes| case(Subject::Quarantine, Effort::Quick, probes.mutant, probes);
+    let broken = |mutant, base| probes(Probes { mutant: Some(mutant), ..base });
+    let short = Probes::with_smallest_max_ttl(2, Some(2));
+    let usual = Probes::with_smallest_max_ttl(10, Some(2));
+    let crowded = Probes::with_smallest_max_ttl(10, Some(LONGEST_PAUSE));
+    let hidden = Probes::with_smallest_max_ttl(10, None);
+    vec![
+        probes(short.clone()),
+        probes(usual.clone()),
+        probes(Probes::with_smallest_max_ttl(10, Some(8))),
+        probes(crowded.clone()),
+        probes(hidden.clone()),
+        // The default times.
+        probes(Probes { max_ttl: 30, ..crowded.clone() }),
+        broken(Mutant::AddressUnprobed, usual.clone()),
+        broken(Mutant::ProbedOnlyWithReplica, hidden),
+        broken(Mutant::ReplicaOnlyProbed, Probes { max_ttl: 30, ..usual.clone() }),
+        broken(Mutant::ProbedLikeRestarted, usual),
+        broken(Mutant::NoLeavingTime, Probes { max_ttl: 30, ..short }),
+        broken(Mutant::LeavingTimeOfSentinels, Probes { max_ttl: 60, ..crowded }),
     ]
 }
 

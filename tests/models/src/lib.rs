@@ -29,6 +29,8 @@
 //! - [`names`] checks that a primary that is cut off grants no second lock if resolvers follow its
 //!   name in time, even if either primary restarts. The limit for resolvers in the guide to
 //!   failovers comes from this model.
+//! - [`probes`] checks the same behind a fixed address, where only a new connection shows the
+//!   failover. It gives the smallest `max_ttl` for each pause between two probes.
 //! - [`marks`] and [`dates`] check the shortcut that lets unused servers skip their first
 //!   quarantine, for one server and for three. A server may vote at once only if it proves that it
 //!   has granted no lock since its start, and has run for longer than any lock lasts.
@@ -67,6 +69,7 @@ pub mod mutant;
 pub mod names;
 pub mod order;
 pub mod overlaps;
+pub mod probes;
 pub mod reclaim;
 pub mod resharding;
 pub mod search;

@@ -287,6 +287,24 @@ pub enum Mutant {
     /// A handshake that began during a long silence is completed when the server wakes up.
     #[value(name = "M127")]
     HandshakeOutlastsSilence,
+    /// A process keeps its connection to a fixed address without probing that address.
+    #[value(name = "M130")]
+    AddressUnprobed,
+    /// A process probes only a server that has shown a replica.
+    #[value(name = "M131")]
+    ProbedOnlyWithReplica,
+    /// A process learns of a first replica only from its next probe.
+    #[value(name = "M132")]
+    ReplicaOnlyProbed,
+    /// The quarantine of a promoted replica behind a fixed address lasts only for `max_ttl`.
+    #[value(name = "M133")]
+    ProbedLikeRestarted,
+    /// A promoted replica behind a fixed address sets the key of a held lock again at once.
+    #[value(name = "M134")]
+    NoLeavingTime,
+    /// The leaving time behind a fixed address is that of Sentinels, however long the pause is.
+    #[value(name = "M135")]
+    LeavingTimeOfSentinels,
 }
 
 impl fmt::Display for Mutant {
