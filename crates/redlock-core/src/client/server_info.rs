@@ -93,6 +93,17 @@ impl ServerInfo {
         replicas.any(|replica| !replica.contains(",port=0,"))
     }
 
+    /// Whether the server keeps a backlog for replicas, as it does for an hour after the last one
+    /// has left. A replica that attaches meanwhile does not change the replication id.
+    pub(crate) fn has_replication_backlog(&self) -> bool {
+        self.field("repl_backlog_active") == Some("1")
+    }
+
+    /// The number of connections of all clients.
+    pub(crate) fn clients(&self) -> Option<u32> {
+        self.field("connected_clients")?.parse().ok()
+    }
+
     /// Whether `min-replicas-to-write` is set, so that the server refuses locks when it is cut off.
     pub(crate) fn needs_replicas_to_write(&self) -> bool {
         self.field("min_slaves_good_slaves").is_some()

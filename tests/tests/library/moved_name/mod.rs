@@ -243,7 +243,7 @@ async fn a_primary_that_is_cut_off_at_an_ip_address_allows_a_second_lock_and_is_
         holder.lock(format!("each lane {key}")).wait(HANG).await.unwrap().release().await;
     }
 
-    assert_eq!(log.lines("a primary that is cut off").len(), 1, "{}", log.text());
+    assert_eq!(log.lines("may hide its failover").len(), 1, "{}", log.text());
     assert!(is_warned_of(holder.config()).await);
     assert!(!is_warned_of(rival.config()).await);
 

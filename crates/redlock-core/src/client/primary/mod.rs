@@ -13,9 +13,13 @@
 //! A lookup can also be outdated: the resolver of a process may still return the address of the
 //! previous primary. To give such processes time to leave, `quarantine/promotion.rs` makes a new
 //! primary behind a host name wait before it grants locks.
+//!
+//! A host name or an IP address may also stay the same through a failover. Then only a new
+//! connection reveals it, which [`fixed_address`] opens at intervals.
 
 pub(super) mod check;
 pub(crate) mod cluster;
+pub(crate) mod fixed_address;
 pub(super) mod host_name;
 mod kept;
 pub(super) mod sentinel;

@@ -6,8 +6,9 @@ use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
 use crate::config::ServerCheck;
 
-/// The sections of `INFO` that the checks need.
-pub(crate) const SECTIONS: [&str; 5] = ["server", "replication", "memory", "persistence", "stats"];
+/// The sections of `INFO` that the checks and the pace of the probes need.
+pub(crate) const SECTIONS: [&str; 6] =
+    ["server", "replication", "memory", "persistence", "stats", "clients"];
 
 /// The oldest version of Redis on which this library is tested.
 const OLDEST: (u32, u32) = (6, 2);

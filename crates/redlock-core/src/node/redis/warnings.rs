@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::client::PrimaryConnection;
 use crate::client::server_info::ServerInfo;
-use crate::config::{CheckPolicy, Checks, Config, Safety};
+use crate::config::{CheckPolicy, CheckedServer, Checks, Config, Safety, ServerCheck};
 
 /// The least time that DNS should have after a failover to update its record, and to let all cached
 /// answers expire.
@@ -16,19 +16,38 @@ const TIME_FOR_DNS: Duration = Duration::from_secs(10);
 /// needs to act on a new address (2 s).
 const SPARE_TIME: Duration = Duration::from_secs(1);
 
-/// Returns a warning if the server has a replica, and this process would keep using the old primary
-/// after a failover.
+/// Whether probes look for a failover behind the address of this server. Sentinels and clusters
+/// announce theirs, and the plain mode has no quarantine in which processes could leave.
+pub(super) fn is_probed(server: &CheckedServer, config: &Config) -> bool {
+    config.settings.safety == Safety::Guarded
+        && config.check(ServerCheck::Identity) == CheckPolicy::Refuse
+        && !server.is_cluster()
+        && server.sentinels.is_empty()
+}
+
+/// Returns a warning if the server has a replica, and its address may stay with the old primary
+/// after a failover. A pool that is probed counts as a host name.
 pub(super) fn cut_off_primary(
+    server: &CheckedServer,
+    is_probed: bool,
     connection: &PrimaryConnection,
     info: &ServerInfo,
 ) -> Option<&'static str> {
-    let is_protected = connection.follows_failovers() || info.needs_replicas_to_write();
-    (info.lists_a_replica() && !is_protected).then_some(
+    let is_protected = connection.follows_failovers()
+        || info.needs_replicas_to_write()
+        || is_probed && server.has_pool();
+    if is_protected || !info.lists_a_replica() {
+        return None;
+    }
+    Some(if is_probed {
         "If this primary is cut off and its replica is promoted, both can grant the same lock, \
-         because an IP address, localhost, a Unix socket or a pool does not show the failover. \
-         Connect with the URL of a host name that follows the primary, or of Sentinels. Keep the \
-         database and the key prefix.",
-    )
+         unless this address then leads to the new primary. If it does not, connect through one \
+         that does, or through Sentinels, with the same database and key prefix."
+    } else {
+        "If this primary is cut off and its replica is promoted, both can grant the same lock. \
+         Connect by a host name that follows the primary, or through Sentinels, with the same \
+         database and key prefix."
+    })
 }
 
 /// Returns the warning for servers that [rely on DNS](relies_on_dns), if the settings leave the

@@ -13,7 +13,7 @@ use crate::config::{CheckPolicy, Config, Safety, ServerCheck};
 use crate::key::Key;
 use crate::node::redis::votes::decode_time;
 use crate::node::redis::warnings::{
-    cut_off_primary, little_time_for_dns, relies_on_dns, skipped_checks,
+    cut_off_primary, is_probed, little_time_for_dns, relies_on_dns, skipped_checks,
 };
 use crate::quarantine::memory_use::{MemoryUse, Policy};
 use crate::quarantine::report::Reason;
@@ -122,6 +122,7 @@ impl KeyReader {
     /// Dropping the future closes the connection.
     pub async fn describe(&mut self, config: &Config) -> Result<ServerFacts, ServerReport> {
         let cluster = self.cluster_facts.clone();
+        let server = self.server.clone();
         self.call(async |connection: &mut PrimaryConnection| {
             let info = ServerInfo::read_for_checks(connection).await?;
             let mut facts = of_info(&info);
@@ -129,7 +130,7 @@ impl KeyReader {
                 facts.details.extend(cluster.details);
                 facts.warnings.extend(cluster.warnings);
             }
-            let cut_off = cut_off_primary(connection, &info);
+            let cut_off = cut_off_primary(&server, is_probed(&server, config), connection, &info);
             facts.warnings.extend(cut_off.map(|text| ("cut-off primary", text.into())));
             if relies_on_dns(connection, &info) {
                 let dns = little_time_for_dns(config);
