@@ -41,6 +41,8 @@ pub struct Caller {
     /// The configurations before and after a resharding.
     pub resharding: Option<(String, String)>,
     pub is_in_previous: bool,
+    pub group: Option<String>,
+    pub previous_group: Option<String>,
     pub durable: bool,
     pub read_only: bool,
     pub accepts_evictions: bool,
@@ -60,6 +62,7 @@ impl Caller {
         ours.leaving_time_ms = millis(self.leaving);
         ours.epoch = self.epoch;
         ours.config = self.config.as_str().into();
+        ours.group = self.group.as_deref().map(Arc::from);
         ours.durable = self.durable;
         ours.read_only = self.read_only;
         ours.watches_evictions = !self.accepts_evictions;
@@ -67,6 +70,7 @@ impl Caller {
             previous: previous.as_str().into(),
             next: next.as_str().into(),
             is_in_previous: self.is_in_previous,
+            previous_group: self.previous_group.as_deref().map(Arc::from),
         });
         Ok(ours)
     }

@@ -11,6 +11,7 @@ mod evictions;
 mod failback;
 mod fenced_redis_writes;
 mod fencing_tokens;
+mod fleet_groups;
 mod late_answers;
 mod lease_states;
 mod needless_outages;
