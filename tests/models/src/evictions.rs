@@ -8,7 +8,8 @@
 //! entries. So when it ends, every valid lock has an entry, and further evictions do not matter.
 //!
 //! Processes of version 0.2.2 know no entries. Their script replaces a notice with a quarantine,
-//! and begins that quarantine again at each eviction.
+//! and begins that quarantine again at each eviction. They are the only way in which this model
+//! loses a notice, so they also stand for a server that evicts its record (M84).
 //!
 //! A durable server keeps its record through a restart, but not its count. So a quarantine follows
 //! if the server may evict, or if it has a notice. Entries end with a quarantine if the server

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::quarantine::report::Quarantine;
-use crate::quarantine::state::events::EVENTS;
 use crate::tasks::reporter;
 
 /// The time that the opener gets to end a quarantine. It is enough for several tries, and for the
@@ -49,7 +48,7 @@ impl OverdueLog {
             }
             if due.warn_at.take_if(|warn_at| *warn_at <= now).is_some() {
                 reporter::warn!(
-                    target: EVENTS, server = node.address(),
+                    server = node.address(),
                     cure = "run `redlock doctor` to see what the server waits for",
                     "the quarantine of a server is overdue"
                 );

@@ -123,7 +123,7 @@ async fn a_pool_leaves_the_trace_of_its_locks_for_the_database_that_it_uses() {
 
         locked(&plain(pool(&format!("{}{path}", server.url()), selected))).await.release().await;
         let of_pool = cached().await;
-        // Earlier versions look for the trace of database 0, because they do not see the `SELECT`.
+        // A process that may not run `CLIENT INFO` misses the `SELECT`, and looks for database 0.
         for database in [2, 0] {
             locked(&plain(format!("{}{database}", server.url()))).await.release().await;
             assert_eq!(cached().await, of_pool, "the trace of database {database}");
@@ -140,6 +140,8 @@ async fn the_error_for_a_pool_with_another_database_than_the_one_that_is_set_nam
         (Server::from(on("2", None)).database(1), 1),
         (Server::from(on("", Some(2))).database(1), 1),
         (Server::from(server.url()).pool(on("2", None)), 0),
+        (Server::from(server.url()).pool(on("", Some(2))), 0),
+        (Server::from(on("", Some(2))).database(0), 0),
     ] {
         let text = format!(
             "the pool uses database 2, and {set} is set: give the pool and its `Server` \
@@ -167,7 +169,7 @@ async fn errors_name_a_pool_in_words_and_no_majority_of_its_server() {
     }
 }
 
-/// Processes of version 0.2.0 compare it.
+/// Servers store it, and processes of version 0.2.23 compare it.
 #[tokio::test]
 async fn the_stored_name_of_a_pool_never_changes() {
     for (path, set, stored) in [("", None, "pool:0/0"), ("2", Some(2), "pool:0/2")] {
@@ -186,20 +188,6 @@ async fn the_stored_name_of_a_pool_never_changes() {
 
         assert_eq!(config, format!("ring xxh3, servers {stored}"));
     }
-}
-
-/// Processes of version 0.2.0 lock there as well, so the locks must not move.
-#[tokio::test]
-async fn a_pool_that_selects_another_database_than_its_name_has_keeps_it_and_logs_a_warning() {
-    own_process!();
-    let log = Log::listen(Level::WARN);
-    let server = RedisServer::start().await;
-    let pooled = plain(Server::from(server.url()).pool(pool(&server.url(), Some(2))));
-
-    let _held = locked(&pooled).await;
-    refusal(&plain(format!("{}2", server.url())), "locked by").await;
-
-    assert_eq!(log.lines("`.database(2)`").len(), 1, "{}", log.text());
 }
 
 #[tokio::test]

@@ -9,9 +9,9 @@
 //!
 //! The quarantine leaves a *notice* in the server record. From then on each lock has an
 //! [entry](super::entries), so further evictions do not matter, and batches read the notice instead
-//! of the count. The notice has to be read because a process of version 0.2.2 may replace it, and
-//! then take locks without entries. A batch that did not read the notice would miss this change
-//! (`model --mutant M84`).
+//! of the count. Under an `allkeys-*` policy, only this read notices that the server has evicted
+//! its record, and all entries with it. The model shows a lost notice through a process that
+//! replaces it (`model --mutant M84`).
 //!
 //! A server without a memory limit can't evict, so it is not asked in each batch. An operator can
 //! set a limit at any time, so the limit and the count are read again if their last read is older

@@ -1,8 +1,10 @@
 //! Refuses a server if other processes use it with our key prefix, but have not stripped the quotes
 //! around that prefix.
 //!
-//! Docker passes `REDLOCK_KEY_PREFIX="shop:"` on with its quotes. This version strips the quotes,
-//! and version 0.2.0 does not. During a rolling deployment the two would lock different keys.
+//! Docker passes `REDLOCK_KEY_PREFIX="shop:"` on with its quotes. `Config::from_env` and the CLI
+//! strip them, but a service that passes the variable to `key_prefix` itself keeps them. The two
+//! would lock different keys. The check also guards the fencing counters that are stored under a
+//! quoted prefix, and costs nothing without quotes.
 
 use std::time::Duration;
 

@@ -10,10 +10,6 @@ use crate::quarantine::memory_use::Policy;
 use crate::quarantine::report::{Quarantine, Reason};
 use crate::tasks::reporter;
 
-/// The log target of events about servers. Applications filter by it, so it does not follow the
-/// path of this module.
-pub(crate) const EVENTS: &str = "redlock_core::node::state";
-
 /// The parts of a state that matter for the log. A new state is logged only if these parts have
 /// changed.
 #[derive(PartialEq, Eq)]
@@ -51,7 +47,7 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
             ..
         }) if had_data => {
             reporter::warn!(
-                target: EVENTS, server, for_ms = millis(*left),
+                server, for_ms = millis(*left),
                 cure = "if it had idempotency records, their retries are handled again: keep such records on a \
                         server with `appendonly yes`, set by the steps under Persistence in the guide `servers` of \
                         redlock-core, because an edit of its configuration alone deletes its data at the next restart",
@@ -65,14 +61,14 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
             // message.
             let note = matches!(before, Some(State::Quarantined(_)))
                 .then_some("its quarantine is over, so it can grant locks");
-            reporter::info!(target: EVENTS, note, server, counters, "server votes again");
+            reporter::info!(note, server, counters, "server votes again");
         }
-        State::Voting(_) => reporter::debug!(target: EVENTS, server, "server votes"),
+        State::Voting(_) => reporter::debug!(server, "server votes"),
         // This server has granted no lock since its start, and its quarantine is due. The server
         // votes as soon as the other servers of its group report the same state, so a debug event
         // is enough.
         State::Quarantined(Quarantine { time_left_if_fresh: Some(Duration::ZERO), .. }) => {
-            reporter::debug!(target: EVENTS, server, "server is fresh")
+            reporter::debug!(server, "server is fresh")
         }
         State::Quarantined(Quarantine {
             time_left: left,
@@ -80,7 +76,7 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
             ..
         }) => {
             reporter::warn!(
-                target: EVENTS, server, for_ms = millis(*left), %reason,
+                server, for_ms = millis(*left), %reason,
                 cure = "run `redlock doctor` if the quarantine begins again",
                 "server is in quarantine, and its locks outlast evictions afterwards"
             );
@@ -92,10 +88,10 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
                  with REDLOCK_MAX_TTL=2s for Config::from_env",
             );
             let for_ms = millis(*left);
-            reporter::info!(target: EVENTS, server, for_ms, %reason, cure, "server is in quarantine");
+            reporter::info!(server, for_ms, %reason, cure, "server is in quarantine");
         }
         State::Refused(Vote { answer, .. }) => {
-            reporter::warn!(target: EVENTS, server, cause = %answer, "server does not vote for this process");
+            reporter::warn!(server, cause = %answer, "server does not vote for this process");
         }
     }
 }
@@ -108,7 +104,7 @@ pub(super) fn log_lengths(server: &str, before: Option<&State>, now: &State) {
         && !was_known
     {
         reporter::warn!(
-            target: EVENTS, server, longest_lock_ms = now.longest_lifetime_ms, shortest_quarantine_ms = shortest,
+            server, longest_lock_ms = now.longest_lifetime_ms, shortest_quarantine_ms = shortest,
             cure = SAME_MAX_TTL, "processes have different values of max_ttl"
         );
     }
@@ -137,7 +133,7 @@ pub(super) fn log_memory(server: &str, has_warned: &AtomicBool, state: &State) {
             ),
         };
         reporter::warn!(
-            target: EVENTS, server, used_percent = memory.percent(), maxmemory = memory.limit, cure,
+            server, used_percent = memory.percent(), maxmemory = memory.limit, cure,
             "server is near its memory limit, and {effect}"
         );
     }
