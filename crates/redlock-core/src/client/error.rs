@@ -88,8 +88,7 @@ impl Cause {
             ),
             "READONLY" => (
                 Kind::NotPrimary,
-                "; this is a replica, name an independent primary, and if possible its own, \
-                 because another server lacks its locks and records",
+                "; this is a replica, so connect to the primary that it copies",
             ),
             "MASTERDOWN" => (Kind::NotPrimary, ""),
             "MOVED" => (

@@ -33,7 +33,7 @@ async fn a_replica_does_not_vote() {
     // A writable replica does not qualify either, because the next synchronization deletes its
     // writes.
     let (first, second) = tokio::join!(replica_of(&primary, "yes"), replica_of(&primary, "no"));
-    let reason = "its role is slave; name an independent primary";
+    let reason = "its role is slave, so connect to the primary that it copies";
     never_votes([first.url(), second.url()], reason).await;
     assert!(primary.keys().await.is_empty());
 }
@@ -50,7 +50,7 @@ async fn a_primary_that_becomes_a_replica_stops_voting() {
         follow.exec_async(&mut server.connection().await).await.unwrap();
     }
     // By a refused write, or by the role that they report after a reconnect.
-    let reason = "name an independent primary";
+    let reason = "connect to the primary that it copies";
 
     eventually(HANG, "both replicas to be found out", async || {
         let error = no_lock(&redlock).await;

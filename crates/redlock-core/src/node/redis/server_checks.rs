@@ -65,10 +65,7 @@ impl ServerInfo {
 
     fn role(&self) -> Option<String> {
         let role = self.field("role").filter(|role| *role != "master")?;
-        Some(format!(
-            "its role is {role}; name an independent primary, and if possible its own, because another server lacks \
-             its locks and records"
-        ))
+        Some(format!("its role is {role}, so connect to the primary that it copies"))
     }
 
     fn mode(&self) -> Option<String> {
