@@ -9,11 +9,18 @@ use redlock_tests::{
     Fleet, HANG, LONG_TTL, Optional, Proxy, RedisServer, all_vote, eventually, needs, provision,
 };
 
-/// The server of the group `eu`. `tests/data/released-0.3.0/README.md` says what it has.
+/// The server of the group `eu`, with a lock of `web-1` whose end was moved to the year 2100.
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/released-0.3.0/fleet-group.rdb");
 
-/// A key of the group `eu`.
-const KEY: &str = "order:42";
+/// The fencing counters of the sample. No clock reaches this value before the year 2100.
+const STORED_COUNTER: u64 = 4_102_444_800_000_000;
+
+/// The first of the keys `NAME:0`, `NAME:1` and so on that belongs to this group.
+fn key_of(group: &str, name: &str) -> String {
+    let config = settings("redis://eu", "redis://us").build().unwrap();
+    let mut keys = (0..).map(|number| format!("{name}:{number}"));
+    keys.find(|key| config.group_of(key.as_str()).unwrap() == group).unwrap()
+}
 
 fn groups(eu: &str, us: &str) -> [Group; 2] {
     [Group::named("eu", [eu]), Group::named("us", [us])]
@@ -43,10 +50,10 @@ async fn a_process_with_swapped_groups_is_refused() {
     let fleet = Fleet::start(2).await;
     let holder = redlock(settings(&fleet[0].url(), &fleet[1].url()));
     provision(&holder).await;
-    let _held = holder.lock(KEY).wait(HANG).await.unwrap();
+    let _held = holder.lock(key_of("eu", "order")).wait(HANG).await.unwrap();
 
     let swapped = redlock(settings(&fleet[1].url(), &fleet[0].url()));
-    let error = refusal(&swapped, KEY).await;
+    let error = refusal(&swapped, &key_of("eu", "order")).await;
 
     assert!(error.contains(r#"its group is "eu" here and "us" on the server"#), "{error}");
 }
@@ -56,7 +63,7 @@ async fn a_process_with_other_addresses_and_another_order_of_the_groups_shares_t
     let fleet = Fleet::start(2).await;
     let holder = redlock(settings(&fleet[0].url(), &fleet[1].url()));
     provision(&holder).await;
-    let _held = holder.lock(KEY).wait(HANG).await.unwrap();
+    let _held = holder.lock(key_of("eu", "order")).wait(HANG).await.unwrap();
 
     let tunnel = Proxy::in_front_of(&fleet[0]).await;
     let [eu, us] = groups(&tunnel.url(), &fleet[1].url());
@@ -64,7 +71,7 @@ async fn a_process_with_other_addresses_and_another_order_of_the_groups_shares_t
     let other = redlock(config);
     all_vote(&other).await;
 
-    let is_held = async || other.try_lock(KEY).await.unwrap_err().is_contended();
+    let is_held = async || other.try_lock(key_of("eu", "order")).await.unwrap_err().is_contended();
     eventually(HANG, "the key to be held", is_held).await;
 }
 
@@ -73,12 +80,12 @@ async fn a_move_whose_previous_groups_are_swapped_is_refused() {
     let fleet = Fleet::start(4).await;
     let holder = redlock(settings(&fleet[0].url(), &fleet[1].url()));
     provision(&holder).await;
-    let _held = holder.lock(KEY).wait(HANG).await.unwrap();
+    let _held = holder.lock(key_of("eu", "order")).wait(HANG).await.unwrap();
 
     let next = [Group::named("north", [fleet[2].url()]), Group::named("south", [fleet[3].url()])];
     let config = Config::cluster(next).key_prefix("app:").fleet("locks").epoch(1);
     let moving = redlock(config.previous(groups(&fleet[1].url(), &fleet[0].url())));
-    let error = refusal(&moving, KEY).await;
+    let error = refusal(&moving, &key_of("eu", "order")).await;
 
     assert!(error.contains(r#"its group is "eu" here and "us" on the server"#), "{error}");
 }
@@ -91,14 +98,14 @@ async fn the_stored_sample_keeps_its_group_its_lock_and_its_counters() {
     let ttl = Duration::from_secs(3);
 
     let swapped = redlock(settings(&empty.url(), &stored.url()).ttl(ttl).max_ttl(ttl));
-    let error = refusal(&swapped, "USKEY").await;
+    let error = refusal(&swapped, &key_of("us", "next")).await;
     assert!(error.contains(r#"its group is "us" here and "eu" on the server"#), "{error}");
 
     let other_empty = RedisServer::start().await;
     let process = redlock(settings(&stored.url(), &other_empty.url()).ttl(ttl).max_ttl(ttl));
-    let next = process.lock("EUKEY").wait(HANG).await.unwrap();
-    assert!(next.fencing_token().unwrap().get() > 1111);
+    let next = process.lock(key_of("eu", "next")).wait(HANG).await.unwrap();
+    assert!(next.fencing_token().unwrap().get() > STORED_COUNTER);
 
-    let error = process.try_lock(KEY).await.unwrap_err();
+    let error = process.try_lock(key_of("eu", "order")).await.unwrap_err();
     assert_eq!(error.holder(), Some("web-1"), "{error}");
 }
