@@ -19,7 +19,7 @@
 //! **Operate**
 //!
 //! - [One server](crate::guide::one_server): the URL, the key prefix, restarts and a health check
-//! - [Failovers](crate::guide::failovers): replicas behind a host name, Sentinel and clusters
+//! - [Failovers](crate::guide::failovers): replicas behind one address, Sentinel and clusters
 //! - [A server that evicts keys](crate::guide::eviction): locks on a full cache
 //! - [Managed services](crate::guide::services): the mode and the settings for each provider
 //! - [Running the servers](crate::guide::servers): settings, permissions, downtimes and how to wait
@@ -33,7 +33,7 @@
 
 /// [downtime]: crate::guide::servers#downtime
 /// [eviction]: crate::guide::eviction
-/// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
+/// [name]: crate::guide::failovers
 /// [persistence]: crate::guide::servers#persistence
 /// [servers]: crate::guide::servers
 /// [services]: crate::guide::services
@@ -148,7 +148,6 @@ pub mod one_server {}
 /// [growing]: crate::guide::resharding#from-one-server-to-three
 /// [permissions]: crate::guide::servers#permissions
 /// [quarantine]: crate::guide::default_mode
-/// [stalls]: crate::guide::servers#a-server-that-stalls
 /// [capacity]: crate::guide::servers#waiting-out-the-pause
 #[doc = include_str!("failovers.md")]
 ///
@@ -165,6 +164,7 @@ pub mod failovers {}
 pub mod eviction {}
 
 /// [eviction]: crate::guide::eviction
+/// [fixed]: crate::guide::failovers#a-fixed-address
 /// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
 /// [permissions]: crate::guide::servers#permissions
 /// [plain]: crate::guide::default_mode#the-plain-mode
@@ -182,10 +182,9 @@ pub mod services {}
 /// [quarantine]: crate::guide::default_mode
 /// [resharding]: crate::guide::resharding#more-or-fewer-groups
 /// [durable]: crate::guide::eviction#with-durable
-/// [unprotected]: crate::guide::failovers#where-nothing-protects
+/// [fixed]: crate::guide::failovers#a-fixed-address
 /// [capacity]: crate::guide::servers#waiting-out-the-pause
 /// [name]: crate::guide::failovers#a-host-name-that-follows-the-primary
-/// [ttl]: crate::guide::timing#how-to-choose-a-ttl
 #[doc = include_str!("servers.md")]
 ///
 /// ## In the API
