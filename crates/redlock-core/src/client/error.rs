@@ -86,10 +86,9 @@ impl Cause {
                 "; another program keeps data under this key, set `key_prefix` in a new service, \
                  and rename that program's keys in a running one",
             ),
-            "READONLY" => (
-                Kind::NotPrimary,
-                "; this is a replica, so connect to the primary that it copies",
-            ),
+            "READONLY" => {
+                (Kind::NotPrimary, "; this is a replica, so connect to the primary that it copies")
+            }
             "MASTERDOWN" => (Kind::NotPrimary, ""),
             "MOVED" => (
                 Kind::NotPrimary,

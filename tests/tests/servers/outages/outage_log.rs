@@ -101,7 +101,8 @@ async fn a_quarantine_logs_one_line_per_server_with_its_reason_and_one_at_its_en
     assert!(error.to_string().contains("servers are in quarantine"), "{error}");
 
     request_unavailable_locks(&redlock).await;
-    const QUARANTINE: &str = "INFO redlock_core::quarantine::state::events: server is in quarantine";
+    const QUARANTINE: &str =
+        "INFO redlock_core::quarantine::state::events: server is in quarantine";
     const OPEN: &str = "INFO redlock_core::quarantine::state::events: server votes again";
     // Two servers are enough for the error above.
     let begun =

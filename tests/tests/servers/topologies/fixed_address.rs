@@ -12,7 +12,7 @@ use redlock_core::config::{CheckPolicy, ConfigBuilder, Credentials, Server, Serv
 use redlock_core::{Guard, Redlock};
 use redlock_tests::{
     Fleet, HANG, Proxy, RedisServer, all_answer, eventually, guarded_config, in_long_steps_with,
-    provision,
+    own_process, provision,
 };
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -70,7 +70,8 @@ impl Scene {
         self.servers[1].command_stats().await.contains_key("script|load")
     }
 
-    /// Opens idle connections to the primary, as other programs do.
+    /// Opens idle connections to the primary, as other programs do. They take most of the 1,024 files
+    /// that a process may usually open, so the test needs its own process.
     async fn crowd(&self, clients: usize) -> Vec<TcpStream> {
         let mut crowd = Vec::new();
         for _ in 0..clients {
@@ -134,6 +135,7 @@ async fn a_failover_behind_the_fixed_address_of_a_pool_gives_no_second_holder() 
 /// The rival stays with the previous primary, on which the holder's key expires.
 #[tokio::test]
 async fn a_holder_loses_a_lock_that_ends_within_the_pause_of_a_crowded_primary() {
+    own_process!();
     let scene = Scene::start().await;
     let _crowd = scene.crowd(900).await;
     let ttl = 5 * SECOND;
@@ -197,6 +199,7 @@ async fn all_connections_of_a_process_share_one_probe_every_2_seconds() {
 
 #[tokio::test]
 async fn each_client_of_the_server_adds_5_ms_to_the_pause() {
+    own_process!();
     let scene = Scene::start().await;
     let _crowd = scene.crowd(900).await;
     let _process = scene.process(scene.config()).await;

@@ -47,7 +47,8 @@ pub(super) fn log(server: &str, before: Option<&State>, state: &State) {
             ..
         }) if had_data => {
             reporter::warn!(
-                server, for_ms = millis(*left),
+                server,
+                for_ms = millis(*left),
                 cure = "if it had idempotency records, their retries are handled again: keep such records on a \
                         server with `appendonly yes`, set by the steps under Persistence in the guide `servers` of \
                         redlock-core, because an edit of its configuration alone deletes its data at the next restart",
@@ -104,8 +105,11 @@ pub(super) fn log_lengths(server: &str, before: Option<&State>, now: &State) {
         && !was_known
     {
         reporter::warn!(
-            server, longest_lock_ms = now.longest_lifetime_ms, shortest_quarantine_ms = shortest,
-            cure = SAME_MAX_TTL, "processes have different values of max_ttl"
+            server,
+            longest_lock_ms = now.longest_lifetime_ms,
+            shortest_quarantine_ms = shortest,
+            cure = SAME_MAX_TTL,
+            "processes have different values of max_ttl"
         );
     }
 }
@@ -133,7 +137,10 @@ pub(super) fn log_memory(server: &str, has_warned: &AtomicBool, state: &State) {
             ),
         };
         reporter::warn!(
-            server, used_percent = memory.percent(), maxmemory = memory.limit, cure,
+            server,
+            used_percent = memory.percent(),
+            maxmemory = memory.limit,
+            cure,
             "server is near its memory limit, and {effect}"
         );
     }

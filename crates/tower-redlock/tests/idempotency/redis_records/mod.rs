@@ -732,7 +732,8 @@ async fn records_survive_a_crash_of_a_server_that_syncs_each_write() {
 #[tokio::test]
 async fn a_server_that_comes_back_empty_logs_a_warning_and_a_first_start_does_not() {
     own_process!();
-    const EMPTY: &str = "WARN redlock_core::quarantine::state::events: server has lost all of its data";
+    const EMPTY: &str =
+        "WARN redlock_core::quarantine::state::events: server has lost all of its data";
     let log = Log::listen(Level::INFO);
     let server = RedisServer::start().await;
     let redlock = Redlock::new(guarded_config([server.url()]).build().unwrap());
