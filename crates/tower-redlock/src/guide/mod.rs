@@ -256,11 +256,6 @@ pub mod without_caller {}
 /// [`Admission`](crate::idempotency::Admission), [`RetryLayer`](crate::client::RetryLayer).
 pub mod overload {}
 
-/// See [`client`].
-#[doc(hidden)]
-#[deprecated(since = "0.2.1", note = "read `tower_redlock::guide::client`")]
-pub mod payment_apis {}
-
 /// [authentication]: crate::guide::existing_application#authentication-is-an-extractor
 /// [old clients]: crate::guide::existing_application#old-clients-send-no-key
 /// [once]: crate::guide::charging_once#add-it-to-your-handler
