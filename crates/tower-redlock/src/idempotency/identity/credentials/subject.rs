@@ -4,6 +4,10 @@
 //! The layer verifies neither JWTs nor signatures, so a client can claim any subject. A matching
 //! subject is therefore used only to refuse a request, and never to replay a response.
 
+use base64::Engine;
+use base64::alphabet::URL_SAFE;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+
 use crate::idempotency::identity::fingerprint::hash;
 use crate::idempotency::identity::json::Json;
 
@@ -77,25 +81,23 @@ fn user(token: &str) -> Option<Vec<(String, String)>> {
 
 /// Decodes both alphabets of Base64 (RFC 4648), with or without padding.
 fn from_base64(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut bits = 0_u16;
-    let mut count = 0;
-    for digit in text.trim_end_matches('=').bytes() {
-        let value = match digit {
-            b'A'..=b'Z' => digit - b'A',
-            b'a'..=b'z' => digit - b'a' + 26,
-            b'0'..=b'9' => digit - b'0' + 52,
-            b'-' | b'+' => 62,
-            b'_' | b'/' => 63,
-            _ => return None,
-        };
-        bits = (bits << 6) | u16::from(value);
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            let [_, byte] = (bits >> count).to_be_bytes();
-            bytes.push(byte);
+    const CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent)
+        .with_decode_allow_trailing_bits(true);
+    const BASE64: GeneralPurpose = GeneralPurpose::new(&URL_SAFE, CONFIG);
+
+    BASE64.decode(text.replace('+', "-").replace('/', "_")).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_are_decoded_from_both_alphabets_with_and_without_padding() {
+        for text in ["Pj4-Pz8_YQ", "Pj4-Pz8_YQ==", "Pj4+Pz8/YQ", "Pj4+Pz8/YQ=="] {
+            assert_eq!(from_base64(text).unwrap(), b">>>???a", "{text}");
         }
+        assert_eq!(from_base64("Pj4*"), None);
     }
-    Some(bytes)
 }
