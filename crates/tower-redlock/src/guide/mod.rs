@@ -16,7 +16,7 @@
 //! - [Where to place the layer](crate::guide::placement): common settings, and the order of
 //!   authentication, timeouts, transactions and the lock.
 //! - [Callers](crate::guide::without_caller): whose request an `IdempotencyLayer` handles; how to
-//!   choose, change or add a caller, and what the layer guesses without one.
+//!   choose, change or add a caller.
 //! - [Interrupted requests](crate::guide::interrupted_requests): a crash during a payment, pending
 //!   charges, what to do about a 409, and finding a request by its key.
 //! - [A complete payment service](crate::guide::payment_service): a program in which the retry
@@ -84,7 +84,7 @@
 /// [tutorial]: crate::guide#in-the-repository
 /// [webhooks]: crate::guide::webhooks
 /// [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
-/// [without-caller]: crate::guide::without_caller#a-layer-without-a-caller
+/// [without-caller]: crate::guide::without_caller#adding-a-caller-later
 #[doc = include_str!("charging_once.md")]
 ///
 /// ## In the API
@@ -211,7 +211,7 @@ pub mod more_keys {}
 /// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
-/// [without caller]: crate::guide::without_caller#a-layer-without-a-caller
+/// [without caller]: crate::guide::without_caller#adding-a-caller-later
 /// [service]: crate::guide::payment_service
 /// [add]: crate::guide::charging_once#add-it-to-your-handler
 /// [stores]: crate::guide::charging_once#choose-a-store

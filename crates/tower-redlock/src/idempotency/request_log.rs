@@ -17,8 +17,7 @@ pub(super) struct RequestLog {
     /// The path as it is hashed into the id. Spaces, quotes and control characters are
     /// percent-encoded in it.
     path: String,
-    /// The caller, if the application has named it. A guessed caller comes from credentials, so it
-    /// is never logged.
+    /// The caller, if the application has named it.
     caller: Option<Key>,
 }
 
@@ -28,10 +27,11 @@ impl RequestLog {
         if !settings.log_requests || settings.on_unfinished == Unfinished::Rerun {
             return None;
         }
-        let caller = match &settings.callers {
+        let caller = if let Callers::Named(name) = &settings.callers {
             // An error of this function has rejected the request before it got here.
-            Callers::Named(name) => name(parts).ok(),
-            Callers::Credentials | Callers::Shared | Callers::Anonymous => None,
+            name(parts).ok()
+        } else {
+            None
         };
         let path = normalized_path(parts).into_owned();
         Some(Self { method: parts.method.clone(), path, caller })

@@ -87,7 +87,8 @@ pub enum RejectionKind {
     /// - A resource sets a [`ttl`](crate::LockResource::ttl) that the configuration of the
     ///   `Redlock` does not allow. The TTL of a layer can't cause this error, because it is checked
     ///   when the layer is built.
-    /// - Two layers lock the same key for one request.
+    /// - Two layers lock the same key for one request, or two different
+    ///   [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer)s give it the same id.
     /// - One request locks a key in two ways, such as with [`Read`](crate::extract::Read) and then
     ///   with [`Write`](crate::extract::Write). A client can cause this by sending the same id for
     ///   two arguments of a handler. [`Locked`](crate::Locked) describes how to allow that.
@@ -104,7 +105,8 @@ pub enum RejectionKind {
     FencesUnavailable,
     /// `bad-idempotency-key` (400). The request must have an `Idempotency-Key` of 1 to 255 visible
     /// ASCII characters, as [`key`](crate::idempotency::key) describes. If the service expects the
-    /// key in another place, the `detail` names that place.
+    /// key in another place, the `detail` names that place. The keys `undefined`, `null` and `None`
+    /// get this error from their second use on, although the first request may have been handled.
     BadIdempotencyKey,
     /// `idempotency-key-reused` (422). An earlier request had the same key, but another query or
     /// body. This request was not handled. A retry must have the same query and body as the first
@@ -133,10 +135,9 @@ pub enum RejectionKind {
     /// comes from another user. It therefore neither handles the request nor replays the response.
     ///
     /// Send a retry with the original credentials, or look up the outcome of the first attempt. For
-    /// a new operation, use a random UUID as the key. A service avoids this error by returning the
-    /// user from [`IdempotencyLayer::caller`](crate::idempotency::IdempotencyLayer::caller). If the
-    /// service is already in production, add `caller` together with
-    /// [`previously_without_caller`](crate::idempotency::IdempotencyLayer::previously_without_caller).
+    /// a new operation, use a random UUID as the key. Only a layer with
+    /// [`previously_without_caller`](crate::idempotency::IdempotencyLayer::previously_without_caller)
+    /// returns this error, for a key that it has handled without a caller.
     OtherCredentials,
 }
 

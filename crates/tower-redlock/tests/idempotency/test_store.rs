@@ -1,4 +1,5 @@
-//! Stores for tests: one in memory that fails on demand, and one that shows the calls of another.
+//! Stores for tests: one in memory that fails on demand, one whose responses expire at once, and one
+//! that shows the calls of another.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -130,6 +131,49 @@ impl RecordStore for TestStore {
 
     async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
         self.records.unfinished(limit).await
+    }
+}
+
+/// Saves each response as one that has expired. Records have the time of the system, which virtual
+/// time does not move.
+#[derive(Clone)]
+pub(crate) struct Expiring<T>(pub(crate) T);
+
+impl<T: RecordStore> RecordStore for Expiring<T> {
+    async fn find(&self, id: &RecordId) -> Result<Option<Entry>, BoxError> {
+        self.0.find(id).await
+    }
+
+    async fn begin(
+        &self,
+        id: &RecordId,
+        attempt: Attempt,
+        existing: Existing,
+        token: Option<FencingToken>,
+    ) -> Result<WriteResult, BoxError> {
+        self.0.begin(id, attempt, existing, token).await
+    }
+
+    async fn save(
+        &self,
+        id: &RecordId,
+        mut record: Record,
+        token: Option<FencingToken>,
+    ) -> Result<WriteResult, BoxError> {
+        record.expires_at = 1;
+        self.0.save(id, record, token).await
+    }
+
+    async fn abort(
+        &self,
+        id: &RecordId,
+        token: Option<FencingToken>,
+    ) -> Result<WriteResult, BoxError> {
+        self.0.abort(id, token).await
+    }
+
+    async fn unfinished(&self, limit: usize) -> Result<Vec<(RecordId, Attempt)>, BoxError> {
+        self.0.unfinished(limit).await
     }
 }
 

@@ -24,6 +24,8 @@ type Find = Arc<dyn Fn(&Parts, &Bytes) -> Result<Option<String>, KeyRejection> +
 #[derive(Clone)]
 pub(crate) enum KeySource {
     Header(HeaderName),
+    /// A field of the JSON body, with its pointer, its description and the function that reads it.
+    Field(String, Arc<str>, Find),
     /// A description for error messages, and a function that extracts the key from the request and
     /// its body.
     Request(Arc<str>, Find),
@@ -40,9 +42,18 @@ impl KeySource {
         let name: Arc<str> = format!("the field `{field}` of the JSON body").into();
         let location = Arc::clone(&name);
         let warned = Once::new();
-        let find =
-            move |parts: &Parts, body: &Bytes| in_json(parts, body, &pointer, &location, &warned);
-        Self::Request(name, Arc::new(find))
+        let at = pointer.clone();
+        let find = move |parts: &Parts, body: &Bytes| in_json(parts, body, &at, &location, &warned);
+        Self::Field(pointer, name, Arc::new(find))
+    }
+
+    /// Returns whether both are known to find the same key.
+    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Header(one), Self::Header(other)) => one == other,
+            (Self::Field(one, ..), Self::Field(other, ..)) => one == other,
+            _ => false,
+        }
     }
 
     pub(crate) fn is_header(&self, name: &HeaderName) -> bool {
@@ -50,14 +61,14 @@ impl KeySource {
     }
 
     pub(crate) fn needs_body(&self) -> bool {
-        matches!(self, Self::Request(..))
+        !matches!(self, Self::Header(_))
     }
 
     /// Returns the key, or `None` if the request has none.
     pub(crate) fn key(&self, parts: &Parts, body: &Bytes) -> Result<Option<String>, KeyRejection> {
         match self {
             Self::Header(name) => in_header(parts, name),
-            Self::Request(_, find) => match find(parts, body)? {
+            Self::Field(_, _, find) | Self::Request(_, find) => match find(parts, body)? {
                 Some(key) if !(1..=MAX_LEN).contains(&key.chars().count()) => {
                     Err(format!("{self} must have 1 to {MAX_LEN} characters").into())
                 }
@@ -146,7 +157,7 @@ impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header(name) => Named(name).fmt(f),
-            Self::Request(name, _) => f.write_str(name),
+            Self::Field(_, name, _) | Self::Request(name, _) => f.write_str(name),
         }
     }
 }

@@ -2,9 +2,8 @@
 //! id and the fingerprint are computed from these facts.
 
 pub(super) mod caller;
-pub(super) mod credentials;
 pub(super) mod fingerprint;
-mod json;
+pub(super) mod json;
 pub(super) mod key_hash;
 pub(super) mod key_source;
 mod multipart;

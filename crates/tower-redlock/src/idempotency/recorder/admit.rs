@@ -9,7 +9,6 @@ use redlock_core::locks::LostReason;
 
 use super::Recording;
 use crate::idempotency::body::Buffer;
-use crate::idempotency::identity::credentials::Owner;
 use crate::idempotency::outcome::Outcome;
 use crate::idempotency::pending::PendingRecord;
 use crate::idempotency::record_ids::Identity;
@@ -66,7 +65,7 @@ impl Recording {
             fingerprint: identity.fingerprint,
             token: self.scope.token(&identity.id.lock_key()),
             interrupted: None,
-            note: identity.owner.and_then(Owner::note),
+            note: identity.note(),
             work: Some(self.work.clone()),
             settings: Arc::clone(&self.settings),
         }
@@ -85,7 +84,7 @@ impl Recording {
         log: Option<RequestLog>,
     ) -> Step<()> {
         if let Some(log) = log {
-            log.write(identity.id, identity.key_hash);
+            log.write(identity.id, identity.key_hash());
         }
         let begun = begin_in_time(&self.store, record, Lookup::WithWrite, &self.scope).await;
         match available(&self.settings, begun)? {
@@ -115,7 +114,7 @@ impl Recording {
             return refuse(settings, refusal);
         }
         if let Some(log) = log {
-            log.write(identity.id, identity.key_hash);
+            log.write(identity.id, identity.key_hash());
         }
         let after_attempt = match record_ids.before_attempt(&**store, record, scope).await {
             Ok(after_attempt) => after_attempt,

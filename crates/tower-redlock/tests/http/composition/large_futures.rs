@@ -83,7 +83,7 @@ fn a_large_future_runs_for_a_recorded_request() {
 #[test]
 fn a_large_future_runs_for_a_request_that_is_not_recorded() {
     let service = || once().layer(service_fn(large_handler));
-    assert_eq!(status_of(Method::PUT, service), StatusCode::OK);
+    assert_eq!(status_of(Method::GET, service), StatusCode::OK);
 }
 
 #[test]

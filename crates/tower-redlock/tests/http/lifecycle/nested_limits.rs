@@ -32,8 +32,7 @@ fn scope_only(limit: Duration) -> RedlockLayer {
 }
 
 fn once(limit: Duration) -> IdempotencyLayer<MemoryRecords> {
-    let once =
-        IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new()).shared_between_callers();
+    let once = IdempotencyLayer::new(Redlock::in_memory(), MemoryRecords::new());
     once.shared_between_callers().finish_within(limit).unwrap()
 }
 

@@ -10,7 +10,7 @@ use http::{Request, Response};
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, own_process};
 use tower_redlock::idempotency::{
-    EventId, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished,
+    EventId, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished, WithoutCaller,
 };
 
 use crate::callers::default_callers::{interrupt, jwt};
@@ -233,19 +233,19 @@ async fn a_request_is_not_handled_unless_an_instance_without_a_caller_can_find_i
 
 #[tokio::test]
 async fn the_other_ways_to_name_a_caller_can_be_added_too() {
-    type Change = fn(IdempotencyLayer<Store>) -> IdempotencyLayer<Store>;
-    let webhooks: Change = |layer| layer.webhooks(EventId::field("id"));
-    let by_field: Change = |layer| layer.key_field("id");
-    let changes: [(Change, Change); 3] = [
-        (by_field, IdempotencyLayer::shared_between_callers),
+    type Setup = fn(IdempotencyLayer<Store, WithoutCaller>) -> IdempotencyLayer<Store>;
+    let webhooks: Setup = |layer| layer.webhooks(EventId::field("id"));
+    let by_field: Setup = |layer| layer.key_field("id").guessing_callers();
+    let changes: [(Setup, Setup); 3] = [
+        (by_field, |layer| layer.key_field("id").shared_between_callers()),
         (by_field, webhooks),
-        (webhooks, |layer| layer.caller(user)),
+        (webhooks, |layer| layer.webhooks(EventId::field("id")).caller(user)),
     ];
 
-    for (before, change) in changes {
+    for (before, after) in changes {
         let work = Work::ungated();
-        let before = before(guessing(&Store::default()));
-        let apps = [before.clone(), change(before).previously_without_caller()]
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), Store::default());
+        let apps = [before(layer.clone()), after(layer).previously_without_caller()]
             .map(|layer| work.app(layer));
         for first in [0, 1] {
             let request = || {

@@ -4,3 +4,4 @@ mod added_callers;
 pub(crate) mod default_callers;
 mod extension_keys;
 mod separation;
+mod spellings;

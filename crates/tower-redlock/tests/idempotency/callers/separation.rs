@@ -5,11 +5,12 @@ use axum::{Extension, Router};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use tower_redlock::idempotency::{
-    Attempt, CREDENTIAL_HEADERS, Existing, Fingerprint, IdempotencyLayer, PendingRecord, Record,
-    RecordId, RecordStore, Unfinished,
+    Attempt, Existing, Fingerprint, IdempotencyLayer, PendingRecord, Record, RecordId, RecordStore,
+    Unfinished,
 };
 use tower_redlock::key::KeyRejection;
 
+use crate::callers::default_callers::hash;
 use crate::support::text;
 use crate::{Store, Work, guessing, is_replayed, keyed, once, send};
 
@@ -71,26 +72,6 @@ async fn responses_are_replayed_to_all_callers_if_shared_between_callers_is_set(
     assert!(is_replayed(&send(&app, keyed("k"), "").await));
 }
 
-#[tokio::test]
-async fn unrecorded_headers_replaces_the_headers_that_are_not_stored() {
-    let ours = HeaderName::from_static("x-upload-token");
-    for (names, csrf_is_replayed) in [
-        (vec![ours.clone()], true),
-        (CREDENTIAL_HEADERS.iter().cloned().chain([ours]).collect(), false),
-    ] {
-        let handler = || async { [("x-upload-token", "secret"), ("x-csrf-token", "secret")] };
-        let layer = once(&Store::default()).unrecorded_headers(names);
-        let app = Router::new().route("/", any(handler)).layer(layer);
-
-        send(&app, keyed("k"), "").await;
-        let again = send(&app, keyed("k"), "").await;
-
-        assert!(is_replayed(&again));
-        assert!(!again.headers().contains_key("x-upload-token"));
-        assert_eq!(again.headers().contains_key("x-csrf-token"), csrf_is_replayed);
-    }
-}
-
 const CREDENTIALS: [&str; 12] = [
     "set-cookie",
     "authorization",
@@ -132,23 +113,22 @@ async fn credentials_of_a_response_are_sent_once_and_not_replayed() {
 
 #[tokio::test]
 async fn credentials_are_removed_when_a_record_is_stored_and_when_it_is_replayed() {
-    let handler = || async { [("x-csrf-token", "secret"), ("location", "/7")] };
+    let handler = || async { [("x-upload-token", "secret"), ("location", "/7")] };
     let store = Store::default();
     let app = |layer| Router::new().route("/", any(handler)).layer(layer);
+    let careless = app(once(&store));
+    let careful = app(once(&store).unrecorded_headers([HeaderName::from_static("x-upload-token")]));
 
     // A record of an earlier version of the service, which stored credentials.
-    send(&app(once(&store).unrecorded_headers([])), keyed("k"), "").await;
-    let careless = app(once(&store).unrecorded_headers([]));
-    assert!(send(&careless, keyed("k"), "").await.headers().contains_key("x-csrf-token"));
-
-    let careful = app(once(&store));
-    assert!(!send(&careful, keyed("k"), "").await.headers().contains_key("x-csrf-token"));
+    send(&careless, keyed("k"), "").await;
+    assert!(send(&careless, keyed("k"), "").await.headers().contains_key("x-upload-token"));
+    assert!(!send(&careful, keyed("k"), "").await.headers().contains_key("x-upload-token"));
 
     send(&careful, keyed("other"), "").await;
     let recorded = send(&careless, keyed("other"), "").await;
     assert!(is_replayed(&recorded));
     assert!(recorded.headers().contains_key("location"));
-    assert!(!recorded.headers().contains_key("x-csrf-token"));
+    assert!(!recorded.headers().contains_key("x-upload-token"));
 }
 
 #[tokio::test]
@@ -185,6 +165,24 @@ async fn a_fingerprinted_header_is_the_same_in_latin_1_and_utf_8() {
         let request = keyed("k").header(&order, HeaderValue::from_bytes(value).unwrap());
         assert_eq!(is_replayed(&send(&app, request, "").await), replayed);
     }
+}
+
+#[tokio::test]
+async fn a_stored_fingerprint_of_a_header_as_sent_still_matches() {
+    let store = Store::default();
+    let layer = once(&store).fingerprint_headers([HeaderName::from_static("x-order")]);
+    let id = hash([&b"record"[..], b"", &hash([&b"shared"[..], b""]), b"POST", b"/", b"k"]);
+    let id = base16ct::lower::encode_str(&id, &mut [0; 64]).unwrap().parse().unwrap();
+    let as_sent = hash([&b"request"[..], b"POST", b"/", b"", b"", b"x-order", b"gr\xfcn"]);
+    let as_sent = Fingerprint::from_bytes(as_sent);
+    let body = Some("paid".into());
+    let record = Record::new(as_sent, StatusCode::OK, HeaderMap::new(), body, u64::MAX);
+    store.save(&id, record, None).await.unwrap();
+    let app = Work::ungated().app(layer);
+
+    let retry = send(&app, keyed("k").header("x-order", &b"gr\xfcn"[..]), "").await;
+
+    assert_eq!(text(retry).await, "paid");
 }
 
 /// The id and the fingerprint that version 0.2.0 gives to `POST /` with the key `k` and

@@ -1,4 +1,4 @@
-//! The caller with a tenant from the guide to callers, and the steps that introduce it.
+//! The callers for tenants and guests from the guide to callers, and the steps that change a caller.
 
 use axum::Router;
 use http::{Request, request::Parts};
@@ -20,6 +20,23 @@ struct SignedIn {
 /// Pass this to the layer as `.caller(key::extension(company_and_user))`.
 fn company_and_user(SignedIn { company, user }: &SignedIn) -> String {
     format!("{company}:{user}")
+}
+// The recipe ends.
+
+// The recipe begins.
+/// Your middleware for sessions inserts this into the extensions of each request.
+#[derive(Clone)]
+enum Visitor {
+    User { id: u64 },
+    Guest { session: u64 },
+}
+
+/// Pass this to the layer as `.caller(key::extension(user_or_guest))`.
+fn user_or_guest(visitor: &Visitor) -> String {
+    match visitor {
+        Visitor::User { id } => id.to_string(),
+        Visitor::Guest { session } => format!("guest:{session}"),
+    }
 }
 // The recipe ends.
 
@@ -55,6 +72,23 @@ async fn each_user_of_each_company_gets_a_receipt_of_their_own_for_one_key() {
         }
     }
     assert_eq!(send(&app, crate::keyed("invoice-1"), "").await.status(), 500);
+}
+
+#[tokio::test]
+async fn each_guest_gets_a_receipt_of_their_own_for_one_key() {
+    let layer = crate::once(&Store::default()).caller(key::extension(user_or_guest));
+    let app = Work::ungated().app(layer);
+
+    for _attempt in 0..2 {
+        for (visitor, receipt) in [
+            (Visitor::User { id: 7 }, "1"),
+            (Visitor::Guest { session: 7 }, "2"),
+            (Visitor::Guest { session: 8 }, "3"),
+        ] {
+            let response = send(&app, crate::keyed("order-1").extension(visitor), "").await;
+            assert_eq!(text(response).await, receipt);
+        }
+    }
 }
 
 #[tokio::test]

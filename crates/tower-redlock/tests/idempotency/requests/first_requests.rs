@@ -21,6 +21,7 @@ use tower_redlock::idempotency::{
     RecordStore, Unfinished, WriteResult,
 };
 
+use crate::test_store::Expiring;
 use crate::{Work, is_replayed, keyed, send};
 
 type Answer<T> = Result<T, Box<dyn Error + Send + Sync>>;
@@ -126,7 +127,8 @@ async fn a_response_waits_for_a_release_only_if_the_next_request_needs_the_key()
     }
 
     // The record has expired at once, so the request needs its key again.
-    let app = Work::ungated().app(once(&redlock, &store).keep_for(Duration::ZERO));
+    let layer = IdempotencyLayer::new(redlock, Expiring(store));
+    let app = Work::ungated().app(layer.shared_between_callers());
     for _ in 0..2 {
         assert_eq!(send(&app, keyed("d"), "").await.status(), 201);
     }

@@ -63,7 +63,7 @@ async fn an_upload_above_an_outer_limit_is_413_whether_or_not_it_is_recorded() {
     let both = ServiceBuilder::new().layer(once()).layer(lock());
     let stacks = [
         ("one layer", upload.clone().layer(once())),
-        ("two layers", upload.clone().layer(once()).layer(once())),
+        ("two layers", upload.clone().layer(once()).layer(once().service("outer"))),
         ("a lock inside", upload.clone().layer(lock()).layer(once())),
         ("a lock outside", upload.clone().layer(once()).layer(lock())),
         ("one builder", upload.layer(both)),

@@ -12,7 +12,7 @@ use tower_redlock::idempotency::IdempotencyLayer;
 
 use crate::support::{problem, redlock_on, text};
 use crate::test_store::TestStore;
-use crate::{Store, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, send};
 
 #[tokio::test]
 async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
@@ -37,21 +37,6 @@ async fn one_of_two_requests_that_hold_the_lock_at_once_is_handled() {
     work.gate.open();
     assert_eq!(text(running.await.unwrap()).await, "1");
     assert!(is_replayed(&send(&second, keyed("k"), "").await));
-    assert_eq!(work.times(), 1);
-}
-
-#[tokio::test]
-async fn a_request_that_passes_two_layers_is_recorded_by_the_outer_one() {
-    let work = Work::ungated();
-    let layer = once(&Store::default());
-    let app = work.app(layer.clone()).layer(layer);
-
-    for replayed in [false, true] {
-        let answer = send(&app, keyed("k"), "").await;
-        assert_eq!(answer.status(), StatusCode::CREATED);
-        assert_eq!(is_replayed(&answer), replayed);
-    }
-
     assert_eq!(work.times(), 1);
 }
 

@@ -115,11 +115,16 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
 async fn layers_with_and_without_the_call_find_the_events_of_each_other() {
     for is_shared in [false, true] {
         let work = Work::ungated();
-        let store = Store::default();
-        let layer = if is_shared { once(&store).shared_between_callers() } else { once(&store) };
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), Store::default());
+        let mut earlier = layer.clone().guessing_callers();
+        let mut later = layer.webhooks(EventId::field("id"));
+        if is_shared {
+            earlier = earlier.shared_between_callers();
+            later = later.shared_between_callers();
+        }
 
-        let earlier = work.app(layer.clone().key_field("id").on_unfinished(Unfinished::Rerun));
-        let later = work.app(layer.webhooks(EventId::field("id")));
+        let earlier = work.app(earlier.key_field("id").on_unfinished(Unfinished::Rerun));
+        let later = work.app(later);
         for (first, second, event) in
             [(&earlier, &later, r#"{"id":1}"#), (&later, &earlier, r#"{"id":2}"#)]
         {
@@ -143,7 +148,7 @@ async fn the_accounts_of_a_sender_stay_apart_if_the_caller_was_set_before() {
 async fn each_temporary_refusal_of_a_delivery_is_a_503() {
     let redlock = Redlock::in_memory();
     let once = IdempotencyLayer::new(redlock.clone(), Store::default()).shared_between_callers();
-    let once = once.in_progress(StatusCode::CONFLICT).webhooks(EventId::field("id"));
+    let once = once.webhooks(EventId::field("id"));
     let locks = async |scope: LockScope| scope.lock("account").await.map(drop);
     let route = Router::new().route("/", post(locks));
     let by_account = RedlockLayer::new(redlock.clone(), |_: &_| "account");

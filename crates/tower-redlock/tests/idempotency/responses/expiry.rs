@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use axum::response::Response;
-use tower_redlock::idempotency::EXPIRES_IN;
+use redlock_core::Redlock;
+use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer};
 
 use crate::support::text;
+use crate::test_store::Expiring;
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
 fn expires_in(response: &Response) -> u64 {
@@ -31,7 +33,8 @@ async fn stored_responses_have_their_expiry_in_a_header() {
 #[tokio::test]
 async fn a_request_with_an_expired_key_is_handled_again() {
     let work = Work::ungated();
-    let app = work.app(once(&Store::default()).keep_for(Duration::ZERO));
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), Expiring(Store::default()));
+    let app = work.app(layer.shared_between_callers());
     for number in 1..=3 {
         let answer = send(&app, keyed("k"), "").await;
         assert!(!is_replayed(&answer));

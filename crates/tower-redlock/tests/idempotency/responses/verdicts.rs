@@ -218,7 +218,7 @@ async fn an_excluded_response_removes_an_attempt_without_work() {
     for policy in [Refuse, PassToHandler] {
         let steps = ["", "ask", "argument"];
         first(policy).excluding().check(&steps, &["201", "402", "503"], Removed).await;
-        Case { guesses_caller: true, ..first(policy) }.check(&steps, &["401"], Removed).await;
+        Case { guesses_caller: true, ..first(policy) }.check(&steps, &["401"], Stored).await;
         Case { is_nested: true, ..first(policy) }.check(&steps, &["404"], Removed).await;
     }
 }
@@ -230,13 +230,6 @@ async fn record_if_does_not_erase_begun_work() {
         case.check(&["begin finish commit"], &["201", "402"], Kept).await;
     }
     RETRY.excluding().check(&["", "ask", "argument", "begin finish"], &["402"], Kept).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_401_of_a_guessed_caller_does_not_erase_begun_work() {
-    for case in [first(Refuse), first(PassToHandler), RETRY] {
-        Case { guesses_caller: true, ..case }.check(&["begin finish"], &["401"], Kept).await;
-    }
 }
 
 #[tokio::test(start_paused = true)]

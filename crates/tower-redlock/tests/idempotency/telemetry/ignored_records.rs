@@ -176,13 +176,14 @@ async fn an_outer_layer_leaves_the_warning_to_the_layer_inside_of_it() {
     let outer = || layer(PassToHandler).service("outer");
 
     let inner = layer(PassToHandler);
+    let twice = outer();
 
     for (case, route) in [
         ("inner layer handles", careful().layer((outer(), inner.clone()))),
         ("inner layer replays", careful().layer((outer(), inner))),
         ("inner layer excludes", careful().layer((outer(), layer(Refuse).record_if(|_| false)))),
         ("inner layer refuses retries", ignoring().layer((outer(), layer(Refuse)))),
-        ("same id in both", careful().layer((outer(), outer()))),
+        ("one layer twice", careful().layer((twice.clone(), twice))),
     ] {
         assert_eq!(warnings_of(&log, route, 201).await, 0, "{case}");
     }

@@ -8,16 +8,20 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use http::header::LOCATION;
 use http::{Request, StatusCode};
+use redlock_core::Redlock;
 use redlock_tests::assert_printed;
 use serde_json::json;
-use tower_redlock::idempotency::{EventId, PendingRecord, RecordStore, Unfinished};
+use tower_redlock::idempotency::{
+    EventId, IdempotencyLayer, PendingRecord, RecordStore, Unfinished,
+};
 
 use super::shop::{
     Booking, CHARGES, DECLINED, Decision, FAILING, PAID, PENDING, amounts, books, charges,
     payments, provider, reset,
 };
 use crate::support::text;
-use crate::{Store, is_replayed, keyed, once, send};
+use crate::test_store::Expiring;
+use crate::{Store, is_replayed, keyed, send};
 
 #[derive(serde::Deserialize)]
 struct Event {
@@ -49,24 +53,20 @@ fn the_guide_has_the_202_that_is_tested() {
     assert_printed(guide, include_str!("mod.rs"));
 }
 
-fn app(store: &Store) -> Router {
-    app_that_keeps_for(Duration::MAX, store)
-}
-
-fn app_that_keeps_for(time: Duration, store: &Store) -> Router {
+fn app<T: RecordStore + Clone>(store: &T) -> Router {
     reset();
-    let payment = once(store).shared_between_callers().on_unfinished(Unfinished::PassToHandler);
+    let once = IdempotencyLayer::new(Redlock::in_memory(), store.clone());
+    let payment = once.clone().shared_between_callers().on_unfinished(Unfinished::PassToHandler);
     Router::new()
-        .route("/", post(pay).layer(payment.keep_for(time)))
+        .route("/", post(pay).layer(payment.keep_for(Duration::MAX)))
         .route("/payments/{reference}", get(status))
-        .route("/events", post(charge_changed).layer(once(store).webhooks(EventId::field("id"))))
+        .route("/events", post(charge_changed).layer(once.webhooks(EventId::field("id"))))
 }
 
 /// Accepts a payment, and returns the service after the payment's record has expired or was lost.
 async fn app_without_the_record_of(cents: &'static str, is_lost: bool) -> Router {
     let store = Store::default();
-    let first =
-        if is_lost { app(&Store::default()) } else { app_that_keeps_for(Duration::ZERO, &store) };
+    let first = if is_lost { app(&Store::default()) } else { app(&Expiring(store.clone())) };
     let later = app(&store);
     assert_eq!(send(&first, keyed("a"), cents).await.status(), 202);
     later

@@ -10,6 +10,7 @@ use axum::routing::post;
 use axum::{BoxError, Router};
 use http::StatusCode;
 use http::request::Parts;
+use redlock_core::Redlock;
 use redlock_tests::assert_printed;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -24,7 +25,8 @@ use super::shop::{
     charges, payments, provider, reset,
 };
 use crate::support::text;
-use crate::{Store, is_replayed, keyed, once, send};
+use crate::test_store::Expiring;
+use crate::{Store, is_replayed, keyed, send};
 
 #[rustfmt::skip]
 async fn pay(record: PendingRecord, cents: String) -> Result<Response, StatusCode> {
@@ -119,6 +121,7 @@ fn the_guide_and_the_api_docs_have_the_recovery_that_is_tested() {
 }
 
 struct Shop {
+    redlock: Redlock,
     store: Store,
     once: IdempotencyLayer<Store>,
 }
@@ -127,8 +130,16 @@ impl Shop {
     fn new() -> Self {
         reset();
         let store = Store::default();
-        let once = once(&store).caller(|_: &Parts| "1").on_unfinished(Unfinished::PassToHandler);
-        Self { store, once: once.keep_for(Duration::MAX) }
+        let redlock = Redlock::in_memory();
+        let once = Self::layer(&redlock, store.clone());
+        Self { redlock, store, once }
+    }
+
+    fn layer<T: RecordStore>(redlock: &Redlock, store: T) -> IdempotencyLayer<T> {
+        IdempotencyLayer::new(redlock.clone(), store)
+            .caller(|_: &Parts| "1")
+            .on_unfinished(Unfinished::PassToHandler)
+            .keep_for(Duration::MAX)
     }
 
     fn app(&self) -> Router {
@@ -171,15 +182,16 @@ impl Shop {
         failing: &'static str,
         is_lost: bool,
     ) -> Self {
-        let mut shop = Self::new();
+        let shop = Self::new();
         if is_lost {
             Self::new().pay(cents, failing).await;
             return shop;
         }
-        shop.once = shop.once.keep_for(Duration::ZERO);
-        shop.pay(cents, failing).await;
+        let expiring = Self::layer(&shop.redlock, Expiring(shop.store.clone()));
+        FAILING.set(failing);
+        send(&Router::new().route("/", post(pay)).layer(expiring), keyed("order-1"), cents).await;
+        sleep(Duration::from_secs(1)).await;
         shop.change_attempts(|attempt| Attempt::new(attempt.fingerprint, 0, 0)).await;
-        shop.once = shop.once.keep_for(Duration::MAX);
         shop
     }
 

@@ -3,7 +3,7 @@
 //! Without `caller`, the id of a record hashes the whole access token, so such a retry has a
 //! different id from its first request. The computation of ids can't change, because released
 //! versions have to get the same ids. So the layer stores a second entry, the alias. The id of the
-//! alias hashes only the token's [subject](crate::idempotency::identity::credentials::subject),
+//! alias hashes only the token's [subject](super::subject),
 //! such as the user of a JWT, and its fingerprint field holds the id of the first request. The
 //! retry finds the alias, and is refused.
 //!
@@ -140,8 +140,6 @@ impl Alias {
         };
         if let Err(error) = in_time(ended).await {
             tracing::debug!(
-                // Log filters rely on this released target, although no module has its name.
-                target: "tower_redlock::idempotency::entries::alias",
                 id = %self.0,
                 error = %Escaped(error),
                 "the store could not update the second record by which a retry with a new token \

@@ -36,30 +36,26 @@
 
 use http::HeaderValue;
 
-use super::Identities;
+use super::LegacyIds;
 use super::alias::{Alias, FirstRequest, may_have_worked, target};
+use super::owner::{COPY, has_note};
 use crate::BoxError;
 use crate::cause::Escaped;
-use crate::idempotency::identity::credentials::{COPY, NOTE, has_note, is_unauthenticated};
 use crate::idempotency::identity::record_id::RecordId;
 use crate::idempotency::pending::PendingRecord;
-use crate::idempotency::settings::Unfinished;
+use crate::idempotency::settings::NOTE;
 use crate::idempotency::store::erased::Store;
 use crate::idempotency::store::{Entry, Existing};
 use crate::lock::LockScope;
 use crate::rejection::Rejection;
 use crate::store_call::in_time;
 
-/// The ids and fingerprints that an instance without `caller` computes for a request.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::idempotency) struct LegacyIds(pub(in crate::idempotency) Identities);
-
 impl LegacyIds {
     /// Returns whether the request may have begun under a legacy id, and so has to keep that id.
     /// `named` is its id with `caller`. If a response is stored under `named`, the result is
     /// `false`.
     pub(in crate::idempotency) async fn has_request(
-        self,
+        &self,
         store: &dyn Store,
         named: RecordId,
     ) -> Result<bool, BoxError> {
@@ -67,13 +63,13 @@ impl LegacyIds {
         if let Some(Entry::Finished(_)) = find(named).await? {
             return Ok(false);
         }
-        let id = self.0.stored(store).await?.id;
+        let id = self.stored(store).await?.id;
         if find(id).await?.is_some_and(|entry| is_original(&entry)) {
             return Ok(true);
         }
         // The client may have refreshed its access token, which changes the legacy id. The alias
         // then points to the first request.
-        let Some(Alias(alias)) = self.0.alias else { return Ok(false) };
+        let Some(Alias(alias)) = self.alias else { return Ok(false) };
         let first = match find(alias).await? {
             None => return Ok(false),
             Some(Entry::Finished(alias)) => target(alias.fingerprint),
@@ -91,12 +87,12 @@ impl LegacyIds {
     /// Call this before the attempt is stored. In the opposite order, a crash between the two
     /// writes would leave the legacy id free, and the request could then run once under each id.
     pub(in crate::idempotency) async fn store_stand_in(
-        self,
+        &self,
         store: &dyn Store,
         record: &PendingRecord,
         scope: &LockScope,
     ) -> Result<(), Rejection> {
-        let id = self.0.stored(store).await.map_err(Rejection::records_unavailable)?.id;
+        let id = self.stored(store).await.map_err(Rejection::records_unavailable)?.id;
         let find = |id: RecordId| async move {
             in_time(store.find(&id)).await.map_err(Rejection::records_unavailable)
         };
@@ -115,7 +111,7 @@ impl LegacyIds {
         if let Some(existing) = existing {
             Alias(id).begin(store, record.id, record, existing, scope).await?;
         }
-        if let Some(alias) = self.0.alias
+        if let Some(alias) = self.alias
             && let FirstRequest::None(Some(existing)) =
                 alias.find(store, id).await.map_err(Rejection::records_unavailable)?
         {
@@ -132,15 +128,14 @@ impl LegacyIds {
     /// If the store fails, the alias stays. Instances without `caller` then refuse the retry, or
     /// treat the retry of a webhook as interrupted.
     pub(in crate::idempotency) async fn finish_stand_in(
-        self,
+        &self,
         store: &dyn Store,
         named: RecordId,
         may_be_saving: bool,
-        policy: Unfinished,
         scope: &LockScope,
     ) {
         let ended = async {
-            let legacy = self.0.stored(store).await?;
+            let legacy = self.stored(store).await?;
             let token = scope.token(&legacy.id.lock_key());
             match store.find(&legacy.id).await? {
                 Some(Entry::Unfinished(alias)) if target(alias.fingerprint) == named => {}
@@ -159,25 +154,21 @@ impl LegacyIds {
         };
         if let Err(error) = in_time(ended).await {
             tracing::debug!(
-                // Log filters rely on this released target, although no module has its name.
-                target: "tower_redlock::idempotency::entries::earlier",
                 id = %named,
                 error = %Escaped(error),
                 "the store could not copy the response for instances without `caller`, so they \
                  can't replay it"
             );
         }
-        self.0.end(store, policy, scope).await;
+        self.end(store, scope).await;
     }
 }
 
 /// Returns whether this entry under a legacy id comes from a request that ran with that id and may
-/// have done work. Stand-ins (an alias, or a copied response) and a 401 do not count.
+/// have done work. Stand-ins (an alias, or a copied response) do not count.
 fn is_original(entry: &Entry) -> bool {
     match entry {
-        Entry::Finished(record) => {
-            !has_note(&record.headers, COPY) && !is_unauthenticated(record.status, &record.headers)
-        }
+        Entry::Finished(record) => !has_note(&record.headers, COPY),
         Entry::Unfinished(attempt) => !Alias::is(attempt),
     }
 }

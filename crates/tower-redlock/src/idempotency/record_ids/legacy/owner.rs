@@ -1,6 +1,6 @@
-//! Decides who gets a replay if the application has not set `caller`.
+//! Decides who gets the response that is stored under a legacy id.
 //!
-//! The record id then includes only the credentials in `Authorization` and `X-Api-Key`. Two users
+//! That id includes only the credentials in `Authorization` and `X-Api-Key`. Two users
 //! who sign in with cookies and choose the same idempotency key have the same id, and must not get
 //! each other's responses.
 //!
@@ -13,13 +13,13 @@
 
 use std::collections::BTreeSet;
 
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderValue};
 
-use super::CALLER_HEADERS;
+use super::credentials::CALLER_HEADERS;
 use super::random_key::is_random;
-use crate::grpc;
 use crate::idempotency::identity::fingerprint::{Fingerprint, hash};
 use crate::idempotency::identity::key_source::KeySource;
+use crate::idempotency::settings::NOTE;
 
 /// A header counts as a credential if its name contains one of these strings.
 const CREDENTIAL_WORDS: [&str; 17] = [
@@ -47,11 +47,6 @@ const CREDENTIAL_WORDS: [&str; 17] = [
 const NOT_CREDENTIAL_WORDS: [&str; 7] =
     ["captcha", "csrf", "fencing", "idempotency", "sec-fetch", "user-agent", "xsrf"];
 
-/// The stored header in which the layer labels a record as [`OF_GUEST`] or [`COPY`], because stores
-/// have no field for such a label. The layer removes this header before it replays a response,
-/// although versions up to 0.2.2 do not. The name and the values of the header must not change.
-pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
-
 /// The value of [`NOTE`] if the request had no credentials at all. The sender of such a request is
 /// called a guest. The label keeps a guest's response from being replayed to a user with cookies.
 ///
@@ -62,8 +57,8 @@ pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 /// payload-only.
 const OF_GUEST: &str = "guest";
 
-/// The value of [`NOTE`] in the copy of a response that is stored under its [legacy
-/// id](crate::idempotency::record_ids::legacy), for instances without `caller`.
+/// The value of [`NOTE`] in the copy of a response that is stored under its legacy id, for
+/// instances without `caller`.
 pub(crate) const COPY: &str = "copy";
 
 pub(crate) fn has_note(record: &HeaderMap, note: &str) -> bool {
@@ -156,16 +151,4 @@ impl Owner {
         let is_guest = self.others.is_none() && !self.is_in_id && !self.has_random_key;
         is_guest.then(|| HeaderValue::from_static(OF_GUEST))
     }
-
-    /// Returns whether the response is a 401 that must not be stored. If the user then signs in
-    /// with a cookie and retries, the retry has the same record id, because cookies are not part of
-    /// the id. A stored 401 would be replayed to that retry, although the user is now signed in.
-    pub(crate) fn has_to_sign_in(self, status: StatusCode, headers: &HeaderMap) -> bool {
-        (self.others.is_some() || !self.is_in_id) && is_unauthenticated(status, headers)
-    }
-}
-
-pub(crate) fn is_unauthenticated(status: StatusCode, headers: &HeaderMap) -> bool {
-    status == StatusCode::UNAUTHORIZED
-        || headers.get(grpc::STATUS).is_some_and(|status| status == "16")
 }
