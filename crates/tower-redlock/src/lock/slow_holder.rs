@@ -26,8 +26,6 @@ impl Settings {
         };
         warn_if_due!(
             self.state.last_slow_holder,
-            // Log filters rely on this released target, although no module has its name.
-            target: "tower_redlock::lock::long_hold",
             name = about.name(),
             key = about.keys(),
             held_ms = held_for.as_millis(),
