@@ -56,8 +56,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Config::servers([redis.clone()]).key_prefix("bank:").max_ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.build()?);
     let account = key::path_params(|id: String| format!("account:{id}"));
-    let lock =
-        RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
+    let lock = RedlockLayer::new(redlock.clone(), account);
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
         .route_layer(lock)

@@ -39,8 +39,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // In production: Redlock::new(Config::from_env()?.build()?)
     let redlock = Redlock::in_memory();
     let account = key::path_params(|id: u64| format!("account:{id}"));
-    let one_at_a_time =
-        RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
+    let one_at_a_time = RedlockLayer::new(redlock.clone(), account);
     let user = key::extension(|user: &User| user.0.clone());
     // In production: `SqlRecords`, with `.keep_for(Duration::MAX)`
     let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())

@@ -73,9 +73,7 @@ pub(crate) fn layers<T: RecordStore>(
         .keep_for(Duration::MAX)
         .wait(Duration::from_secs(10))
         .finish_within(Duration::from_secs(60))?;
-    let lock = RedlockLayer::scope_only(redlock.clone())
-        .wait(Duration::from_secs(10))
-        .finish_within(Duration::from_secs(60))?;
+    let lock = RedlockLayer::scope_only(redlock.clone()).wait(Duration::from_secs(10));
     Ok((once, lock))
 }
 
@@ -148,7 +146,6 @@ impl Orders for Shop {
     /// Only reads.
     async fn get(&self, request: Request<OrderId>) -> Result<Response<Order>, Status> {
         let id = request.get_ref().id;
-        // `finish_within` limits only a call that holds a lock.
         let loaded = timeout(Duration::from_secs(10), self.database.load(id)).await;
         let order = loaded.map_err(|_| Status::unavailable("the database does not answer"))?;
         Ok(Response::new(order))

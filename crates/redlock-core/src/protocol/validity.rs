@@ -253,6 +253,14 @@ impl Validity {
         self.is_long_hold = true;
     }
 
+    /// Puts off the release until one TTL after `now`, unless a `min_hold` lasts longer. As with a
+    /// long hold, the key then just expires.
+    pub(crate) fn keep_for_ttl(&mut self, now: Moment) {
+        if self.release_from < now + self.terms.ttl {
+            self.begin_long_hold(self.terms.ttl, now);
+        }
+    }
+
     /// The time that is left at `now`.
     pub(crate) fn remaining(&self, now: Moment) -> Duration {
         match self.state {

@@ -8,7 +8,7 @@ use http::Method;
 use tokio::sync::oneshot;
 
 use super::scope::{LockScope, ScopeOwner};
-use super::settings::Lost;
+use super::settings::{Disconnect, Lost};
 use super::timer::sleep;
 use crate::last_warning::warn_if_due;
 
@@ -24,7 +24,9 @@ impl LimitAfterDisconnect {
     pub(super) fn of(scope: &LockScope, method: &Method) -> Option<(Self, oneshot::Sender<()>)> {
         let settings = scope.settings();
         let limit = settings.max_hold?;
-        if !method.is_safe() || settings.on_lost != Lost::Abort || scope.held().has_begun() {
+        let applies =
+            settings.on_disconnect == Disconnect::Detach && settings.on_lost == Lost::Abort;
+        if !applies || !method.is_safe() || scope.held().has_begun() {
             return None;
         }
         let (connected, disconnected) = oneshot::channel();

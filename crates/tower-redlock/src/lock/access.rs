@@ -40,6 +40,11 @@ impl Access {
         )
     }
 
+    /// Returns whether other requests may hold the key at the same time.
+    pub(super) fn is_shared(self) -> bool {
+        matches!(self, Self::Read | Self::Permits(2..))
+    }
+
     /// Returns the number of requests that may hold a key in this way at the same time.
     pub(super) fn holders(self, config: &Config) -> u32 {
         match self {

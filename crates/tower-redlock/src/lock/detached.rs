@@ -5,14 +5,15 @@ use std::sync::LazyLock;
 
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// The background tasks of all layers in this process. It is global because `serve` has to wait for
 /// them, and can't see the layers inside its router.
 static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 
-/// The background tasks of a layer: handlers that run in their own tasks because of
-/// [`Disconnect::Detach`], and responses that an
-/// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) is still storing.
+/// The background tasks of a layer: handlers that [outlive their request](crate::layer::Disconnect),
+/// and responses that an [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer) is still
+/// storing.
 ///
 /// These tasks must finish before the process ends. Otherwise the end of the runtime stops them
 /// halfway, and the layer logs a warning. [`serve`](crate::serve()) waits for them. With another
@@ -24,7 +25,6 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// # use redlock_core::Redlock;
 /// # use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// # use tokio::net::{TcpListener, TcpStream};
-/// # use tower_redlock::layer::Disconnect;
 /// # use tower_redlock::{RedlockLayer, key};
 /// # async fn pay() { tokio::time::sleep(Duration::from_millis(20)).await }
 /// # #[tokio::main(flavor = "current_thread")]
@@ -40,7 +40,7 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// # };
 /// # let client = tokio::spawn(client);
 /// let redlock = Redlock::in_memory();
-/// let layer = RedlockLayer::new(redlock.clone(), key::path()).on_disconnect(Disconnect::Detach);
+/// let layer = RedlockLayer::new(redlock.clone(), key::path());
 /// let app: Router = Router::new().route("/", post(pay)).layer(layer.clone());
 ///
 /// let stop = tower_redlock::stop_signal()?;
@@ -58,25 +58,29 @@ static ALL: LazyLock<TaskTracker> = LazyLock::new(TaskTracker::new);
 /// Closing the [`Redlock`](redlock_core::Redlock) stops the remaining handlers, because their locks
 /// are lost, and leaves their keys to expire. With [`Lost::Continue`](crate::layer::Lost::Continue), the
 /// handlers keep running.
-///
-/// [`Disconnect::Detach`]: crate::layer::Disconnect::Detach
 #[derive(Clone, Default)]
-pub struct Detached(TaskTracker);
+pub struct Detached {
+    tasks: TaskTracker,
+    /// The requests whose handlers would move to a task if they were dropped. With HTTP/2, a server
+    /// can end before it has dropped the requests of its last connection.
+    expected: TaskTracker,
+}
 
 impl Detached {
-    /// Returns the number of running handlers.
+    /// Returns the number of running tasks.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.tasks.len()
     }
 
-    /// Returns whether no handler is running.
+    /// Returns whether no task is running.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.tasks.is_empty()
     }
 
-    /// Waits until no handler is running. Stop the server first, so that no new requests arrive.
+    /// Waits until no task is running, and no request of the layer can still move to one. Stop the
+    /// server first, so that no new requests arrive.
     ///
     /// Add a timeout if handlers may hang.
     ///
@@ -84,8 +88,15 @@ impl Detached {
     ///
     /// The future may be dropped at any time. The handlers keep running.
     pub async fn finished(&self) {
-        self.0.close();
-        self.0.wait().await;
+        self.expected.close();
+        self.expected.wait().await;
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// Lets [`finished`](Self::finished) wait for a request until the token is dropped.
+    pub(super) fn expect_handler(&self) -> TaskTrackerToken {
+        self.expected.token()
     }
 
     /// Lets [`all_finished`](Self::all_finished) wait for a response body that is sent under a
@@ -107,7 +118,7 @@ impl Detached {
         F: Future<Output: Send> + Send + 'static,
     {
         let handling = tracing::Instrument::in_current_span(handling);
-        self.0.spawn(ALL.track_future(handling))
+        self.tasks.spawn(ALL.track_future(handling))
     }
 }
 

@@ -2,6 +2,9 @@
 //!
 //! A request can start these tasks:
 //!
+//! - **A moved handler** (`lock/finish.rs`) finishes a request that was dropped under a lock, with
+//!   `Disconnect::Finish`. It ends with its response, a lost lock or `max_hold`, or after 30
+//!   seconds, and `serve` waits for it.
 //! - **A detached handler** (`lock/handle.rs`) finishes a request whose client has left. Each
 //!   request with `Disconnect::Detach` starts one. It ends with its response, a lost lock or
 //!   `max_hold`, and `serve` waits for it.

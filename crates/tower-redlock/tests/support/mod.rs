@@ -24,6 +24,9 @@ use tower::ServiceExt;
 /// has to be less than half of the default TTL.
 pub const SERVER_DEADLINE: Duration = Duration::from_millis(4_500);
 
+/// Outlasts the default TTL, for which a stopped handler keeps its keys.
+pub const AFTER_STOP: Duration = Duration::from_secs(11);
+
 /// Plain locks on these servers.
 pub fn redlock_on(fleet: &Fleet) -> Redlock {
     Redlock::new(plain_config(fleet.urls()).server_deadline(SERVER_DEADLINE).build().unwrap())

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::LockScope;
 use crate::lock::acquire::{Locks, Missing};
+use crate::lock::counted::Counted;
 use crate::lock::held::Requester;
 use crate::lock::shutdown::ServerStops;
 use crate::rejection::{Rejection, RejectionKind};
@@ -34,7 +35,7 @@ impl LockScope {
 
         // Count the request before `closing` is read, so that a concurrent shutdown either waits
         // for the request or refuses it.
-        let counted = shutdown.handlers.token();
+        let counted = Counted::new(settings);
         let has_locks = self.and_outer().any(|scope| scope.held().has_begun());
         if shutdown.closing.initialized() && !has_locks {
             return Err(Rejection::closing());

@@ -2,4 +2,5 @@
 
 mod request_bodies;
 mod response_bodies;
+mod silent_bodies;
 mod unread_bodies;

@@ -4,4 +4,5 @@ mod inner_readiness;
 mod large_futures;
 mod layer_stacks;
 mod pitfalls;
+mod queues;
 mod shared_config;

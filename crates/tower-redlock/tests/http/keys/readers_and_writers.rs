@@ -16,7 +16,7 @@ use redlock_tests::{Fleet, HANG};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tower_redlock::extract::{Exclusive, Permits, Read, Write};
-use tower_redlock::layer::RetryAfter;
+use tower_redlock::layer::{Disconnect, RetryAfter};
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection};
 
 use crate::support::{Client, Gate, problem, redlock_on, send, serve};
@@ -53,9 +53,13 @@ async fn a_writer_in_one_instance_excludes_the_requests_of_the_other() {
         let write = gate.handler();
         let arguments = get(move |_: Locked<Path<CatalogId>, Read>| read())
             .put(move |_: Locked<Path<CatalogId>, Write>| write())
-            .layer(RedlockLayer::scope_only(redlock.clone()).retry_after(second));
+            .layer(
+                RedlockLayer::scope_only(redlock.clone())
+                    .retry_after(second)
+                    .on_disconnect(Disconnect::Cancel),
+            );
         let layer = RedlockLayer::new(redlock, |_: &http::request::Parts| "catalog:7");
-        let layer = layer.retry_after(second);
+        let layer = layer.retry_after(second).on_disconnect(Disconnect::Cancel);
         let layers = get(gate.handler())
             .layer(layer.clone().read())
             .merge(put(gate.handler()).layer(layer.write()));

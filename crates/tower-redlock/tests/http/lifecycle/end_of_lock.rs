@@ -155,10 +155,11 @@ async fn a_lock_is_renewed_beyond_its_ttl_until_max_hold() {
 }
 
 #[tokio::test]
-async fn a_disconnect_drops_the_handler_and_releases_the_lock() {
+async fn with_cancel_a_disconnect_drops_the_handler_and_releases_the_lock() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
-    let app = Router::new().route("/", post(gate.handler())).layer(locking(&redlock));
+    let layer = locking(&redlock).on_disconnect(Disconnect::Cancel);
+    let app = Router::new().route("/", post(gate.handler())).layer(layer);
 
     let request = tokio::spawn(send(app, Request::post("/")));
     gate.entered().await;
@@ -191,7 +192,8 @@ async fn a_scope_that_outlives_a_cancelled_request_holds_and_acquires_no_lock() 
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let (handler, mut kept) = handler_with_shared_scope(&gate);
-    let app = Router::new().route("/", handler).layer(locking(&redlock));
+    let layer = locking(&redlock).on_disconnect(Disconnect::Cancel);
+    let app = Router::new().route("/", handler).layer(layer);
 
     let request = tokio::spawn(send(app, Request::post("/")));
     let scope = kept.recv().await.unwrap();
@@ -217,7 +219,8 @@ async fn a_lock_that_is_acquired_after_the_request_was_cancelled_is_released() {
     let redlock = Redlock::in_memory();
     let gate = Gate::default();
     let (handler, mut kept) = handler_with_shared_scope(&gate);
-    let layer = RedlockLayer::scope_only(redlock.clone()).wait(HANG);
+    let layer =
+        RedlockLayer::scope_only(redlock.clone()).wait(HANG).on_disconnect(Disconnect::Cancel);
     let app = Router::new().route("/", handler).layer(layer);
 
     let request = tokio::spawn(send(app, Request::post("/")));

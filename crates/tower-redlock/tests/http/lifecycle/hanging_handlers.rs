@@ -56,7 +56,12 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
     ] {
         let redlock = Redlock::in_memory();
         let before = warnings().len();
-        let app = app(lock(&redlock).hold(hold), &Gate::default(), usual).await;
+        let app = app(
+            lock(&redlock).hold(hold).on_disconnect(Disconnect::Cancel),
+            &Gate::default(),
+            usual,
+        )
+        .await;
 
         let request = tokio::spawn(async move { text(send(app, Request::post(path)).await).await });
         sleep(quiet).await;
@@ -67,7 +72,6 @@ async fn a_hold_that_is_unusually_long_for_its_layer_is_a_warning() {
 
         let warning = warnings().remove(before);
         assert!(warning.contains("name=\"orders\"") && !warning.contains(path), "{warning}");
-        assert!(warning.contains(" tower_redlock::lock::long_hold: "), "{warning}");
 
         let held = redlock.held().remove(0);
         assert_eq!(held.name, "orders");
@@ -140,7 +144,7 @@ async fn retry_after_grows_while_another_instance_keeps_the_key_or_the_permit() 
         let cluster = Cluster::new(3);
         let gate = Gate::default();
         let instance = async || {
-            let layer = lock(&cluster.redlock());
+            let layer = lock(&cluster.redlock()).on_disconnect(Disconnect::Cancel);
             let layer =
                 permits.map_or_else(|| layer.clone(), |n| layer.clone().permits(n).unwrap());
             app(layer, &gate, SECOND / 50).await

@@ -9,7 +9,7 @@ use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use redlock_tests::{Log, own_process};
 use tokio::runtime::Builder;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tower_redlock::layer::{Disconnect, OnUnavailable};
 use tower_redlock::{RedlockLayer, key};
 use tracing::Level;
@@ -32,7 +32,7 @@ async fn disconnect(route: MethodRouter, method: Method, gate: &Gate) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_that_is_dropped_halfway_is_a_warning_unless_a_policy_was_chosen() {
+async fn a_handler_that_outlives_its_client_by_30_seconds_is_a_warning() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let gate = Gate::default();
@@ -40,50 +40,54 @@ async fn a_handler_that_is_dropped_halfway_is_a_warning_unless_a_policy_was_chos
     let warnings = || log.lines("stopped halfway");
 
     for (route, method) in [
-        (handler().layer(lock()), Method::GET),
+        (handler().layer(lock().read()), Method::GET),
         (handler().layer(lock().on_disconnect(Disconnect::Cancel)), Method::POST),
         (handler().layer(lock().on_disconnect(Disconnect::Detach)), Method::POST),
         (handler().layer((lock(), lock().on_disconnect(Disconnect::Detach))), Method::POST),
+        (handler().layer((lock().max_hold(MINUTE / 6).unwrap(), lock())), Method::POST),
         (handler().layer(RedlockLayer::scope_only(Redlock::in_memory())), Method::POST),
     ] {
         disconnect(route, method, &gate).await;
+        sleep(MINUTE).await;
         assert_eq!(warnings(), [""; 0]);
     }
 
-    for method in [Method::POST, Method::PUT, Method::PATCH, Method::DELETE] {
-        disconnect(handler().layer(lock()), method.clone(), &gate).await;
-        let warning = warnings().pop().expect("a warning");
-        for part in ["payments", method.as_str(), "finish_within"] {
-            assert!(warning.contains(part), "{warning}");
-        }
+    disconnect(handler().layer((lock(), lock())), Method::POST, &gate).await;
+    sleep(MINUTE).await;
+    let [warning] = &warnings()[..] else { panic!("{}", log.text()) };
+    for part in ["payments", "POST", "30s", "finish_within"] {
+        assert!(warning.contains(part), "{warning}");
     }
 
     // Clients can't flood the log.
     let route = handler().layer(lock());
-    for (pause, logged) in [(Duration::ZERO, 5), (Duration::ZERO, 5), (MINUTE, 6)] {
-        tokio::time::sleep(pause).await;
+    for logged in [2, 2, 3] {
         disconnect(route.clone(), Method::POST, &gate).await;
+        sleep(MINUTE * 3 / 4).await;
         assert_eq!(warnings().len(), logged);
     }
 }
 
 #[test]
-fn a_detached_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
+fn a_handler_that_still_runs_when_the_runtime_ends_is_a_warning() {
     own_process!();
     let log = Log::listen(Level::WARN);
 
-    for finishes in [true, false] {
+    let policies = [Disconnect::Finish, Disconnect::Detach];
+    for (policy, finishes) in policies.into_iter().flat_map(|it| [(it, true), (it, false)]) {
+        let before = log.lines("stopped halfway").len();
         let runtime = Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.unwrap().block_on(async {
             let gate = Gate::default();
-            let layer = lock().on_disconnect(Disconnect::Detach);
+            let layer = lock().on_disconnect(policy);
             disconnect(any(gate.handler()).layer(layer.clone()), Method::POST, &gate).await;
             if finishes {
                 gate.open();
                 layer.detached().finished().await;
             }
         });
-        assert_eq!(log.lines("stopped halfway").len(), usize::from(!finishes), "{}", log.text());
+        let warnings = log.lines("stopped halfway").len() - before;
+        assert_eq!(warnings, usize::from(!finishes), "{}", log.text());
     }
 
     let warning = log.lines("stopped halfway").remove(0);
@@ -99,7 +103,7 @@ async fn with_finish_within_a_handler_finishes_under_its_lock_after_a_disconnect
     let route = any(gate.handler()).layer(layer.clone());
 
     disconnect(route.clone(), Method::POST, &gate).await;
-    tokio::time::sleep(MINUTE / 2).await;
+    sleep(MINUTE * 3 / 4).await;
     let retry = send(Router::new().route("/", route), Request::post("/")).await;
     assert_eq!(retry.status(), StatusCode::LOCKED);
 
@@ -127,6 +131,7 @@ async fn with_finish_within_a_handler_that_hangs_is_stopped_also_while_the_serve
 
         gate.dropped().await;
         gate.open();
+        sleep(MINUTE / 4).await; // the key is kept for one TTL
         assert_eq!(send(app, Request::post("/")).await.status(), StatusCode::OK);
     }
 }

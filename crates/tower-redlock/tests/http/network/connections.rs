@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tower_redlock::layer::Hold;
+use tower_redlock::layer::{Disconnect, Hold};
 use tower_redlock::{LockScope, RedlockLayer, Rejection};
 
 use crate::support::{Gate, redlock_on};
@@ -61,7 +61,8 @@ async fn a_half_closed_connection_counts_as_a_disconnect_by_default() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock_on(&fleet);
     let gate = Gate::default();
-    let app = Router::new().route("/", post(gate.handler())).layer(locking(&redlock));
+    let layer = locking(&redlock).on_disconnect(Disconnect::Cancel);
+    let app = Router::new().route("/", post(gate.handler())).layer(layer);
     let (address, _server) = serve(app).await;
     let mut client = TcpStream::connect(address).await.unwrap();
 

@@ -139,10 +139,11 @@ async fn with_a_short_max_ttl_and_a_wait_a_restart_or_a_planned_failover_refuses
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disconnect_drops_the_handler_and_leaves_no_key() {
+async fn with_cancel_a_disconnect_drops_the_handler_and_leaves_no_key() {
     let fleet = Fleet::start(3).await;
     let gate = Gate::default();
-    let app = Router::new().route("/", post(gate.handler())).layer(locking(redlock_on(&fleet)));
+    let layer = locking(redlock_on(&fleet)).on_disconnect(Disconnect::Cancel);
+    let app = Router::new().route("/", post(gate.handler())).layer(layer);
     let (address, _server) = serve(app).await;
 
     let (mut client, connection) = http1(address).await;

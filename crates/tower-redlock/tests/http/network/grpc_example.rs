@@ -297,7 +297,7 @@ async fn a_call_without_a_valid_token_is_refused_before_the_layer() {
 #[tokio::test]
 async fn a_stop_waits_for_a_call_that_has_outlasted_its_deadline() {
     own_process!();
-    // The deadline leaves the handler half of the example's `finish_within`.
+    // The deadline leaves a payment half of the example's `finish_within`.
     let deadline = ("grpc-timeout", "30S");
     for (method, metadata) in [(PAY, &[TOKEN, deadline, KEY][..]), (ADD_ITEM, &[TOKEN, deadline])] {
         let instance = Instance::start(EXAMPLE);

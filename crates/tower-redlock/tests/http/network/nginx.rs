@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::Query;
 use axum::routing::{get, post};
 use futures_util::{StreamExt, stream};
 use http::Request;
-use redlock_core::{Config, Key, LockError};
+use redlock_core::{Config, Key};
 use redlock_tests::testkit::Nginx;
 use redlock_tests::{Fleet, plain_config};
 use tokio::net::TcpListener;
@@ -27,7 +26,7 @@ async fn redeem(_: Locked<Query<VoucherId>>) {}
 /// Starts one instance with the tutorial's server, and one with axum's.
 async fn instances(fleet: &Fleet) -> [SocketAddr; 2] {
     let config = || plain_config(fleet.urls()).server_deadline(SERVER_DEADLINE).build().unwrap();
-    let service = |config| app(config).unwrap().route("/unlocked", get(async || ()));
+    let service = |config| app(config).route("/unlocked", get(async || ()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let first = config();

@@ -2,6 +2,7 @@
 
 mod broken_log;
 mod repeated_signals;
+mod running_handlers;
 mod serve;
 mod shared_redlock;
 mod virtual_time;

@@ -16,6 +16,7 @@ use tokio::{sync::Barrier, time};
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::extract::{Exclusive, LockAccess, Write};
+use tower_redlock::layer::Disconnect;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
 
 use crate::support::send;
@@ -159,7 +160,7 @@ fn instance(redlock: Redlock, work: Spending) -> Router {
         .layer(within(LONG_TTL))
         .route("/tenant/{name}", route().layer(lock.clone().tenant(|_: &Parts| "acme")))
         .route("/limit/{name}", route().layer(within(LIMIT)))
-        .route("/disconnect/{name}", route().layer(lock))
+        .route("/disconnect/{name}", route().layer(lock.on_disconnect(Disconnect::Cancel)))
         .with_state(work)
 }
 
@@ -250,6 +251,12 @@ async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
             }
             let first = time::timeout(HANG, first).await.expect("the handler is stopped");
             assert_eq!(first.ok().map(|response| response.unwrap().status().as_u16()), status);
+            if status == Some(500) {
+                // The commit outlasts the TTL for which a stopped handler keeps its key.
+                time::pause();
+                time::sleep(LONG_TTL + LIMIT).await;
+                time::resume();
+            }
 
             let second = tokio::spawn(send(app, Request::post("/usual/ab")));
             bank.blocks(2).await;

@@ -73,7 +73,9 @@ async fn deposit(State(balance): State<Balance>) -> Extension<Uncommitted> {
 #[derive(Clone, Copy, Debug)]
 enum Layer {
     Commit,
-    /// `scope_only` without `finish_within`.
+    /// `scope_only` with the default for a disconnect.
+    DefaultScope,
+    /// `scope_only` with `Disconnect::Cancel`.
     CancelledScope,
     /// `scope_only` with `Disconnect::Detach`, and without a limit.
     UnlimitedScope,
@@ -86,7 +88,9 @@ enum Layer {
     AccountKey,
     /// `scope_only` with `finish_within` of an hour.
     PatientScope,
-    /// A lock on the account without `finish_within`.
+    /// A lock on the account with the default for a disconnect.
+    DefaultAccountKey,
+    /// A lock on the account with `Disconnect::Cancel`.
     CancelledAccountKey,
     Once,
     OnceWithTenant,
@@ -108,7 +112,8 @@ impl Layer {
             .wait(HOUR);
         match self {
             Commit => app.route_layer(from_fn_with_state(balance.clone(), commit)),
-            CancelledScope => app.route_layer(scope),
+            DefaultScope => app.route_layer(scope),
+            CancelledScope => app.route_layer(scope.on_disconnect(Disconnect::Cancel)),
             UnlimitedScope => app.route_layer(scope.on_disconnect(Disconnect::Detach)),
             Scope => app.route_layer(finishing(scope)),
             Tenant => app.route_layer(finishing(scope).tenant(tenant)),
@@ -119,7 +124,10 @@ impl Layer {
             Session => app.route_layer(finishing(constant("session:alice"))),
             AccountKey => app.route_layer(finishing(constant("account:7"))),
             PatientScope => app.route_layer(scope.finish_within(HOUR).unwrap()),
-            CancelledAccountKey => app.route_layer(constant("account:7").wait(HOUR)),
+            DefaultAccountKey => app.route_layer(constant("account:7").wait(HOUR)),
+            CancelledAccountKey => {
+                app.route_layer(constant("account:7").wait(HOUR).on_disconnect(Disconnect::Cancel))
+            }
             Once => app.route_layer(once),
             OnceWithTenant => app.route_layer(once.lock(|lock| Ok(lock.tenant(tenant))).unwrap()),
             OptionalOnce => app.route_layer(once.key_field("key").optional()),
@@ -146,7 +154,9 @@ impl Bank {
             sleep(5 * MINUTE).await;
             deposit(state).await
         };
-        let has_key = layers.iter().any(|layer| matches!(layer, AccountKey | CancelledAccountKey));
+        let has_key = layers
+            .iter()
+            .any(|layer| matches!(layer, AccountKey | DefaultAccountKey | CancelledAccountKey));
         let route = if has_key { post(deposit) } else { post(locked) };
         let route = route.merge(get(slow));
         let mut app = Router::new().route("/{account}", route).with_state(balance.clone());
@@ -190,6 +200,10 @@ async fn commits_a_get_whose_client_leaves(layers: &[Layer]) -> bool {
 }
 
 const ADVISED: &[&[Layer]] = &[
+    &[DefaultScope, Commit],
+    &[DefaultAccountKey, Commit],
+    &[Once, DefaultAccountKey, Commit],
+    &[OptionalOnce, DefaultScope, Commit],
     &[Scope, Commit],
     &[AccountKey, Commit],
     &[ReadBody, AccountKey, ConcurrencyLimit, Commit],
@@ -243,7 +257,7 @@ async fn a_lock_layer_inside_of_the_commit_loses_deposits_whatever_is_outside() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_finish_within_outside_of_the_commit_only_a_disconnect_loses_an_update() {
+async fn with_cancel_outside_of_the_commit_only_a_disconnect_loses_an_update() {
     let cancelled: &[&[Layer]] =
         &[&[CancelledScope, Commit], &[CancelledAccountKey, Commit, Scope]];
     for layers in cancelled {

@@ -1,20 +1,17 @@
 //! The fixes that the errors for a missing layer advise.
 
-use std::time::Duration;
-
 use axum::routing::{MethodRouter, post};
 use axum::{Router, extract::Path, handler::Handler};
 use http::Request;
-use redlock_core::{Key, LockError, Redlock};
+use redlock_core::{Key, Redlock};
 use tower_redlock::idempotency::PendingRecord;
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
 
-use super::{MINUTE, status_of};
+use super::status_of;
 use crate::support::{problem, send};
 
 /// The code of [`as_advised`].
-const ADVICE: &str =
-    "`post(handler).route_layer(RedlockLayer::scope_only(redlock).finish_within(limit)?)`";
+const ADVICE: &str = "`post(handler).route_layer(RedlockLayer::scope_only(redlock))`";
 
 /// A route's layer is inside of the router's middleware, so the advice needs this condition.
 const CONDITION: &str = "if a middleware commits, add the layer outside of that middleware instead";
@@ -22,9 +19,8 @@ const CONDITION: &str = "if a middleware commits, add the layer outside of that 
 fn as_advised<T: 'static, S: Clone + Send + Sync + 'static>(
     handler: impl Handler<T, S>,
     redlock: Redlock,
-    limit: Duration,
-) -> Result<MethodRouter<S>, LockError> {
-    Ok(post(handler).route_layer(RedlockLayer::scope_only(redlock).finish_within(limit)?))
+) -> MethodRouter<S> {
+    post(handler).route_layer(RedlockLayer::scope_only(redlock))
 }
 
 #[derive(serde::Deserialize)]
@@ -48,13 +44,13 @@ async fn assert_advised<T: 'static>(handler: impl Handler<T, ()>) {
     assert!(error.contains(CONDITION), "{error}");
     assert!(!error.contains(".layer("), "{error}");
 
-    let route = as_advised(handler, Redlock::in_memory(), MINUTE).unwrap();
+    let route = as_advised(handler, Redlock::in_memory());
     let app = Router::new().route("/{cabin}", route);
     assert_eq!(status_of(&app, Request::post("/7"), "").await, Some(200));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_error_for_a_missing_lock_layer_advises_finish_within_on_the_route() {
+async fn the_error_for_a_missing_lock_layer_advises_a_layer_on_the_route() {
     assert_advised(async |_: Locked<Path<Cabin>>| {}).await;
     assert_advised(async |_: Option<Locked<Path<Cabin>>>| {}).await;
     assert_advised(async |_: Locked<Path<Cabin>, tower_redlock::extract::Write>| {}).await;
@@ -76,6 +72,7 @@ mod on_postgresql {
     use redlock_core::Config;
     use redlock_tests::{HANG, LONG_TTL, eventually};
     use sqlx::{PgPool, query, raw_sql};
+    use tower_redlock::layer::Disconnect;
 
     use super::*;
     use crate::recipes::checked_writes::Bank;
@@ -131,14 +128,15 @@ mod on_postgresql {
 
     #[tokio::test]
     async fn the_advised_layer_gives_one_row_if_a_client_leaves_during_its_insert() {
-        let route = as_advised(sell, redlock(), LONG_TTL).unwrap();
+        let route = as_advised(sell, redlock());
 
         assert_eq!(sell_after_a_disconnect(route).await, (423, 1));
     }
 
     #[tokio::test]
-    async fn a_layer_without_finish_within_gives_two_rows_if_a_client_leaves_during_its_insert() {
-        let route = post(sell).route_layer(RedlockLayer::scope_only(redlock()).wait(HANG));
+    async fn a_layer_with_cancel_gives_two_rows_if_a_client_leaves_during_its_insert() {
+        let layer = RedlockLayer::scope_only(redlock()).wait(HANG);
+        let route = post(sell).route_layer(layer.on_disconnect(Disconnect::Cancel));
 
         assert_eq!(sell_after_a_disconnect(route).await, (201, 2));
     }

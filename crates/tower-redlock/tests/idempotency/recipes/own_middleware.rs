@@ -330,6 +330,10 @@ async fn a_handler_that_is_stopped_halfway_is_not_listed_and_runs_again() {
     let (stopped, ()) = tokio::join!(post_message(&app), exceed_the_limit);
     let unfinished = once.recovery().unfinished(10).await.unwrap();
     service.messages.gate.open();
+    // A stopped handler keeps its key for one TTL.
+    tokio::time::pause();
+    tokio::time::advance(LONG_TTL + Duration::from_secs(1)).await;
+    tokio::time::resume();
     let retry = post_message(&app).await;
 
     assert_eq!(stopped.status(), 500);

@@ -1,12 +1,10 @@
 //! The `pool` example, whose balances are in the database of its locks.
 
-use std::time::Duration;
-
 use axum::extract::{Path, State};
 use axum::{Router, routing::post};
 use bb8_redis::{RedisConnectionManager, bb8::Pool, redis::AsyncCommands};
 use http::{Request, StatusCode};
-use redlock_core::{LockError, Redlock};
+use redlock_core::Redlock;
 use redlock_tests::{Fleet, assert_printed, plain_config};
 use tower_redlock::{RedlockLayer, key};
 
@@ -36,17 +34,17 @@ fn unavailable(error: impl std::fmt::Display) -> StatusCode {
 }
 // The recipe ends.
 
-fn app(redlock: &Redlock, redis: Redis) -> Result<Router, LockError> {
+#[allow(clippy::let_and_return, reason = "the example prints the statement")]
+fn app(redlock: &Redlock, redis: Redis) -> Router {
     // The recipe begins.
     let account = key::path_params(|id: String| format!("account:{id}"));
-    let lock =
-        RedlockLayer::new(redlock.clone(), account).finish_within(Duration::from_secs(60))?;
+    let lock = RedlockLayer::new(redlock.clone(), account);
     let app = Router::new()
         .route("/accounts/{id}/withdrawals", post(withdraw))
         .route_layer(lock)
         .with_state(redis);
     // The recipe ends.
-    Ok(app)
+    app
 }
 
 #[test]
@@ -61,7 +59,7 @@ async fn no_name_of_an_account_reaches_the_lock_or_the_balance_of_another() {
     let manager = RedisConnectionManager::new(fleet.urls()[0].as_str()).unwrap();
     let redis = Pool::builder().build(manager).await.unwrap();
     let config = plain_config(fleet.urls()).key_prefix("bank:").server_deadline(SERVER_DEADLINE);
-    let app = app(&Redlock::new(config.build().unwrap()), redis).unwrap();
+    let app = app(&Redlock::new(config.build().unwrap()), redis);
 
     for account in ["bank:account:7", "bank%3Aaccount%3A8", "balance:7", "account:7", "7", "8"] {
         let request = Request::post(format!("/accounts/{account}/withdrawals"));

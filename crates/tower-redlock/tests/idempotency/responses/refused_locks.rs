@@ -334,7 +334,10 @@ async fn a_lock_that_the_handler_loses_leaves_the_request_unfinished() {
         let app = Router::new().route("/{account}", post(pending::<()>));
         let app = app.layer(inner.on_rejection(Rejection::convert::<ApiError>)).layer(once.clone());
 
-        assert_eq!([pay(&app).await, pay(&app).await], [(500, false), (409, false)]);
+        assert_eq!(pay(&app).await, (500, false));
+        assert_eq!(pay(&app).await, (423, false), "the last statement may still run");
+        sleep(crate::support::AFTER_STOP).await;
+        assert_eq!(pay(&app).await, (409, false));
         assert_eq!(once.recovery().unfinished(9).await.unwrap().len(), 1);
     }
 }

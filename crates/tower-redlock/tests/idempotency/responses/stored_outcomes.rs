@@ -368,6 +368,7 @@ async fn a_handler_that_an_inner_layer_stops_for_its_lost_lock_is_not_run_again(
     for kind in ["lock-lost", "outcome-unknown"] {
         let refused = problem(send(&app, keyed("k"), "").await).await;
         assert_eq!(refused["type"], format!("https://docs.rs/tower-redlock/#{kind}"));
+        tokio::time::sleep(crate::support::AFTER_STOP).await;
     }
 
     assert_eq!(work.times(), 1);

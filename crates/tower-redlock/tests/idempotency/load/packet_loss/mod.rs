@@ -11,7 +11,7 @@ use axum::{Router, extract::Query};
 use futures_util::future::join_all;
 use http::Request;
 use http::request::{Builder, Parts};
-use redlock_core::{Config, Key, LockError, Redlock};
+use redlock_core::{Config, Key, Redlock};
 use redlock_tests::{
     Fleet, HANG, Postgres, Proxy, RedisServer, all_vote, eventually, guarded_config, provision,
 };
@@ -72,7 +72,7 @@ async fn three_servers_bear_lost_packets_as_well_as_one() {
         let redlock = Redlock::new(config.clone());
         provision(&redlock).await;
         all_vote(&redlock).await;
-        let service = serve(app(config).unwrap()).await;
+        let service = serve(app(config)).await;
         eventually(HANG, "a lock", async || status(service, redemption()).await == 200).await;
         (fleet, service)
     };

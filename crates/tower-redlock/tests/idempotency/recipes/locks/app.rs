@@ -1,13 +1,12 @@
 // The router of the tutorial. Each test that includes this file has its own `redeem`.
 
 // The recipe begins.
-fn app(config: Config) -> Result<Router, LockError> {
+fn app(config: Config) -> Router {
     let account = key::path_params(|id: AccountId| format!("account:{}", id.account));
-    let app = Router::new()
+    Router::new()
         .route("/accounts/{account}/redeem", post(redeem))
-        .layer(RedlockLayer::new(config, account).finish_within(Duration::from_secs(60))?)
-        .route("/health", get("ok")); // after the layer, so it is not locked
-    Ok(app)
+        .layer(RedlockLayer::new(config, account))
+        .route("/health", get("ok")) // after the layer, so it is not locked
 }
 // The recipe ends.
 

@@ -51,12 +51,17 @@ async fn assert_survives(app: &Router, path: &str) {
         send("none").await
     };
     assert_eq!(tokio::join!(send("slow"), second).1, Some(423));
-    for fault in ["error", "panic", "hang"] {
+    for fault in ["error", "panic"] {
         sleep(MINUTE).await;
         assert!(send(fault).await.is_none_or(|status| status >= 500), "{fault}");
         sleep(MINUTE).await;
         assert_eq!(send("none").await, Some(200), "{fault}");
     }
+
+    let hangs = Request::post(path).header(COOKIE, "session=1").header("fault", "hang");
+    let _stopped_or_left = timeout(2 * MINUTE, crate::send(app, hangs, "")).await;
+    sleep(MINUTE).await;
+    assert_eq!(send("none").await, Some(200));
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,31 +89,29 @@ async fn redeem(_: Locked<Query<VoucherId>>, headers: HeaderMap) -> StatusCode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_key_function_of_the_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
+async fn the_key_function_of_the_readme_frees_its_key_after_each_fault() {
     let config = Config::memory().build().unwrap();
     let withdraw = faulty;
     // The recipe begins.
     let account = key::path_params(|id: u64| format!("account:{id}"));
-    let lock = RedlockLayer::new(config.clone(), account).finish_within(Duration::from_secs(60))?;
+    let lock = RedlockLayer::new(config.clone(), account);
 
     // One withdrawal per account at a time. A competing request gets 423 Locked.
     let app = Router::new().route("/accounts/{id}/withdrawals", post(withdraw)).layer(lock);
     // The recipe ends.
 
     assert_survives(&app, "/accounts/7/withdrawals").await;
-    Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_extractor_of_the_readme_frees_its_key_after_each_fault() -> Result<(), LockError> {
+async fn the_extractor_of_the_readme_frees_its_key_after_each_fault() {
     let config = Config::memory().build().unwrap();
     // The recipe begins.
-    let locks = RedlockLayer::scope_only(config.clone()).finish_within(Duration::from_secs(60))?;
+    let locks = RedlockLayer::scope_only(config.clone());
     let app = Router::new().route("/redeem", post(redeem)).layer(locks);
     // The recipe ends.
 
     assert_survives(&app, "/redeem?voucher=1").await;
-    Ok(())
 }
 
 #[test]
@@ -117,7 +120,7 @@ fn the_tutorial_has_the_router_that_is_tested() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_route_of_the_tutorial_frees_its_key_after_each_fault() -> Result<(), LockError> {
+async fn the_route_of_the_tutorial_frees_its_key_after_each_fault() {
     #[cfg(feature = "serve")]
     #[allow(dead_code, reason = "only compiled, because its port is fixed")]
     // The recipe begins.
@@ -128,13 +131,12 @@ async fn the_route_of_the_tutorial_frees_its_key_after_each_fault() -> Result<()
         let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
         println!("listening on http://{}", listener.local_addr()?);
         // Serves until SIGTERM or Ctrl-C, and then lets running requests finish.
-        tower_redlock::serve(listener, app(config.clone())?, config).await?;
+        tower_redlock::serve(listener, app(config.clone()), config).await?;
         Ok(())
     }
     // The recipe ends.
 
-    assert_survives(&app(Config::memory().build().unwrap())?, "/accounts/7/redeem?voucher=1").await;
-    Ok(())
+    assert_survives(&app(Config::memory().build().unwrap()), "/accounts/7/redeem?voucher=1").await;
 }
 
 #[tokio::test]
@@ -150,7 +152,7 @@ async fn the_router_of_the_tutorial_locks_only_the_routes_before_its_layer_on_tw
     let groups = [Group::named("first", first), Group::named("second", second)];
     let config = Config::cluster(groups).build()?;
     // The recipe ends.
-    let app = app(config)?;
+    let app = app(config);
     let get = async |path| status_of(&app, Request::get(path), "").await;
     // A busy machine can miss the default deadline of the servers.
     let gets = async |path, status| {
@@ -298,12 +300,10 @@ async fn the_middleware_without_the_layer_has_one_key_for_each_order() {
 
 #[rustfmt::skip]
 #[tokio::test(start_paused = true)]
-async fn the_stack_of_layers_frees_its_key_after_each_fault() -> Result<(), LockError> {
+async fn the_stack_of_layers_frees_its_key_after_each_fault() {
     // The recipe begins.
     let account = key::path_params(|id: u64| format!("account:{id}"));
-    let lock = RedlockLayer::new(Redlock::in_memory(), account)
-        .methods([Method::POST])
-        .finish_within(Duration::from_secs(60))?;
+    let lock = RedlockLayer::new(Redlock::in_memory(), account).methods([Method::POST]);
 
     let in_time = TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, Duration::from_secs(30));
     let app: Router = Router::new()
@@ -321,7 +321,6 @@ async fn the_stack_of_layers_frees_its_key_after_each_fault() -> Result<(), Lock
         );
     // The recipe ends.
     assert_survives(&app, "/accounts/7/withdrawals").await;
-    Ok(())
 }
 
 // The recipe begins.
@@ -335,17 +334,15 @@ fn session_key(request: &Parts) -> Option<Key> {
 // The recipe ends.
 
 #[tokio::test(start_paused = true)]
-async fn the_lock_of_a_session_is_free_after_each_fault() -> Result<(), LockError> {
+async fn the_lock_of_a_session_is_free_after_each_fault() {
     let add_item = faulty;
     // The recipe begins.
     let per_session = RedlockLayer::new(Redlock::in_memory(), key::optional(session_key))
-        .wait(Duration::from_secs(10))
-        .finish_within(Duration::from_secs(60))?;
+        .wait(Duration::from_secs(10));
     let app: Router = Router::new()
         .route("/cart", post(add_item))
         // Add your session layer here. The last layer is the outermost.
         .route_layer(per_session);
     // The recipe ends.
     assert_survives(&app, "/cart").await;
-    Ok(())
 }
