@@ -9,7 +9,7 @@ use redlock_core::config::Server;
 fn texts_about(url: &str) -> String {
     let server = Server::from(url);
     let debug = format!("{server:?}");
-    match Config::servers([server]).build() {
+    match Config::servers([server]).key_prefix("").build() {
         Ok(config) => format!("{debug} {config:?}"),
         Err(error) => format!("{debug} {error} {error:?}"),
     }

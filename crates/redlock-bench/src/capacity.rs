@@ -27,8 +27,8 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
         let mut groups: Vec<_> = groups.map(|(name, urls)| Group::named(name, urls)).collect();
         let config = match load {
             // Every key moves from the first group to the second one.
-            2 => Config::cluster(groups.split_off(1)).previous(groups).epoch(1),
-            _ => Config::cluster(groups),
+            2 => Config::cluster(groups.split_off(1)).key_prefix("").previous(groups).epoch(1),
+            _ => Config::cluster(groups).key_prefix(""),
         };
         let contender = Contender::Ours(connect(config).await?);
         warm_up(&fleet, &contender).await?;

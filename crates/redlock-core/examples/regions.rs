@@ -23,7 +23,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .username("locker")
             .auth(password.as_str())
     });
-    let config = Config::servers(regions)
+    let config = Config::servers(regions).key_prefix("shop:")
         .ttl(Duration::from_secs(30))
         // A majority needs two regions, so the deadline has to cover the round trip to another
         // region.

@@ -48,10 +48,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let no_delay = TcpSettings::default().set_nodelay(true);
     let address = "redis://localhost".into_connection_info()?.set_tcp_settings(no_delay);
     let redis: Redis = Pool::builder().build(RedisConnectionManager::new(address)?).await?;
-    // With the default settings, `RedlockLayer::new` can take `redis.clone()` itself. The locks
-    // are in the database of the pool, and the `REDLOCK_…` variables have no effect. The short
-    // `max_ttl` is for development, where Redis and the service start together: a new server grants
-    // no locks for that long.
+    // The locks are in the database of the pool, and the `REDLOCK_…` variables have no effect. The
+    // short `max_ttl` is for development, where Redis and the service start together: a new server
+    // grants no locks for that long.
     let config =
         Config::servers([redis.clone()]).key_prefix("bank:").max_ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.build()?);

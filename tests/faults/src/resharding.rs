@@ -45,10 +45,10 @@ impl Groups {
     pub(crate) fn config(self, urls: &[String], epoch: u32) -> ConfigBuilder {
         let (old, new) = urls.split_at(urls.len() / 2);
         let old = || Group::named("old", old);
-        let both = || Config::cluster([old(), Group::named("new", new)]);
+        let both = || Config::cluster([old(), Group::named("new", new)]).key_prefix("");
         match self {
-            Self::One => Config::servers(urls.iter().map(String::as_str)).epoch(epoch),
-            Self::Previous => Config::cluster([old()]).epoch(epoch),
+            Self::One => Config::servers(urls.iter().map(String::as_str)).key_prefix("").epoch(epoch),
+            Self::Previous => Config::cluster([old()]).key_prefix("").epoch(epoch),
             Self::Both => both().previous([old()]).epoch(epoch + 1),
             Self::Next => both().epoch(epoch + 1),
         }

@@ -18,7 +18,7 @@ fn assert_is_exported(name: &'static str, render: impl Fn() -> String) {
         redlock.lock("a").name(name).await.unwrap().release().await;
         let _held = redlock.lock("b").name(name).await.unwrap();
 
-        let down = Redlock::new(Config::servers([stopped]).build().unwrap());
+        let down = Redlock::new(Config::servers([stopped]).key_prefix("").build().unwrap());
         let layer = RedlockLayer::new(down, key::path()).on_unavailable(OnUnavailable::RunUnlocked);
         let handler = service_fn(async |_| Ok::<_, Infallible>(Response::new(String::new())));
         layer.layer(handler).oneshot(Request::new(String::new())).await.unwrap();

@@ -14,9 +14,9 @@ fn an_application_locks_on_its_pool() {
     block_on(async {
         let manager = RedisConnectionManager::new(redis.url()).unwrap();
         let pool = Pool::builder().build(manager).await.unwrap();
-        let _layer = RedlockLayer::new(pool.clone(), key::path());
-        let config = Config::servers([Server::from(pool)]).safety(Safety::Plain).build().unwrap();
+        let config = Config::servers([Server::from(pool)]).key_prefix("").safety(Safety::Plain).build().unwrap();
         let redlock = Redlock::new(config);
+        let _layer = RedlockLayer::new(redlock.clone(), key::path());
         let guard = redlock.lock("order").await.unwrap();
         assert!(redlock.try_lock("order").await.unwrap_err().is_contended());
         guard.release().await;

@@ -87,7 +87,7 @@ fn current_thread() -> Runtime {
 }
 
 async fn lock_and_block(urls: &[String]) {
-    let config = Config::servers(urls.iter().map(lock_server)).ttl(Duration::from_secs(2));
+    let config = Config::servers(urls.iter().map(lock_server)).key_prefix("").ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.server_deadline(Duration::from_millis(900)).build().unwrap());
     provision(&redlock).await;
     let guard = redlock.lock("order").await.unwrap();
@@ -104,7 +104,7 @@ async fn lock_and_block(urls: &[String]) {
 }
 
 fn redlock(urls: &[&str]) -> Redlock {
-    let config = Config::servers(urls.iter().map(lock_server))
+    let config = Config::servers(urls.iter().map(lock_server)).key_prefix("")
         .safety(Safety::Plain)
         .server_deadline(Duration::from_secs(2))
         .retry_interval(Duration::from_millis(2), Duration::from_millis(30));

@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         _ => Builder::new_current_thread().enable_all().build()?,
     };
     let urls: Vec<String> = env::args().skip(2).collect();
-    let config = if urls.is_empty() { Config::memory() } else { Config::servers(urls) };
+    let config = if urls.is_empty() { Config::memory() } else { Config::servers(urls).key_prefix("") };
     let config = config
         .safety(Safety::Plain)
         .ttl(LONG_TTL)

@@ -27,7 +27,7 @@ const SHORT: Duration = Duration::from_secs(6);
 const BEYOND_SHORT: Duration = Duration::from_secs(8);
 
 async fn redlock(fleet: &Fleet, safety: Safety, ttl: Duration) -> Redlock {
-    let config = Config::servers(fleet.urls())
+    let config = Config::servers(fleet.urls()).key_prefix("")
         .safety(safety)
         .ttl(ttl)
         .max_ttl(LONG_TTL)

@@ -21,7 +21,7 @@ const TTL: Duration = Duration::from_secs(2);
 const SERVER_DEADLINE: Duration = Duration::from_secs(2);
 
 fn config(fleet: &Fleet, ttl: Duration, own_thread: bool) -> ConfigBuilder {
-    let config = Config::servers(fleet.urls()).ttl(ttl).safety(Safety::Plain);
+    let config = Config::servers(fleet.urls()).key_prefix("").ttl(ttl).safety(Safety::Plain);
     config.server_deadline(ttl / 4).own_thread(own_thread)
 }
 
@@ -95,7 +95,7 @@ fn an_overdue_renewal_that_arrives_after_the_release_leaves_no_key() {
         let server = RedisServer::options().acl(WITHOUT_CLIENT_KILL);
         let server = servers.block_on(server.start());
         let proxy = servers.block_on(Proxy::in_front_of(&server));
-        let config = Config::servers([proxy.url()]).safety(safety).ttl(8 * SERVER_DEADLINE);
+        let config = Config::servers([proxy.url()]).key_prefix("").safety(safety).ttl(8 * SERVER_DEADLINE);
         let config = config.server_deadline(SERVER_DEADLINE).build().unwrap();
         servers.block_on(async { provision(&Redlock::new(config.clone())).await });
         let until_a_renewal_is_held = async || {

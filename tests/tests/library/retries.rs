@@ -22,7 +22,7 @@ async fn proxies(fleet: &Fleet) -> Vec<Proxy> {
 
 /// Waits until the servers vote, and returns the configuration.
 async fn usable(proxies: &[Proxy], safety: Safety) -> ConfigBuilder {
-    let config = Config::servers(proxies.iter().map(Proxy::url)).safety(safety);
+    let config = Config::servers(proxies.iter().map(Proxy::url)).key_prefix("").safety(safety);
     let config = config.server_deadline(Duration::from_secs(2));
     let first = Redlock::new(config.clone().build().unwrap());
     provision(&first).await;
@@ -59,7 +59,7 @@ async fn no_lock_fails_if_all_servers_stall_longer_than_the_deadline() {
 #[tokio::test]
 async fn answers_count_that_arrived_while_this_process_was_paused() {
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain);
     let redlock = Redlock::new(config.server_deadline(Duration::from_millis(50)).build().unwrap());
     all_answer(&redlock).await;
     // A busy machine can only prolong a pause, so the best of several rounds counts.
@@ -251,7 +251,7 @@ async fn a_distant_server_in_quarantine_has_time_to_answer() {
         proxy.delay_replies(Duration::from_millis(30));
     }
     in_step_with(&fleet, async {
-        let redlock = lasting(Config::servers(proxies.iter().map(Proxy::url)));
+        let redlock = lasting(Config::servers(proxies.iter().map(Proxy::url)).key_prefix(""));
         let is_quarantined = async || redlock.try_lock("other").await.unwrap_err().is_quarantined();
         eventually(HANG, "the quarantine", &is_quarantined).await;
         // A shorter deadline would apply only after the running one, which is four round trips.

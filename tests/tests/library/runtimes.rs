@@ -25,7 +25,7 @@ fn runtime(threads: usize) -> Runtime {
 /// A client without connections, on servers that vote.
 async fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
     let config = || {
-        Config::servers(fleet.urls())
+        Config::servers(fleet.urls()).key_prefix("")
             .safety(safety)
             .server_deadline(SERVER_DEADLINE)
             .build()
@@ -82,7 +82,7 @@ fn a_lease_is_renewed_after_the_end_of_the_runtime_that_renewed_it() {
     const TTL: Duration = Duration::from_secs(8);
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(TTL);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(TTL);
     let redlock = Redlock::new(config.server_deadline(SERVER_DEADLINE).build().unwrap());
     let first = runtime(1);
     let second = runtime(1);
@@ -103,7 +103,7 @@ fn a_lease_is_renewed_after_the_end_of_the_runtime_that_renewed_it() {
 fn a_lock_fails_while_the_runtime_of_its_connections_is_idle() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain);
     let redlock = Redlock::new(config.build().unwrap());
     let idle = runtime(0);
     let _guard = idle.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap();
@@ -117,7 +117,7 @@ fn a_lock_fails_while_the_runtime_of_its_connections_is_idle() {
 fn a_release_after_close_ends_while_the_runtime_of_its_connections_is_idle() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain);
     let redlock = Redlock::new(config.build().unwrap());
     let idle = runtime(0);
     let guard = idle.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap();
@@ -134,7 +134,7 @@ fn a_lease_is_renewed_while_its_runtime_is_idle() {
     const TTL: Duration = Duration::from_secs(6);
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(TTL);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(TTL);
     let redlock = Redlock::new(config.server_deadline(SERVER_DEADLINE).build().unwrap());
     let idle = runtime(0);
     let lock = |renews| idle.block_on(redlock.lock("order").wait(HANG).renew(renews).into_future());
@@ -155,7 +155,7 @@ fn a_lease_is_renewed_while_its_runtime_is_idle() {
 fn a_release_that_min_hold_delays_is_sent_after_the_end_of_the_runtime_of_the_timers() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL);
     let config = config.max_ttl(LONG_TTL).server_deadline(SERVER_DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
     let first = runtime(1);
@@ -172,7 +172,7 @@ fn a_release_that_min_hold_delays_is_sent_after_the_end_of_the_runtime_of_the_ti
 fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(Duration::from_secs(6));
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(Duration::from_secs(6));
     let config = config.server_deadline(SERVER_DEADLINE).build().unwrap();
     let redlock = Redlock::new(config);
 
@@ -200,7 +200,7 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
 fn close_sends_the_releases_that_another_runtime_has_left() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL);
     let config = config.max_ttl(LONG_TTL).server_deadline(SERVER_DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
     let first = runtime(1);

@@ -143,7 +143,7 @@ async fn a_restarted_server_keeps_its_port_and_loses_its_data() {
 #[tokio::test]
 async fn a_monitor_counts_commands_from_the_network_but_not_from_scripts() {
     let fleet = Fleet::start(3).await;
-    let settings = Config::servers(fleet.urls()).safety(Safety::Plain);
+    let settings = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain);
     let redlock = Redlock::new(settings.server_deadline(Duration::from_secs(2)).build().unwrap());
     // Connections send additional commands when they are opened, so that has to be over.
     all_answer(&redlock).await;

@@ -15,7 +15,7 @@ const MAX_TTL: Duration = Duration::from_secs(2);
 const STEP: &str = "run `redlock run first-contact -- true`";
 
 fn settings(fleet: &Fleet) -> ConfigBuilder {
-    Config::servers(fleet.urls()).max_ttl(MAX_TTL).server_deadline(MAX_TTL / 4)
+    Config::servers(fleet.urls()).key_prefix("").max_ttl(MAX_TTL).server_deadline(MAX_TTL / 4)
 }
 
 /// Lets the servers vote, and leaves no process connected to them.
@@ -28,7 +28,7 @@ async fn used_with(settings: ConfigBuilder) {
 
 async fn redlock(fleet: &Fleet, variables: &[(&str, &str)], arguments: &[&str]) -> Ended {
     let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
-    command.env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_MAX_TTL", "2s");
+    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_MAX_TTL", "2s");
     command.envs(variables.iter().copied()).args(arguments).kill_on_drop(true);
     ended(command).await
 }
@@ -82,7 +82,7 @@ async fn a_move_that_began_with_wrong_servers_continues_with_a_larger_epoch() {
     let new = Fleet::start(3).await;
     used_with(settings(&old)).await;
     let wrong = Fleet::start(2).await;
-    let mistaken = Config::servers([new.urls(), wrong.urls()].concat()).max_ttl(MAX_TTL);
+    let mistaken = Config::servers([new.urls(), wrong.urls()].concat()).key_prefix("").max_ttl(MAX_TTL);
     used_with(mistaken.previous([old.urls()]).epoch(1)).await;
     let previous = old[0].url();
     let moving = |epoch| [("REDLOCK_EPOCH", epoch), ("REDLOCK_PREVIOUS", &*previous)];
@@ -98,7 +98,7 @@ async fn a_move_that_began_with_wrong_servers_continues_with_a_larger_epoch() {
 async fn doctor_fails_before_a_group_is_removed_until_the_other_one_knows_of_it() {
     let eu = Fleet::start(1).await;
     let us = Fleet::start(1).await;
-    used_with(Config::cluster([eu.urls(), us.urls()]).max_ttl(MAX_TTL)).await;
+    used_with(Config::cluster([eu.urls(), us.urls()]).key_prefix("").max_ttl(MAX_TTL)).await;
     let previous = format!("{};{}", eu[0].url(), us[0].url());
     let moving = [("REDLOCK_EPOCH", "1"), ("REDLOCK_PREVIOUS", &previous)];
 

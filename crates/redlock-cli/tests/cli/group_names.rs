@@ -91,7 +91,8 @@ async fn name_the_groups(safety: &str, ring: &str) {
         let mut variables = vec![
             ("REDLOCK_SERVERS", servers),
             ("REDLOCK_EPOCH", epoch),
-            ("REDLOCK_FLEET", "locks"),
+            ("REDLOCK_KEY_PREFIX", "app:"),
+("REDLOCK_FLEET", "locks"),
             ("REDLOCK_SAFETY", safety),
             ("REDLOCK_RING", ring),
             ("REDLOCK_MAX_TTL", "10s"),

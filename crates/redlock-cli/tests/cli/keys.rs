@@ -278,7 +278,8 @@ async fn ring_shows_the_group_of_each_key_and_the_keys_that_would_move() {
     };
     assert_eq!(ring(&[]).await.stdout, "order:43: eu\norder:44: us\n");
 
-    let new = r#"cluster = [
+    let new = r#"key_prefix = "app:"
+    cluster = [
         { name = "ap", servers = ["redis://ap-1"] },
         { name = "eu", servers = ["redis://eu-2"] },
         { name = "us", servers = ["redis://us-1"] },

@@ -56,7 +56,7 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
 #[tokio::test]
 async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
     let fleet = Fleet::start(1).await;
-    let config = Config::servers(fleet.urls()).label("web-1").server_deadline(DEADLINE);
+    let config = Config::servers(fleet.urls()).key_prefix("").label("web-1").server_deadline(DEADLINE);
     let holder = Redlock::new(config.build().unwrap());
     provision(&holder).await;
     keep_entries(&fleet, &holder).await;
@@ -85,7 +85,7 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
 async fn doctor_says_that_a_server_keeps_entries_and_whether_they_protect_but_advises_no_restart() {
     let options = RedisServer::options().maxmemory(32 << 20, "volatile-lru");
     let fleet = Fleet::start_with(1, options).await;
-    let config = Config::servers(fleet.urls()).server_deadline(DEADLINE);
+    let config = Config::servers(fleet.urls()).key_prefix("").server_deadline(DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
     // Whether the text names entries and their cost, and the two fields of the JSON.
     let doctor = async || {

@@ -59,7 +59,8 @@ impl Move {
             New => vec![("REDLOCK_SERVERS", new), epoch],
         };
         variables.extend([
-            ("REDLOCK_SAFETY", self.safety.into()),
+            ("REDLOCK_KEY_PREFIX", "\"\"".into()),
+("REDLOCK_SAFETY", self.safety.into()),
             ("REDLOCK_MAX_TTL", format!("{MAX_TTL:?}")),
             ("REDLOCK_SERVER_DEADLINE", "4s".into()),
         ]);

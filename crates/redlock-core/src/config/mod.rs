@@ -65,7 +65,7 @@ pub use crate::protocol::ring::RingScheme;
 /// use std::time::Duration;
 /// use redlock_core::Config;
 ///
-/// let config = Config::servers(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"])
+/// let config = Config::servers(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]).key_prefix("shop:")
 ///     .ttl(Duration::from_secs(5))
 ///     .build()?;
 /// assert_eq!(config.ttl(), Duration::from_secs(5));
@@ -93,6 +93,7 @@ pub use crate::protocol::ring::RingScheme;
 /// `tower-redlock` has both features too.
 ///
 /// ```toml
+/// key_prefix = "shop-locks:"
 /// ttl = "10s"
 /// retry_interval_base = "50ms"
 /// retry_interval_max = "3s"
@@ -164,7 +165,7 @@ impl Config {
     /// let second = ["redis://d", "redis://e", "redis://f"];
     /// // Each group owns about half of the keys.
     /// let groups = [Group::named("first", first), Group::named("second", second)];
-    /// let config = Config::cluster(groups).build()?;
+    /// let config = Config::cluster(groups).key_prefix("shop:").build()?;
     /// assert_eq!(config.groups().count(), 2);
     /// # Ok::<(), redlock_core::config::ConfigError>(())
     /// ```
@@ -184,13 +185,6 @@ impl Config {
     /// The default configuration of the memory backend.
     pub(crate) fn in_memory() -> Self {
         ConfigBuilder::memory().finish(vec![builder::memory_group()])
-    }
-
-    /// The default configuration for servers that were checked already.
-    #[cfg(feature = "bb8-redis")]
-    pub(crate) fn of_servers(servers: Vec<CheckedServer>) -> Self {
-        let group = CheckedGroup::new("servers", servers);
-        ConfigBuilder::new(Vec::new(), Source::Servers).finish(vec![group])
     }
 
     /// The default configuration of the memory backend, with the clock of a test.
@@ -430,7 +424,7 @@ impl Config {
     /// use redlock_core::Config;
     ///
     /// let groups = [Group::named("eu", ["redis://eu-1"]), Group::named("us", ["redis://us-1"])];
-    /// let config = Config::cluster(groups).build()?;
+    /// let config = Config::cluster(groups).key_prefix("shop:").build()?;
     /// assert_eq!(config.group_of("order:1001")?, "eu");
     /// assert_eq!(config.group_of("order:44")?, "us");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -513,7 +507,7 @@ mod tests {
 
     #[test]
     fn debug_shows_the_time_that_a_server_has_to_answer() {
-        let builder = || Config::servers(["redis://localhost"]);
+        let builder = || Config::servers(["redis://localhost"]).key_prefix("");
 
         let default = format!("{:?}", builder().build().unwrap());
         let chosen = format!("{:?}", builder().server_deadline(secs(2)).build().unwrap());
@@ -524,7 +518,7 @@ mod tests {
 
     #[test]
     fn the_defaults_are_those_of_the_documentation() {
-        let config = Config::servers(["redis://a", "redis://b", "redis://c"]).build().unwrap();
+        let config = Config::servers(["redis://a", "redis://b", "redis://c"]).key_prefix("").build().unwrap();
         let millis = Duration::from_millis;
 
         assert_eq!(config.ttl(), secs(10));
@@ -571,7 +565,7 @@ mod tests {
                 Moment::from_origin(secs(42))
             }
         }
-        let config = Config::servers(["redis://a"]).clock(Stopped).build().unwrap();
+        let config = Config::servers(["redis://a"]).key_prefix("").clock(Stopped).build().unwrap();
         assert_eq!(config.clock.now(), Moment::from_origin(secs(42)));
     }
 
@@ -579,14 +573,14 @@ mod tests {
     fn a_configuration_never_shows_passwords() {
         let servers = ["redis://u:s3cret@a", "rediss://:s3cret@b/1", "redis://u:s3cret@c:1"];
         let group = Group::named("eu", servers);
-        let builder = Config::cluster([group.clone()]);
+        let builder = Config::cluster([group.clone()]).key_prefix("");
         let config = builder.clone().build().unwrap();
 
         for shown in [format!("{group:?}"), format!("{builder:?}"), format!("{config:?}")] {
             assert!(shown.contains("b:6379/1") && !shown.contains("s3cret"), "{shown}");
         }
 
-        let error = Config::cluster([Group::from(servers), Group::from(servers)]).build();
+        let error = Config::cluster([Group::from(servers), Group::from(servers)]).key_prefix("").build();
         let error = error.unwrap_err();
         assert_eq!(error.field(), "cluster[1].servers[0]");
         for shown in [error.to_string(), format!("{error:?}")] {

@@ -148,7 +148,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     time(value(text).map_err(Flaw::fix)?)
 }
 
-fn trimmed(text: &str) -> &str {
+pub(super) fn trimmed(text: &str) -> &str {
     // Editors put a byte-order mark in front of a file, and text that is copied from a web page may
     // contain zero-width spaces.
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{200b}'))

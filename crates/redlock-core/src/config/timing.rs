@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn each_time_follows_from_the_ttl_and_the_server_deadline() {
         for (ttl, server_deadline, expected) in TIMES {
-            let mut builder = Config::servers(["redis://a"]).ttl(millis(ttl)).max_ttl(millis(ttl));
+            let mut builder = Config::servers(["redis://a"]).key_prefix("").ttl(millis(ttl)).max_ttl(millis(ttl));
             if let Some(deadline) = server_deadline {
                 builder = builder.server_deadline(millis(deadline));
             }
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn the_shortest_ttl_of_a_request_is_104_ms_unless_a_server_deadline_is_set() {
-        let default = Config::servers(["redis://a"]);
+        let default = Config::servers(["redis://a"]).key_prefix("");
         let written_down = default.clone().server_deadline(millis(500));
         for (builder, shortest) in [(default, 104), (written_down, 1_013)] {
             let config = builder.build().unwrap();

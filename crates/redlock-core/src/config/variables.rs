@@ -8,3 +8,6 @@ pub(super) const PREVIOUS_VARIABLE: &str = "REDLOCK_PREVIOUS";
 
 /// The environment variable of the epoch.
 pub(super) const EPOCH_VARIABLE: &str = "REDLOCK_EPOCH";
+
+/// The variable with the prefix of all keys.
+pub(super) const KEY_PREFIX_VARIABLE: &str = "REDLOCK_KEY_PREFIX";

@@ -60,7 +60,7 @@ fn build<T: std::fmt::Debug + Copy>(
     let mut built = Vec::new();
     for value in values {
         for safety in [Safety::Guarded, Safety::Plain] {
-            let builder = Config::servers(["redis://a"]).safety(safety);
+            let builder = Config::servers(["redis://a"]).key_prefix("").safety(safety);
             match set(builder, *value).build() {
                 Ok(config) => built.push(config),
                 Err(error) => {
@@ -119,7 +119,7 @@ fn an_extreme_setting_is_accepted_or_refused_with_the_fix() {
     for database in [0, u32::MAX] {
         for port in [0, 1, u16::MAX] {
             let server = Server::new("h").port(port).database(database);
-            assert_eq!(Config::servers([server]).build().is_ok(), port != 0);
+            assert_eq!(Config::servers([server]).key_prefix("").build().is_ok(), port != 0);
         }
     }
     for len in [0, 1, Key::MAX_LEN, Key::MAX_LEN + 1, 1 << 20] {
@@ -128,11 +128,11 @@ fn an_extreme_setting_is_accepted_or_refused_with_the_fix() {
         assert_eq!(Key::new(&long).is_ok(), (1..=Key::MAX_LEN).contains(&len));
         assert!(!Key::hashed(&long).as_bytes().is_empty());
         assert_eq!(long.parse::<Token>().is_ok(), (1..=128).contains(&len));
-        assert_eq!(Config::servers(["redis://a"]).label(&long).build().is_ok(), len == 1);
+        assert_eq!(Config::servers(["redis://a"]).key_prefix("").label(&long).build().is_ok(), len == 1);
 
         let prefixed = Config::servers(["redis://a"]).key_prefix(&long).build();
         assert_eq!(prefixed.is_ok(), len <= 256);
-        assert!(Config::servers(["redis://a"]).fleet(&long).build().is_ok());
+        assert!(Config::servers(["redis://a"]).key_prefix("").fleet(&long).build().is_ok());
     }
 }
 
@@ -222,7 +222,7 @@ async fn closing_ends_for_any_grace_period() {
         assert_eq!(closed.unreleased, 0, "{grace:?}");
     }
 
-    let nowhere = Config::servers(["redis://127.0.0.1:1"]).build().unwrap();
+    let nowhere = Config::servers(["redis://127.0.0.1:1"]).key_prefix("").build().unwrap();
     let redlock = Redlock::new(nowhere);
     assert!(redlock.try_lock("k").await.unwrap_err().is_unavailable());
     timeout(HANG, redlock.close(Duration::MAX)).await.expect("no hang");
@@ -246,7 +246,7 @@ impl Clock for Extreme {
 async fn a_clock_at_an_extreme_time_causes_no_panic() {
     for now in DURATIONS {
         for micros in [0, 1, i64::MAX as u64, u64::MAX] {
-            let nowhere = Config::servers(["redis://127.0.0.1:1"]).clock(Extreme(now, micros));
+            let nowhere = Config::servers(["redis://127.0.0.1:1"]).key_prefix("").clock(Extreme(now, micros));
             let redlock = Redlock::new(nowhere.max_retry(1).build().unwrap());
             let error = timeout(HANG, redlock.lock("k").into_future()).await.unwrap().unwrap_err();
             assert!(error.is_unavailable(), "{error}");
@@ -285,7 +285,7 @@ fn without_tokio<T: Send + 'static>(
 
 #[test]
 fn every_future_returns_an_error_without_a_tokio_runtime() {
-    let servers = Config::servers(["redis://127.0.0.1:1"]).build().unwrap();
+    let servers = Config::servers(["redis://127.0.0.1:1"]).key_prefix("").build().unwrap();
     let token: Token = "t:00112233445566778899aabbccddeeff".parse().unwrap();
     for redlock in [Redlock::new(servers.clone()), Redlock::in_memory()] {
         let config = servers.clone();

@@ -2,29 +2,27 @@
 
 use redlock_core::Redlock;
 
-/// The first argument of a layer: a [`Redlock`], or any value that converts to a `Redlock`. With
-/// the `bb8-redis` feature, this includes a pool of `bb8-redis` 0.26.
+/// The first argument of a layer: a [`Redlock`], or a [`Config`](redlock_core::Config).
 ///
-/// If your application uses another Redis client, create a `Redlock` from the URL of the server.
-/// The `Redlock` opens its own connections:
+/// A `Redlock` opens its own connections, so your application can use any Redis client beside it:
 ///
 /// ```
 /// use tower_redlock::redlock_core::{Config, Redlock};
 /// use tower_redlock::{RedlockLayer, key};
 ///
-/// let redlock = Redlock::new(Config::servers(["redis://redis.example.com"]).build()?);
+/// let config = Config::servers(["redis://redis.example.com"]).key_prefix("shop-locks:");
+/// let redlock = Redlock::new(config.build()?);
 /// let layer = RedlockLayer::new(redlock, key::path());
 /// # assert!(format!("{layer:?}").contains("RedlockLayer"));
 /// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be converted to a `Redlock`",
-    label = "neither a `Redlock` nor a pool of `bb8-redis` 0.26",
-    note = "pass `Redlock::new(Config::servers([url]).build()?)`; it opens its own connections, \
-            and works alongside `deadpool-redis`, `fred`, a `ConnectionManager` and any version \
-            of `bb8-redis`",
-    note = "a pool of `bb8-redis` 0.26 needs the feature `bb8-redis` of `tower-redlock`",
-    note = "for a `&Redlock` or a `&Pool`, pass a clone"
+    label = "neither a `Redlock` nor a `Config`",
+    note = "pass `Config::servers([url]).key_prefix(prefix).build()?`; a pool of `bb8-redis` 0.26 \
+            can take the place of the URL, with the feature `bb8-redis`",
+    note = "if the service has run without a prefix, as on a bare pool, its prefix is `\"\"`",
+    note = "for a `&Redlock` or a `&Config`, pass a clone"
 )]
 pub trait IntoRedlock: Into<Redlock> {}
 

@@ -63,7 +63,7 @@ pub(crate) fn connect(servers: &[RedisServer]) -> Result<Redlock, ConfigError> {
     let urls = servers.iter().map(|server| format!("redis://127.0.0.1:{}", server.port));
     // No lock lasts longer than `max_ttl` without a renewal. A server that lost
     // its data stays in quarantine for that long, until its old locks have expired.
-    let config = Config::servers(urls).max_ttl(Duration::from_secs(10));
+    let config = Config::servers(urls).key_prefix("payments:").max_ttl(Duration::from_secs(10));
     Ok(Redlock::new(config.server_deadline(Duration::from_secs(2)).build()?))
     // ANCHOR_END: servers
 }

@@ -147,6 +147,7 @@ async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_tw
 
     provider.answer(201);
     for (variable, value) in [
+        ("REDLOCK_KEY_PREFIX", "\"\""),
         ("REDLOCK_SERVERS", &*fleet.urls().join(",")),
         ("PAYMENTS_PROVIDER", &provider.url),
         ("PAYMENTS_HOSTS", "pay.example"),
@@ -285,7 +286,7 @@ async fn a_healthy_start_logs_no_warning_in_any_mode() {
         (
             "deployment",
             command(&postgres)
-                .envs([("REDLOCK_SERVERS", &*servers), ("REDLOCK_SERVER_DEADLINE", "4s")])
+                .env("REDLOCK_KEY_PREFIX", "\"\"").envs([("REDLOCK_SERVERS", &*servers), ("REDLOCK_SERVER_DEADLINE", "4s")])
                 .env("PAYMENTS_PROVIDER", &provider.url),
         ),
     ] {

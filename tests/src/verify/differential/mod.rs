@@ -220,7 +220,7 @@ fn adopt(real: Option<u64>, double: Option<&mut u64>, tolerance: Duration) -> Re
 
 /// A connection for the test kit, and one like those of the library.
 async fn connect(server: &RedisServer) -> (MultiplexedConnection, Wire) {
-    let config = Config::servers([server.url()]).build().unwrap();
+    let config = Config::servers([server.url()]).key_prefix("").build().unwrap();
     (server.connection().await, Wire::connect(&config).await.unwrap())
 }
 

@@ -42,9 +42,9 @@ fn reshardings() -> [Config; 3] {
     let old = || [Group::from(["redis://a"])];
     let new = || [["redis://a"], ["redis://b"]];
     [
-        Config::cluster(old()).epoch(3),
-        Config::cluster(new()).previous(old()).epoch(4),
-        Config::cluster(new()).epoch(4),
+        Config::cluster(old()).key_prefix("").epoch(3),
+        Config::cluster(new()).key_prefix("").previous(old()).epoch(4),
+        Config::cluster(new()).key_prefix("").epoch(4),
     ]
     .map(|builder| builder.ttl(SHORT).max_ttl(SHORT).build().unwrap())
 }

@@ -278,7 +278,7 @@ async fn a_max_ttl_that_leaves_dns_less_than_ten_seconds_is_warned_of_behind_a_n
     let pair = Pair::without_replication().await;
     let _resolver = Resolver::of("short.test");
     let config = |host: &str, max_ttl| {
-        let config = redlock_core::Config::servers(pair.url(host));
+        let config = redlock_core::Config::servers(pair.url(host)).key_prefix("");
         config.max_ttl(Duration::from_secs(max_ttl)).server_deadline(Duration::from_secs(4))
     };
     let warns =

@@ -11,7 +11,7 @@ use redlock_tests::{Certificates, HANG, RedisServer, eventually};
 use super::millis;
 
 fn client(server: impl Into<Server>) -> Redlock {
-    let config = Config::servers([server.into()]).safety(Safety::Plain);
+    let config = Config::servers([server.into()]).key_prefix("").safety(Safety::Plain);
     Redlock::new(config.server_deadline(millis(4_000)).build().unwrap())
 }
 

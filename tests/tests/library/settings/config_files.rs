@@ -46,6 +46,7 @@ async fn a_deserialized_configuration_is_applied() {
 async fn a_deserialized_cluster_uses_its_ring() {
     let fleet = Fleet::start(2).await;
     let config: Config = serde_json::from_value(json!({
+        "key_prefix": "",
         "cluster": [
             { "name": "eu", "servers": [fleet[0].url()] },
             { "name": "us", "servers": [fleet[1].url()] },
@@ -118,7 +119,8 @@ fn a_commented_line_of_the_documented_file_is_valid_too() {
 
 #[test]
 fn numbers_of_another_reader_can_be_texts() {
-    let text = r#"servers = [{ host = "a", port = "7000", database = "2", ssl = "false" }]"#;
+    let text = r#"key_prefix = "app:"
+servers = [{ host = "a", port = "7000", database = "2", ssl = "false" }]"#;
     let source = config::File::from_str(text, config::FileFormat::Toml);
     let epoch = config::Config::builder().add_source(source).set_override("epoch", 3_u64).unwrap();
     let config: Config = epoch.build().unwrap().try_deserialize().unwrap();

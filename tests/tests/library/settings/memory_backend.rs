@@ -135,7 +135,7 @@ async fn the_memory_backend_behaves_like_redis() {
     let fleet = Fleet::start(3).await;
 
     let memory = build(Config::memory());
-    let redis = build(Config::servers(fleet.urls()));
+    let redis = build(Config::servers(fleet.urls()).key_prefix(""));
     assert_eq!(provision(&redis).await, Provisioned::New);
     assert_eq!(locks(&memory).await, locks(&redis).await);
     assert_eq!(tokens(&memory).await, tokens(&redis).await);

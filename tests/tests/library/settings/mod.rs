@@ -4,6 +4,7 @@ mod certificates;
 mod config_files;
 mod connections;
 mod environment;
+mod key_prefix;
 mod keys;
 mod logins;
 mod memory_backend;

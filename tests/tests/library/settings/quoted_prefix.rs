@@ -44,7 +44,6 @@ async fn a_process_that_took_quotes_off_is_refused_and_told_how_to_share_the_loc
         ("'shop:'", "\"'shop:'\""),
         ("“shop:”", "'“shop:”'"),
         ("\"shop: \"", "'\"shop: \"'"),
-        ("\"\"", "'\"\"'"),
     ] {
         let old = using(&server, prefix).await;
         let guard = old.lock("order").wait(HANG).await.unwrap();

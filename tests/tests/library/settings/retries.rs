@@ -115,7 +115,7 @@ async fn retry_interval_grows_from_the_base_to_the_cap() {
 
 /// A client of one server that closes every connection.
 fn client_of_closing_server(fake: &FakeServer, base: Duration, cap: Duration) -> Redlock {
-    build(Config::servers([fake.url()]).safety(Safety::Plain).reconnection_interval(base, cap))
+    build(Config::servers([fake.url()]).key_prefix("").safety(Safety::Plain).reconnection_interval(base, cap))
 }
 
 #[tokio::test]

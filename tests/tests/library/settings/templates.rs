@@ -19,7 +19,8 @@ const LIKELY: [&str; 6] =
     ["{{prefix}}:", "#{prefix}:", "%{prefix}:", "%(prefix)s", "%PREFIX%", "@APP_NAME@:"];
 
 fn with(variable: &str, value: &str) -> Result<Config, ConfigError> {
-    Config::from_vars([("REDLOCK_SERVERS", "redis://a"), (variable, value)])?.build()
+    let required = [("REDLOCK_SERVERS", "redis://a"), ("REDLOCK_KEY_PREFIX", "app:")];
+ Config::from_vars(required.into_iter().chain([(variable, value)]))?.build()
 }
 
 #[track_caller]

@@ -273,7 +273,7 @@ async fn a_lock_on_a_cluster_is_renewed_while_the_runtime_is_blocked() {
     needs(Optional::Redis7);
     let cluster = RedisCluster::start().await;
     let ttl = Duration::from_secs(5);
-    let redlock = redlock(Config::servers([cluster.url()]).max_ttl(ttl));
+    let redlock = redlock(Config::servers([cluster.url()]).key_prefix("").max_ttl(ttl));
     provision(&redlock).await;
 
     let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
@@ -317,7 +317,7 @@ async fn clusters_are_the_groups_of_a_ring_and_refuse_a_process_that_confuses_th
     let (eu, us) = tokio::join!(one_shard(), one_shard());
     let ring = |eu: &RedisCluster, us: &RedisCluster| {
         let groups = [Group::named("eu", [eu.url()]), Group::named("us", [us.url()])];
-        redlock(Config::cluster(groups).ttl(HANG).max_ttl(HANG))
+        redlock(Config::cluster(groups).key_prefix("").ttl(HANG).max_ttl(HANG))
     };
     let right = ring(&eu, &us);
     provision(&right).await;

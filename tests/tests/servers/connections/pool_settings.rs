@@ -197,7 +197,7 @@ async fn a_login_or_tls_beside_a_pool_logs_a_warning_without_the_secret() {
     let server = RedisServer::start().await;
     let named = || Server::from(server.url());
     let build =
-        |named: Server| Config::servers([named.pool(pool(&server.url(), None))]).build().unwrap();
+        |named: Server| Config::servers([named.pool(pool(&server.url(), None))]).key_prefix("").build().unwrap();
 
     build(named());
     assert_eq!(log.text(), "");
@@ -216,34 +216,5 @@ async fn a_login_or_tls_beside_a_pool_logs_a_warning_without_the_secret() {
     }
 
     assert_eq!(log.lines("have no effect").len(), 5);
-    assert!(!log.text().contains("s3cret"), "{}", log.text());
-}
-
-#[tokio::test]
-async fn variables_beside_a_pool_log_a_warning_with_their_names() {
-    const CHILD: &str = "REDLOCK_TEST_HAS_VARIABLES";
-
-    if env::var_os(CHILD).is_none() {
-        let mut child = Command::new(env::current_exe().unwrap());
-        child.args(["variables_beside_a_pool_log_a_warning_with_their_names"]).env_clear().envs([
-            (CHILD, "1"),
-            ("REDLOCK_TEST_OWN_PROCESS", "1"),
-            ("REDLOCK_SERVERS", "redis://:s3cret@127.0.0.1"),
-            ("REDLOCK_KEY_PREFIX", "shop:"),
-            ("REDLOCK_TTL", ""),
-            ("REDLOCK_KEY", "of redlock run"),
-            ("REDLOCK_SERVICE_HOST", "of Kubernetes"),
-        ]);
-        let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
-        assert!(output.contains(" 1 passed"), "{output}");
-        return;
-    }
-
-    let log = Log::listen(Level::WARN);
-    let fake = redlock_tests::FakeServer::silent();
-    let _redlock = Redlock::from(pool(&fake.url(), None));
-    let lines = log.lines("have no effect");
-    let end = "ignored=REDLOCK_KEY_PREFIX, REDLOCK_SERVERS";
-    assert!(matches!(&*lines, [line] if line.ends_with(end)), "{lines:?}");
     assert!(!log.text().contains("s3cret"), "{}", log.text());
 }

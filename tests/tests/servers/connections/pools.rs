@@ -17,12 +17,16 @@ async fn pool(url: &str) -> Pool<RedisConnectionManager> {
     Pool::builder().max_size(1).build(manager).await.unwrap()
 }
 
+fn on_pool(pool: Pool<RedisConnectionManager>) -> Redlock {
+ Redlock::new(Config::servers([pool]).key_prefix("").build().unwrap())
+}
+
 #[tokio::test]
 async fn locks_over_a_pool_and_over_an_address_exclude_each_other() {
     let server = RedisServer::start().await;
-    let over_pool = Redlock::from(pool(&server.url()).await);
+    let over_pool = on_pool(pool(&server.url()).await);
     provision(&over_pool).await;
-    let over_address = Redlock::new(Config::servers([&*server.url()]).build().unwrap());
+    let over_address = Redlock::new(Config::servers([&*server.url()]).key_prefix("").build().unwrap());
     provision(&over_address).await;
 
     for (first, second) in [(&over_pool, &over_address), (&over_address, &over_pool)] {
@@ -49,9 +53,9 @@ async fn pools_and_addresses_can_be_servers_of_one_group() {
     let redlock = |config: ConfigBuilder| {
         Redlock::new(config.server_deadline(Duration::from_secs(2)).build().unwrap())
     };
-    let mixed = redlock(Config::servers(servers));
+    let mixed = redlock(Config::servers(servers).key_prefix(""));
     provision(&mixed).await;
-    let others = redlock(Config::servers(urls.iter().map(|url| &**url)));
+    let others = redlock(Config::servers(urls.iter().map(|url| &**url)).key_prefix(""));
     provision(&others).await;
 
     let held = mixed.lock("order").await.unwrap();
@@ -65,7 +69,7 @@ async fn pools_and_addresses_can_be_servers_of_one_group() {
 async fn a_lock_takes_no_connection_out_of_the_pool() {
     let server = RedisServer::start().await;
     let pool = pool(&server.url()).await;
-    let redlock = Redlock::from(pool.clone());
+    let redlock = on_pool(pool.clone());
     let only = pool.get().await.unwrap();
     provision(&redlock).await;
 
@@ -116,7 +120,7 @@ async fn several_pools_need_addresses() {
 #[tokio::test]
 async fn permits_health_and_closing_work_over_a_pool() {
     let server = RedisServer::start().await;
-    let redlock = Redlock::from(pool(&server.url()).await);
+    let redlock = on_pool(pool(&server.url()).await);
     provision(&redlock).await;
     let permit = || redlock.try_lock("api").permits(2);
     let held = [permit().await.unwrap(), permit().await.unwrap()];

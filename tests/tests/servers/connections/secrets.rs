@@ -55,7 +55,7 @@ fn random_half(lease: &Lease) -> String {
 
 fn settings(servers: Vec<Server>) -> ConfigBuilder {
     let often = Duration::from_millis(20);
-    Config::servers(servers)
+    Config::servers(servers).key_prefix("")
         .ttl(HANG)
         .max_ttl(HANG)
         .server_deadline(Duration::from_secs(3))
@@ -193,7 +193,7 @@ fn errors_of_invalid_configurations_contain_no_secret() {
     }
     for url in urls {
         output.value(&Server::from(&url));
-        output.value(&Config::servers([url]));
+        output.value(&Config::servers([url]).key_prefix(""));
     }
 
     assert!(output.errors.lines().count() > 60, "{}", output.errors);

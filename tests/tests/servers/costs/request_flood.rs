@@ -22,7 +22,7 @@ async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers(
     const WAITERS: usize = 1024;
     const FLOOD: usize = 50_000;
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).ttl(LONG_TTL).max_ttl(LONG_TTL);
+    let config = Config::servers(fleet.urls()).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL);
     let redlock = Redlock::new(config.server_deadline(Duration::from_secs(15)).build().unwrap());
     provision(&redlock).await;
     let held = redlock.lock("order").await.unwrap();

@@ -43,7 +43,7 @@ async fn finds_all_locks(name: &str, fleet: &str, files: &[&str]) {
     for file in files {
         servers.push(RedisServer::options().data(Path::new(DATA).join(file)).start().await);
     }
-    let config = Config::servers(servers.iter().map(RedisServer::url));
+    let config = Config::servers(servers.iter().map(RedisServer::url)).key_prefix("");
     let config = config.key_prefix("app:").fleet(fleet).server_deadline(Duration::from_secs(1));
     let redlock = Redlock::new(config.build().unwrap());
     let left = read(name);

@@ -297,7 +297,7 @@ async fn close_reports_the_locks_that_it_could_not_release() {
 async fn close_does_not_wait_for_a_server_that_died_long_ago() {
     let fleet = Fleet::start(3).await;
     let ttl = Duration::from_secs(6);
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
     let redlock = Redlock::new(config.server_deadline(Duration::from_secs(2)).build().unwrap());
     all_answer(&redlock).await;
 

@@ -13,7 +13,7 @@ const READERS: u32 = 6;
 /// A handle, which stands for a process. Two of them share nothing.
 async fn process(fleet: &Fleet) -> Redlock {
     // A busy machine needs a long deadline.
-    let config = Config::servers(fleet.urls())
+    let config = Config::servers(fleet.urls()).key_prefix("")
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(10))
@@ -198,7 +198,7 @@ async fn servers_refuse_a_process_with_another_number_of_readers() {
     let fleet = Fleet::start(3).await;
     let ours = process(&fleet).await;
     ours.lock("catalog").read().await.unwrap().release().await;
-    let other = Config::servers(fleet.urls()).max_readers(READERS + 1);
+    let other = Config::servers(fleet.urls()).key_prefix("").max_readers(READERS + 1);
     let other = other.server_deadline(Duration::from_secs(4)).build().unwrap();
     let error = Redlock::new(other).try_lock("catalog").read().await.unwrap_err();
     let difference = "`max_readers` is 7 here and 6 on the server";

@@ -9,7 +9,7 @@ use redlock_core::{Config, ErrorKind, Redlock};
 use redlock_tests::{Fleet, HANG, LONG_TTL, eventually, provision};
 
 fn config(fleet: &Fleet) -> redlock_core::config::ConfigBuilder {
-    Config::servers(fleet.urls()).server_deadline(Duration::from_secs(2))
+    Config::servers(fleet.urls()).key_prefix("").server_deadline(Duration::from_secs(2))
 }
 
 /// Waits until this many servers of the only group vote.
@@ -57,7 +57,7 @@ async fn health_reports_a_majority_with_one_of_three_servers_down_but_not_with_t
 async fn health_reports_each_group_separately() {
     let here = Fleet::start(1).await;
     let there = Fleet::start(1).await;
-    let config = Config::cluster([here.urls(), there.urls()]).safety(Safety::Plain);
+    let config = Config::cluster([here.urls(), there.urls()]).key_prefix("").safety(Safety::Plain);
     let redlock = Redlock::new(config.build().unwrap());
 
     eventually(HANG, "both groups to vote", async || {

@@ -18,7 +18,7 @@ struct Scene {
 impl Scene {
     async fn new(safety: Safety) -> Self {
         let fleet = Fleet::start(3).await;
-        let config = Config::servers(fleet.urls())
+        let config = Config::servers(fleet.urls()).key_prefix("")
             .safety(safety)
             .ttl(LONG_TTL)
             .max_ttl(LONG_TTL)
@@ -109,7 +109,7 @@ async fn an_inspection_fails_if_a_silent_server_may_decide_whether_the_key_is_he
 async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
     let fleet = Fleet::start(3).await;
     let config =
-        Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
+        Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
     let config = config.server_deadline(Duration::from_secs(2));
     let redlock = Redlock::new(config.build().unwrap());
     all_answer(&redlock).await;
@@ -134,7 +134,7 @@ async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
     for silent in [false, true] {
         let fleet = Fleet::start(3).await;
         let config =
-            Config::servers(fleet.urls()).safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
+            Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
         let config = config.server_deadline(Duration::from_secs(2));
         let redlock = Redlock::new(config.build().unwrap());
         all_answer(&redlock).await;

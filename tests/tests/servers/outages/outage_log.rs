@@ -21,7 +21,7 @@ fn of_each(log: &Log, event: &str, servers: usize) -> Result<Vec<String>, String
 }
 
 fn settings(fleet: &Fleet) -> ConfigBuilder {
-    Config::servers(fleet.urls())
+    Config::servers(fleet.urls()).key_prefix("")
         .ttl(Duration::from_secs(6))
         .server_deadline(Duration::from_secs(2))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20))
@@ -127,7 +127,8 @@ async fn the_cure_for_a_long_quarantine_also_fits_a_pool() {
     let log = Log::listen(Level::INFO);
     let fleet = Fleet::start(1).await;
     let manager = RedisConnectionManager::new(fleet[0].url()).unwrap();
-    let _redlock = Redlock::from(Pool::builder().build_unchecked(manager));
+    let config = Config::servers([Pool::builder().build_unchecked(manager)]).key_prefix("");
+ let _redlock = Redlock::new(config.build().unwrap());
     let begun = async || of_each(&log, "server is in quarantine", 1);
 
     let begun = eventually(HANG, "the quarantine", begun).await;

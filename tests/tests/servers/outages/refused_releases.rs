@@ -14,7 +14,7 @@ use redlock_tests::{
 };
 
 async fn connected<S: AsRef<str>>(urls: &[S], safety: Safety) -> Redlock {
-    let config = Config::servers(urls.iter().map(AsRef::as_ref))
+    let config = Config::servers(urls.iter().map(AsRef::as_ref)).key_prefix("")
         .safety(safety)
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)

@@ -25,7 +25,7 @@ const HANDSHAKE_SCRIPTS: u32 = 3;
 /// Keeps the default deadlines, and hardly pauses between attempts.
 fn settings(server: impl Into<Server>) -> ConfigBuilder {
     let pause = Duration::from_millis(1);
-    let config = Config::servers([server]).safety(Safety::Plain);
+    let config = Config::servers([server]).key_prefix("").safety(Safety::Plain);
     config.ttl(LONG_TTL).max_ttl(LONG_TTL).reconnection_interval(pause, pause)
 }
 

@@ -84,7 +84,7 @@ fn the_error_for_a_client_certificate_of_version_1_says_that_it_needs_an_extensi
         assert!(error.contains("has no extensions") && error.contains("-extfile"), "{error}");
     }
     sign(folder.path(), "extendedKeyUsage=clientAuth");
-    Config::servers([server]).build().unwrap();
+    Config::servers([server]).key_prefix("").build().unwrap();
 }
 
 #[test]

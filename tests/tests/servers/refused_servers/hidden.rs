@@ -184,7 +184,7 @@ async fn a_redis_whose_paths_mention_another_server_votes_in_the_default_mode() 
     let server = RedisServer::start().await;
     let paths = "executable:/opt/dragonfly_version:1/redis config_file:/etc/garnet_version:2";
     let redis = describing_itself(&server, format!("redis_version:7.4.0 {RUN_ID} {paths}"));
-    let config = Config::servers([redis.url()]).max_ttl(Duration::from_secs(3));
+    let config = Config::servers([redis.url()]).key_prefix("").max_ttl(Duration::from_secs(3));
     let redlock = Redlock::new(config.build().unwrap());
 
     let guard = redlock.lock("order").wait(HANG).await.unwrap();

@@ -82,7 +82,7 @@ async fn a_server_without_hello_does_not_get_the_password_into_an_error() {
     let server = RedisServer::options().config("rename-command", "HELLO ''").start().await;
     // The server requires no password, or Valkey 9 would answer NOAUTH instead of quoting HELLO.
     let url = format!("redis://:s3cret@127.0.0.1:{}", server.port());
-    let redlock = Redlock::new(Config::servers([url]).build().unwrap());
+    let redlock = Redlock::new(Config::servers([url]).key_prefix("").build().unwrap());
 
     let error = redlock.try_lock("order").await.unwrap_err();
 

@@ -30,7 +30,7 @@ fn groups(fleet: &Fleet, count: usize) -> Vec<Group> {
 }
 
 fn settings(groups: Vec<Group>, epoch: u32) -> ConfigBuilder {
-    Config::cluster(groups)
+    Config::cluster(groups).key_prefix("")
         .ttl(TTL)
         .max_ttl(TTL)
         .epoch(epoch)

@@ -13,7 +13,7 @@ use super::{connected, finish_resharding};
 const TTL: Duration = Duration::from_secs(1);
 
 fn settings(urls: &[String], epoch: u32) -> ConfigBuilder {
-    Config::servers(urls).ttl(TTL).max_ttl(TTL).server_deadline(TTL / 4).epoch(epoch)
+    Config::servers(urls).key_prefix("").ttl(TTL).max_ttl(TTL).server_deadline(TTL / 4).epoch(epoch)
 }
 
 /// The first server becomes the other three, which write snapshots meanwhile. Returns a process

@@ -19,7 +19,7 @@ impl Scene {
         new.follow(old.port()).await;
         let proxy = HaProxy::start(&old, &new, server_options).await;
         // The plain mode has no quarantine, so the new primary grants locks at once.
-        let config = Config::servers([proxy.url()]).safety(Safety::Plain);
+        let config = Config::servers([proxy.url()]).key_prefix("").safety(Safety::Plain);
         let redlock = Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
         let first = eventually(HANG, "a lock", async || redlock.try_lock("first").await).await;
         first.release().await;

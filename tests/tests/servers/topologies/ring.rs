@@ -19,7 +19,7 @@ fn groups(fleet: &Fleet) -> Vec<Group> {
 }
 
 fn settings(groups: Vec<Group>) -> ConfigBuilder {
-    Config::cluster(groups)
+    Config::cluster(groups).key_prefix("")
         .safety(Safety::Plain)
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)

@@ -4,18 +4,15 @@ use crate::config::server::{DEFAULT_PREFIX, hash_tag, with_hash_tag};
 use crate::config::{ConfigBuilder, ConfigError, Group, Server};
 
 impl ConfigBuilder {
-    /// The key prefix that was set, or else `DEFAULT_PREFIX` for Redis Clusters.
+    /// The chosen key prefix. On Redis Clusters, the empty one stands for `DEFAULT_PREFIX`.
     ///
     /// The default prefix applies only if all servers are clusters. If there are other servers too,
     /// the prefix would also rename the keys on those servers. A process that uses only those
     /// servers would have no prefix, and could hold the same lock as this process.
     pub(in crate::config) fn effective_key_prefix(&self) -> &str {
         let has_only_clusters = self.has_cluster() && self.all_servers().all(Server::is_cluster);
-        if self.key_prefix.is_empty() && has_only_clusters {
-            DEFAULT_PREFIX
-        } else {
-            &self.key_prefix
-        }
+        let prefix = self.key_prefix.as_deref().unwrap_or_default();
+        if prefix.is_empty() && has_only_clusters { DEFAULT_PREFIX } else { prefix }
     }
 
     /// If a server is a Redis Cluster, refuses `durable` and a key prefix without a hash tag.
@@ -45,7 +42,7 @@ impl ConfigBuilder {
         Err(ConfigError::new("key_prefix", format!("\"{}\"", prefix.escape_debug()), fix))
     }
 
-    fn has_cluster(&self) -> bool {
+    pub(super) fn has_cluster(&self) -> bool {
         self.all_servers().any(Server::is_cluster)
     }
 
@@ -90,11 +87,11 @@ mod tests {
     const CLUSTER: &str = "redis+cluster://a,b";
 
     fn one() -> ConfigBuilder {
-        Config::servers([CLUSTER])
+        Config::servers([CLUSTER]).key_prefix("")
     }
 
     #[test]
-    fn a_cluster_has_a_default_prefix_with_a_hash_tag() {
+    fn no_prefix_on_a_cluster_is_one_with_a_hash_tag() {
         assert_eq!(one().build().unwrap().key_prefix(), b"{locks}:");
         let own = one().key_prefix("eu:{foo}:").build().unwrap();
         assert_eq!(own.key_prefix(), b"eu:{foo}:");

@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_group_needs_an_odd_number_of_servers() {
-        let servers = |count| Config::servers((0..count).map(|i| format!("redis://h{i}")));
+        let servers = |count| Config::servers((0..count).map(|i| format!("redis://h{i}"))).key_prefix("");
 
         assert_refused(servers(0), "servers", "0 servers", "three or five");
         assert_refused(servers(2), "servers", "2 servers", "name 1 or 3");
@@ -266,7 +266,7 @@ mod tests {
             assert!(servers(count).build().is_ok());
         }
 
-        let even = Config::cluster([vec!["redis://a"], vec!["redis://b", "redis://c"]]);
+        let even = Config::cluster([vec!["redis://a"], vec!["redis://b", "redis://c"]]).key_prefix("");
         assert_refused(even, "cluster[1]", "2 servers", "name 1 or 3");
     }
 
@@ -281,30 +281,30 @@ mod tests {
         let same = ["redis://a/0", "redis://b", "rediss://u:p@A:6379/1"];
 
         assert_refused(
-            Config::servers(same),
+            Config::servers(same).key_prefix(""),
             "servers[2]",
             "a:6379/1",
             "same server as servers[0], even if the database differs",
         );
 
-        let across = Config::cluster([Group::named("x", ["redis://a"]), ["redis://a/1"].into()]);
+        let across = Config::cluster([Group::named("x", ["redis://a"]), ["redis://a/1"].into()]).key_prefix("");
         let first = "same server as cluster[0].servers[0]";
         assert_refused(across, "cluster[1].servers[0]", "a:6379/1", first);
-        assert!(Config::servers(["redis://a:1", "redis://a:2", "redis://a:3"]).build().is_ok());
+        assert!(Config::servers(["redis://a:1", "redis://a:2", "redis://a:3"]).key_prefix("").build().is_ok());
     }
 
     #[cfg(unix)]
     #[test]
     fn a_unix_socket_can_be_named_only_once() {
         let same = ["unix:///s?db=1", "redis://s", "redis+unix:///s"];
-        let builder = Config::servers(same);
+        let builder = Config::servers(same).key_prefix("");
         assert_refused(builder, "servers[2]", "unix:/s/0", "same server as servers[0]");
     }
 
     #[test]
     fn each_group_needs_its_own_name() {
         let groups = |name, other| {
-            Config::cluster([Group::named(name, ["redis://a"]), Group::named(other, ["redis://b"])])
+            Config::cluster([Group::named(name, ["redis://a"]), Group::named(other, ["redis://b"])]).key_prefix("")
         };
         assert!(groups("eu", "us").build().is_ok());
         assert_refused(groups("eu", "eu"), "cluster[1].name", "eu", "cluster[0] has the same name");
@@ -314,7 +314,7 @@ mod tests {
     #[test]
     fn a_previous_group_has_the_servers_of_a_present_one_or_none_of_them() {
         let groups = || [Group::named("eu", ["redis://a"]), Group::named("us", ["redis://b"])];
-        let config = |previous: Vec<Group>| Config::cluster(groups()).previous(previous).epoch(1);
+        let config = |previous: Vec<Group>| Config::cluster(groups()).key_prefix("").previous(previous).epoch(1);
 
         assert!(config(vec![["redis://a"].into()]).build().is_ok());
         assert!(config(vec![["redis://c"].into()]).build().is_ok());
@@ -329,11 +329,11 @@ mod tests {
         let epoch = config(vec![["redis://a"].into()]).epoch(0);
         assert_refused(epoch, "epoch", "0", "set a larger one");
 
-        let same = Config::cluster(groups()).previous(groups()).epoch(1);
+        let same = Config::cluster(groups()).key_prefix("").previous(groups()).epoch(1);
         assert_refused(same, "previous", "(the same groups)", "leave `previous` out");
 
         let moved = [Group::named("eu", ["redis://a"]), Group::named("us", ["redis://c"])];
-        let fleet = Config::cluster(groups()).previous(moved).epoch(1).fleet("all");
+        let fleet = Config::cluster(groups()).key_prefix("").previous(moved).epoch(1).fleet("all");
         assert_refused(fleet, "previous", "(the same groups)", "another name");
     }
 
@@ -346,7 +346,7 @@ mod tests {
     fn primaries_with_one_name_are_one_server_if_they_share_a_sentinel() {
         let groups = |us: Server| {
             let eu = Group::named("eu", [primary(["eu-1", "eu-2"])]);
-            Config::cluster([eu, Group::named("us", [us])])
+            Config::cluster([eu, Group::named("us", [us])]).key_prefix("")
         };
         let config = groups(primary(["us-1", "us-2"]));
         assert!(config.clone().build().is_ok());
@@ -363,16 +363,16 @@ mod tests {
 
     #[test]
     fn keys_do_not_move_between_primaries_with_one_name() {
-        let config: ConfigBuilder = Config::servers([primary(["new-1"])]);
+        let config: ConfigBuilder = Config::servers([primary(["new-1"])]).key_prefix("");
         let moved = config.previous([[primary(["old-1"])]]).epoch(1);
         assert_refused(moved, "previous", "(the same groups)", "give the new primary another name");
     }
 
     #[test]
     fn an_invalid_server_is_reported_by_its_position() {
-        let bad = Config::servers(["redis://a", "bad", "redis://c"]);
+        let bad = Config::servers(["redis://a", "bad", "redis://c"]).key_prefix("");
         assert_refused(bad, "servers[1]", "***", "redis://host:6379");
-        let bad = Config::cluster([["redis://u:secret@a/x"]]);
+        let bad = Config::cluster([["redis://u:secret@a/x"]]).key_prefix("");
         assert_refused(bad, "cluster[0].servers[0]", "redis://***", "a number");
     }
 }

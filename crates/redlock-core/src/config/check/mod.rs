@@ -11,6 +11,7 @@ use crate::config::defaults::DEFAULT_MAX_TTL;
 use crate::config::drift::Drift;
 use crate::config::label::check_label;
 use crate::config::timing::Timing;
+use crate::config::variables::KEY_PREFIX_VARIABLE;
 use crate::config::{Backoff, ConfigBuilder, ConfigError, Group, Safety, Server, text};
 use crate::key::{Key, may_become_reserved};
 
@@ -55,7 +56,9 @@ impl ConfigBuilder {
         }
         check_interval("retry_interval", self.settings.retry_interval)?;
         check_interval("reconnection_interval", self.settings.reconnection_interval)?;
-        check_key_prefix(&self.key_prefix)?;
+        if let Some(prefix) = &self.key_prefix {
+ check_key_prefix(prefix)?;
+}
         self.check_durable()?;
         if let Some(label) = &self.label {
             check_label(label)?;
@@ -66,6 +69,31 @@ impl ConfigBuilder {
         }
         check_holders("max_readers", self.settings.max_readers)?;
         Ok(())
+    }
+
+    /// Refuses servers without a key prefix. No default is safe: without a prefix a cache can delete
+    /// the keys, and under any other a process does not exclude those that have none.
+    pub(super) fn check_prefix_is_chosen(&self) -> Result<(), ConfigError> {
+        if self.key_prefix.is_some() || self.source == Source::Memory {
+            return Ok(());
+        }
+        // For settings from variables, never advise a call in code. It would override the variable
+        // in a deployment that has a prefix.
+        let (field, value, no_prefix) = match self.source {
+            Source::Environment => (
+                KEY_PREFIX_VARIABLE,
+                "(empty or not set)",
+                "two quote characters as the value (in a shell: '\"\"')",
+            ),
+            _ => ("key_prefix", "(not set)", "\"\""),
+        };
+        let example = if self.has_cluster() { "{shop-locks}:" } else { "shop-locks:" };
+        let fix = format!(
+            "set the prefix that all processes with these locks share. For a new service, choose one that no cache \
+             uses, such as \"{example}\". If the service has run without a prefix, write {no_prefix}, because any other \
+             prefix would not exclude its running processes or find its records"
+        );
+        Err(ConfigError::new(field, value, fix))
     }
 
     /// Refuses `durable` for servers behind Sentinels, because `durable` skips the quarantine after
@@ -285,7 +313,7 @@ pub(super) mod tests {
     }
 
     fn one() -> ConfigBuilder {
-        Config::servers(["redis://a"])
+        Config::servers(["redis://a"]).key_prefix("")
     }
 
     #[track_caller]
@@ -398,19 +426,19 @@ pub(super) mod tests {
         let two = [Server::from("redis://a"), primary()];
         assert_refused(Config::servers(two), "servers", "mymaster/0", fix);
 
-        let durable = Config::servers([primary()]).durable(true);
+        let durable = Config::servers([primary()]).key_prefix("").durable(true);
         assert_refused(durable, "durable", "true", "can lack the last writes");
 
         let previous = one().previous([[primary()]]).epoch(1).durable(true);
         assert_refused(previous, "durable", "true", "can lack the last writes");
 
-        let twice = Config::cluster([[primary()], [primary().database(1)]]);
+        let twice = Config::cluster([[primary()], [primary().database(1)]]).key_prefix("");
         assert_refused(twice, "cluster[1].servers[0]", "mymaster/1", "the same server");
     }
 
     #[test]
     fn the_quarantine_of_a_server_that_sentinels_name_is_longer() {
-        let config = Config::servers([Server::sentinel("a", ["redis://s1"])]).build().unwrap();
+        let config = Config::servers([Server::sentinel("a", ["redis://s1"])]).key_prefix("").build().unwrap();
         // `max_ttl` (30 s) and `LEAVING_TIME` (3 s), plus a drift of 1% and 2 ms.
         assert_eq!(config.quarantine(), millis(33_332));
         assert_eq!(one().build().unwrap().quarantine(), millis(30_302));

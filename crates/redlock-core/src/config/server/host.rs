@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn a_final_dot_changes_no_fingerprint_and_makes_no_second_server() {
-        let config = |urls: [&str; 3]| Config::servers(urls).build();
+        let config = |urls: [&str; 3]| Config::servers(urls).key_prefix("").build();
         let fingerprint = |urls| config(urls).unwrap().fingerprint(None);
         assert_eq!(
             fingerprint(["redis://a.test.", "redis://b.test", "redis://localhost."]),

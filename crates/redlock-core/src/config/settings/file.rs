@@ -273,8 +273,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_setting_that_is_left_out_has_its_default() {
-        let config = read(r#"{ "servers": ["redis://a"], "retry_interval_max": "60ms" }"#).unwrap();
-        let default = Config::servers(["redis://a"]).label(config.label());
+        let config = read(r#"{ "key_prefix": "", "servers": ["redis://a"], "retry_interval_max": "60ms" }"#).unwrap();
+        let default = Config::servers(["redis://a"]).key_prefix("").label(config.label());
 
         let default = default.retry_interval(Duration::from_millis(50), Duration::from_millis(60));
         let default = default.build().unwrap();
@@ -282,7 +282,7 @@ pub(super) mod tests {
         assert_eq!(config.retry_interval(), default.retry_interval());
         assert_eq!(config.server_deadline(), default.server_deadline());
 
-        let config = read(r#"{ "servers": ["redis://a"], "max_ttl": "2s" }"#).unwrap();
+        let config = read(r#"{ "key_prefix": "", "servers": ["redis://a"], "max_ttl": "2s" }"#).unwrap();
         assert_eq!(config.ttl(), Duration::from_secs(2));
     }
 
@@ -336,7 +336,7 @@ pub(super) mod tests {
     #[test]
     fn a_file_can_have_the_groups_before_a_resharding() {
         let config = read(
-            r#"{ "cluster": [["redis://a"], ["redis://b"]], "previous": [["redis://a"]], "epoch": 1 }"#,
+            r#"{ "key_prefix": "", "cluster": [["redis://a"], ["redis://b"]], "previous": [["redis://a"]], "epoch": 1 }"#,
         );
         let config = config.unwrap();
         assert_eq!(config.previous().collect::<Vec<_>>(), [("a:6379/0", vec!["a:6379/0"])]);

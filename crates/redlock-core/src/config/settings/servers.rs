@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn servers_are_urls_or_fields() {
         let config = read(
-            r#"{ "servers": [
+            r#"{ "key_prefix": "", "servers": [
                 "redis://a/1", { "host": "b" },
                 { "host": "c", "port": 7, "ssl": true, "username": "u", "auth": "p", "database": 2 }
             ] }"#,
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn a_server_can_have_a_name_and_sentinels() {
         let config = read(
-            r#"{ "servers": [{
+            r#"{ "key_prefix": "", "servers": [{
                 "primary": "mymaster", "auth": "p", "database": 2,
                 "sentinels": ["redis://s1", { "host": "s2", "port": 7000, "auth": "s" }]
             }] }"#,
@@ -168,16 +168,16 @@ mod tests {
 
     #[test]
     fn servers_can_be_one_text_as_in_the_environment() {
-        let config = read(r#"{ "servers": "redis://a, redis://b,redis://c" }"#).unwrap();
+        let config = read(r#"{ "key_prefix": "", "servers": "redis://a, redis://b,redis://c" }"#).unwrap();
         assert_eq!(addresses(&config), [["a:6379/0", "b:6379/0", "c:6379/0"]]);
-        let config = read(r#"{ "cluster": "eu=redis://a;us=redis://b" }"#).unwrap();
+        let config = read(r#"{ "key_prefix": "", "cluster": "eu=redis://a;us=redis://b" }"#).unwrap();
         assert_eq!(config.groups[1].name(), "us");
     }
 
     #[test]
     fn a_cluster_has_groups_with_names_or_without() {
         let config = read(
-            r#"{ "cluster": [["redis://a"], { "name": "us", "servers": [{ "host": "b" }] }] }"#,
+            r#"{ "key_prefix": "", "cluster": [["redis://a"], { "name": "us", "servers": [{ "host": "b" }] }] }"#,
         )
         .unwrap();
         assert_eq!(addresses(&config), [["a:6379/0"], ["b:6379/0"]]);

@@ -140,7 +140,7 @@ mod tests {
             async |redlock: &Redlock| Obstacle::of(&redlock.try_lock("k").await.unwrap_err());
         let is_named = async |url: &str, after: Duration| {
             let redlock =
-                Redlock::new(Config::servers([url]).safety(Safety::Plain).build().unwrap());
+                Redlock::new(Config::servers([url]).key_prefix("").safety(Safety::Plain).build().unwrap());
             let began = Instant::now();
             while obstacle(&redlock).await != Obstacle::Resolver {
                 sleep(Duration::from_millis(10)).await;

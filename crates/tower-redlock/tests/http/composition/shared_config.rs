@@ -26,7 +26,7 @@ fn memory() -> Config {
 }
 
 fn on(fleet: &Fleet) -> Config {
-    let config = Config::servers(fleet.urls()).safety(Safety::Plain);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain);
     config.server_deadline(SERVER_DEADLINE).build().unwrap()
 }
 

@@ -29,7 +29,7 @@ impl LockResource for AccountId {
 }
 
 async fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
-    let config = Config::servers(fleet.urls()).safety(safety);
+    let config = Config::servers(fleet.urls()).key_prefix("").safety(safety);
     let redlock = Redlock::new(config.server_deadline(SERVER_DEADLINE).build().unwrap());
     provision(&redlock).await;
     all_answer(&redlock).await;
@@ -179,7 +179,7 @@ async fn a_key_that_has_a_list_is_500_lock_key_occupied_and_is_not_stored() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_requests_to_servers_in_quarantine_are_all_503_lock_quarantined() {
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).server_deadline(SERVER_DEADLINE);
+    let config = Config::servers(fleet.urls()).key_prefix("").server_deadline(SERVER_DEADLINE);
     let redlock = Redlock::new(config.build().unwrap());
     all_answer(&redlock).await;
     let app = app(&redlock, &Gate::default(), Duration::from_secs(1));

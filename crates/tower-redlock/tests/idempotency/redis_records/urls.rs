@@ -187,7 +187,7 @@ async fn a_service_starts_while_redis_is_down_and_pays_when_it_is_back() {
 #[tokio::test]
 async fn locks_without_a_single_server_do_not_choose_one_for_the_records() {
     let fleet = redlock_tests::Fleet::start(3).await;
-    for config in [Config::servers(fleet.urls()), Config::memory()] {
+    for config in [Config::servers(fleet.urls()).key_prefix(""), Config::memory()] {
         let error = RedisRecords::from_redlock(
             &Redlock::new(config.build().unwrap()),
             Persistence::NotRequired,

@@ -36,7 +36,7 @@ pub(super) async fn postgres(network: &Arc<Network>) -> (Postgres, String, SqlRe
 }
 
 async fn locks(url: &str) -> Redlock {
-    let config = Config::servers([url]).server_deadline(Duration::from_secs(4));
+    let config = Config::servers([url]).key_prefix("").server_deadline(Duration::from_secs(4));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     redlock

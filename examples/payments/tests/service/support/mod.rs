@@ -61,7 +61,7 @@ impl Database {
 /// Starts three Redis servers that vote at once.
 pub async fn fleet() -> Fleet {
     let fleet = Fleet::start(3).await;
-    provision(&Redlock::new(Config::servers(fleet.urls()).build().unwrap())).await;
+    provision(&Redlock::new(Config::servers(fleet.urls()).key_prefix("").build().unwrap())).await;
     fleet
 }
 

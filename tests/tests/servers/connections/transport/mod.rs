@@ -28,7 +28,7 @@ fn redlock_with(
     server_deadline: Duration,
     servers: impl IntoIterator<Item: Into<Server>>,
 ) -> Redlock {
-    let config = Config::servers(servers)
+    let config = Config::servers(servers).key_prefix("")
         .safety(Safety::Plain)
         .ttl(LONG_TTL)
         .server_deadline(server_deadline)
@@ -92,7 +92,7 @@ async fn locks_work_with_default_settings_on_servers_that_are_80_ms_away() {
     }
 
     for safety in [Safety::Plain, Safety::Guarded] {
-        let redlock = Redlock::new(Config::servers(urls.clone()).safety(safety).build().unwrap());
+        let redlock = Redlock::new(Config::servers(urls.clone()).key_prefix("").safety(safety).build().unwrap());
         provision(&redlock).await;
         eventually(HANG, "10 locks in a row", async || {
             for _ in 0..10 {
@@ -122,7 +122,7 @@ fn slow_resolver(host: &str) -> (Sender<()>, Arc<AtomicUsize>) {
 async fn a_lookup_that_takes_longer_than_a_connection_may_goes_on_and_its_result_is_used() {
     let server = RedisServer::start().await;
     let (resolver, lookups) = slow_resolver("slow.test");
-    let config = Config::servers([format!("redis://slow.test:{}", server.port())]);
+    let config = Config::servers([format!("redis://slow.test:{}", server.port())]).key_prefix("");
     let redlock = Redlock::new(config.safety(Safety::Plain).build().unwrap());
 
     // Two errors are further apart than the deadline of a connection.

@@ -68,7 +68,7 @@ async fn three_servers_bear_lost_packets_as_well_as_one() {
     let Some(firewall) = Firewall::in_own_network() else { return };
     let start = async |servers| {
         let fleet = Fleet::start(servers).await;
-        let config = Config::servers(fleet.urls()).build().unwrap();
+        let config = Config::servers(fleet.urls()).key_prefix("").build().unwrap();
         let redlock = Redlock::new(config.clone());
         provision(&redlock).await;
         all_vote(&redlock).await;
