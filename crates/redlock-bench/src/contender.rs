@@ -113,7 +113,11 @@ pub(crate) fn settings(urls: &[String], library: Library) -> Result<ConfigBuilde
         };
         servers.push(server.pool(Pool::builder().build_unchecked(manager)));
     }
-    Ok(Config::servers(servers).key_prefix("").safety(safety).ttl(TTL).own_thread(library == Library::OwnThread))
+    Ok(Config::servers(servers)
+        .key_prefix("")
+        .safety(safety)
+        .ttl(TTL)
+        .own_thread(library == Library::OwnThread))
 }
 
 /// Creates a client of rslock. Its connections get `TCP_NODELAY`, with which it is fastest.

@@ -16,7 +16,7 @@ use crate::{Result, Scale};
 const CLIENTS: usize = 64;
 const HOLD: Duration = Duration::from_millis(5);
 
-/// How long a client waits for the key, and how long `Redlock::close` waits for the releases at the
+/// How long a client waits for the key, and how long `Redlock::shutdown` waits for the releases at the
 /// end of a run. The time is long enough for every client to get the key.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
@@ -74,7 +74,7 @@ async fn contend(fleet: &Fleet, queues: usize) -> Result<Run> {
         holds.push(held??);
     }
     for redlock in all {
-        if redlock.close(MAX_WAIT).await.unreleased > 0 {
+        if redlock.shutdown(MAX_WAIT).await.unreleased > 0 {
             return Err("a key was left behind".into());
         }
     }

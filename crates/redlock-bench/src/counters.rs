@@ -49,7 +49,7 @@ pub(crate) async fn measure() -> Result<Section> {
         let redlock = connect_patiently(&fleet.urls(), library).await?;
         let before = totals(&fleet).await;
         lock_all(&redlock).await?;
-        redlock.close(GRACE).await;
+        redlock.shutdown(GRACE).await;
         let after = totals(&fleet).await;
         let per_cycle = |total: usize| (after[total] - before[total]) as f64 / CYCLES as f64;
         let left = fleet.total_keys().await as f64;
@@ -100,7 +100,7 @@ async fn count_requests(section: &mut Section) -> Result<()> {
         pay_all(&app, replays).await?;
         // Close the lock service before reading the totals. Releases are sent in the background,
         // and closing waits for them.
-        redlock.close(GRACE).await;
+        redlock.shutdown(GRACE).await;
         let after = request_totals(&fleet).await;
         let [lock, record, info] =
             [0, 1, 2].map(|total| (after[total] - before[total]) as f64 / requests as f64);
@@ -191,7 +191,7 @@ async fn drop_futures(redlock: &Redlock) {
             tokio::task::yield_now().await;
         }
     }
-    redlock.close(GRACE).await;
+    redlock.shutdown(GRACE).await;
 }
 
 /// The key commands, script calls and socket reads of all servers.

@@ -18,7 +18,7 @@ pub(crate) async fn report(redlock: &Redlock, prefix: &Prefix) -> Result<Report,
     if redlock.config().safety() == Safety::Guarded && prefix.is_used != Some(false) {
         outlast_forgotten_locks(redlock, prefix).await?;
     }
-    let provisioned = retry_until(async || redlock.provision().await, is_decided).await?;
+    let provisioned = retry_until(async || redlock.provision_for_cli().await, is_decided).await?;
     let is_new = provisioned == Provisioned::New;
     let text = if is_new {
         "the servers are new, and vote now"

@@ -23,7 +23,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .username("locker")
             .auth(password.as_str())
     });
-    let config = Config::servers(regions).key_prefix("shop:")
+    let config = Config::servers(regions)
+        .key_prefix("shop:")
         .ttl(Duration::from_secs(30))
         // A majority needs two regions, so the deadline has to cover the round trip to another
         // region.
@@ -45,6 +46,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
             }
         }
     }
-    redlock.close(Duration::from_secs(2)).await;
+    redlock.shutdown(Duration::from_secs(2)).await;
     Ok(())
 }

@@ -25,9 +25,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         () = run_jobs(&redlock) => {}
         stopped = stop_signal() => stopped?,
     }
-    // The job was dropped, and its lock is released in the background. `close` waits for that
+    // The job was dropped, and its lock is released in the background. `shutdown` waits for that
     // release.
-    redlock.close(Duration::from_secs(2)).await;
+    redlock.shutdown(Duration::from_secs(2)).await;
     Ok(())
 }
 

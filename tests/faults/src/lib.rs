@@ -279,7 +279,7 @@ pub async fn run_client(job: &str) {
         let waits = orphans::wait_for_servers(&redlock, orphans::CATCH_UP).await;
         tally.merge(&waits);
     }
-    let closed = redlock.close(Duration::from_secs(10)).await;
+    let closed = redlock.shutdown(Duration::from_secs(10)).await;
     tally.add(report::UNRELEASED, closed.unreleased);
     let at = Stamp::now();
     let ended = Ended { tally, at, samples: measured.await.expect("samples"), unadopted };

@@ -131,7 +131,7 @@ mod tests {
         let token = guard.token().to_string();
 
         drop(guard);
-        let closed = redlock.close(HANG).await;
+        let closed = redlock.shutdown(HANG).await;
 
         assert_eq!(closed.unreleased, 0);
         assert_eq!(fleet[0].get("order").await, Some(token));

@@ -65,7 +65,7 @@ impl Exempt {
 /// Waits until each server has answered this client, which has then sent its releases, or until
 /// `limit` has passed.
 ///
-/// `close` gives up on a release after one TTL. If a slow server has run the acquisition late, its
+/// `shutdown` gives up on a release after one TTL. If a slow server has run the acquisition late, its
 /// key outlives that, although the client has made no mistake.
 ///
 /// Keys that are really left behind expire during a long wait, so the tally counts such a wait.

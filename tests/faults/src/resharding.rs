@@ -47,7 +47,9 @@ impl Groups {
         let old = || Group::named("old", old);
         let both = || Config::cluster([old(), Group::named("new", new)]).key_prefix("");
         match self {
-            Self::One => Config::servers(urls.iter().map(String::as_str)).key_prefix("").epoch(epoch),
+            Self::One => {
+                Config::servers(urls.iter().map(String::as_str)).key_prefix("").epoch(epoch)
+            }
             Self::Previous => Config::cluster([old()]).key_prefix("").epoch(epoch),
             Self::Both => both().previous([old()]).epoch(epoch + 1),
             Self::Next => both().epoch(epoch + 1),
@@ -111,6 +113,6 @@ async fn finish_until(operator: Redlock, end: Instant) -> Result<(), LockError> 
             finished => break finished,
         }
     };
-    operator.close(Duration::from_secs(1)).await;
+    operator.shutdown(Duration::from_secs(1)).await;
     finished
 }

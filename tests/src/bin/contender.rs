@@ -77,7 +77,7 @@ async fn lock_on_servers_from_the_environment() {
         let lock = redlock.lock(format!("order:{order}")).wait(HANG);
         println!("{:?}", lock.await.unwrap().into_token());
     }
-    redlock.close(HANG).await;
+    redlock.shutdown(HANG).await;
     println!("locked");
 }
 
@@ -87,7 +87,8 @@ fn current_thread() -> Runtime {
 }
 
 async fn lock_and_block(urls: &[String]) {
-    let config = Config::servers(urls.iter().map(lock_server)).key_prefix("").ttl(Duration::from_secs(2));
+    let config =
+        Config::servers(urls.iter().map(lock_server)).key_prefix("").ttl(Duration::from_secs(2));
     let redlock = Redlock::new(config.server_deadline(Duration::from_millis(900)).build().unwrap());
     provision(&redlock).await;
     let guard = redlock.lock("order").await.unwrap();
@@ -104,7 +105,8 @@ async fn lock_and_block(urls: &[String]) {
 }
 
 fn redlock(urls: &[&str]) -> Redlock {
-    let config = Config::servers(urls.iter().map(lock_server)).key_prefix("")
+    let config = Config::servers(urls.iter().map(lock_server))
+        .key_prefix("")
         .safety(Safety::Plain)
         .server_deadline(Duration::from_secs(2))
         .retry_interval(Duration::from_millis(2), Duration::from_millis(30));
@@ -133,7 +135,7 @@ async fn contend(redlocks: Vec<Redlock>, directory: &Path, seconds: u64) {
         task.await.unwrap();
     }
     for redlock in &*redlocks {
-        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     }
     println!("{}", counted.load(Ordering::Relaxed));
 }

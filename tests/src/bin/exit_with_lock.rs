@@ -97,7 +97,8 @@ async fn lock() -> Result<(Redlock, Guard), Box<dyn Error>> {
         Some("guarded") => Safety::Guarded,
         _ => Safety::Plain,
     };
-    let config = Config::servers(env::args().skip(4).map(server)).key_prefix("")
+    let config = Config::servers(env::args().skip(4).map(server))
+        .key_prefix("")
         .safety(safety)
         .ttl(Duration::from_secs(600))
         .max_ttl(Duration::from_secs(600))

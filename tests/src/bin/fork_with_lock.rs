@@ -24,7 +24,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         _ => Builder::new_current_thread().enable_all().build()?,
     };
     let urls: Vec<String> = env::args().skip(2).collect();
-    let config = if urls.is_empty() { Config::memory() } else { Config::servers(urls).key_prefix("") };
+    let config =
+        if urls.is_empty() { Config::memory() } else { Config::servers(urls).key_prefix("") };
     let config = config
         .safety(Safety::Plain)
         .ttl(LONG_TTL)
@@ -41,7 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             wait_in_parent()?;
             println!("the child locks: {}", locks(&redlock, &child_runtime()?));
         }
-        child_runtime()?.block_on(redlock.close(HANG));
+        child_runtime()?.block_on(redlock.shutdown(HANG));
         return Ok(());
     }
     let guard = runtime.block_on(async {
@@ -70,13 +71,13 @@ fn main() -> Result<(), Box<dyn Error>> {
             println!("the Redlock of the parent locks: {}", locks(&redlock, &own));
             let taken = own.block_on(redlock.try_lock("parent").into_future()).map(drop);
             println!("the key of the parent: {:?}", taken.map_err(|error| error.kind()));
-            println!("{:?}", own.block_on(redlock.close(HANG)));
+            println!("{:?}", own.block_on(redlock.shutdown(HANG)));
             drop(guard);
             let redlock = Redlock::new(config);
             println!("a Redlock of the child locks: {}", locks(&redlock, &own));
             // The end of a runtime waits only briefly for releases, and a key that is left blocks
             // the next run.
-            own.block_on(redlock.close(HANG));
+            own.block_on(redlock.shutdown(HANG));
             drop(own);
             // Without the destructors of the parent's runtime, which would wait for its threads.
             exit(0);

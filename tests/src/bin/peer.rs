@@ -41,7 +41,7 @@ async fn main() {
     for task in tasks {
         task.await.unwrap();
     }
-    redlock.close(TTL).await;
+    redlock.shutdown(TTL).await;
 }
 
 async fn compete(redlock: Redlock, client: String, stopped: watch::Receiver<bool>) {

@@ -13,7 +13,8 @@ use redlock_core::{Config, Redlock};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let min_hold = Duration::from_millis(env::args().nth(1).ok_or("no MIN_HOLD_MILLIS")?.parse()?);
-    let config = Config::servers(env::args().skip(2)).key_prefix("")
+    let config = Config::servers(env::args().skip(2))
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(min_hold * 3 / 5)
         .server_deadline(min_hold / 4);

@@ -10,7 +10,11 @@ use crate::LONG_TTL;
 /// Settings of the guarded mode with times that a busy machine can meet. Servers have five seconds
 /// to answer. Locks and quarantines last for [`LONG_TTL`].
 pub fn guarded_config(servers: impl IntoIterator<Item = impl Into<Server>>) -> ConfigBuilder {
-    Config::servers(servers).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL).server_deadline(Duration::from_secs(5))
+    Config::servers(servers)
+        .key_prefix("")
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL)
+        .server_deadline(Duration::from_secs(5))
 }
 
 /// [`guarded_config`] in the plain mode, whose servers need not be provisioned.

@@ -52,7 +52,8 @@ fn address(server: &RedisServer) -> String {
 }
 
 fn config(server: &RedisServer) -> ConfigBuilder {
-    Config::servers([server.url()]).key_prefix("")
+    Config::servers([server.url()])
+        .key_prefix("")
         .safety(Safety::Plain)
         .server_deadline(Duration::from_secs(2))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20))

@@ -47,7 +47,8 @@ impl Service {
         });
         let server = RedisServer::start().await;
         let proxy = Proxy::in_front_of(&server).await;
-        let config = Config::servers([format!("redis://{host}:{}", proxy.port())]).key_prefix("")
+        let config = Config::servers([format!("redis://{host}:{}", proxy.port())])
+            .key_prefix("")
             .safety(safety)
             .ttl(LONG_TTL)
             .max_ttl(LONG_TTL)

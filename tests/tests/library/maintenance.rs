@@ -28,7 +28,8 @@ const WATCHED: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_secs(2);
 
 fn settings<S: AsRef<str>>(urls: &[S]) -> ConfigBuilder {
-    Config::servers(urls.iter().map(AsRef::as_ref)).key_prefix("")
+    Config::servers(urls.iter().map(AsRef::as_ref))
+        .key_prefix("")
         .fleet("locks")
         .ttl(MAX_TTL)
         .max_ttl(MAX_TTL)

@@ -27,7 +27,8 @@ const SHORT: Duration = Duration::from_secs(6);
 const BEYOND_SHORT: Duration = Duration::from_secs(8);
 
 async fn redlock(fleet: &Fleet, safety: Safety, ttl: Duration) -> Redlock {
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .safety(safety)
         .ttl(ttl)
         .max_ttl(LONG_TTL)
@@ -91,7 +92,7 @@ async fn a_closed_service_keeps_the_key_locked_for_min_hold() {
         let requested = Instant::now();
         let guard = closes.lock("job").min_hold(BEYOND_SHORT).await.unwrap();
 
-        assert_eq!(closes.close(HANG).await.unreleased, 0);
+        assert_eq!(closes.shutdown(HANG).await.unreleased, 0);
         assert_eq!(guard.release().await, Released::Deferred);
         locks_after_min_hold(&other, BEYOND_SHORT, requested).await;
     }
@@ -112,7 +113,7 @@ async fn a_closed_service_keeps_the_key_for_the_rest_of_min_hold_and_no_longer()
         drop(redlock.lock_all(["a", "b"]).min_hold(min_hold).await.unwrap());
         let held = lock("held").await.unwrap();
         held.extend(LONG_TTL).await.unwrap();
-        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
 
         for server in &fleet {
             for key in ["released", "permit#0", "a", "b", "held"] {
@@ -231,7 +232,7 @@ async fn a_hold_beyond_max_ttl_is_on_a_majority_before_the_work_and_no_extension
         assert!(is_stored().await);
         assert!(guard.extend(LONG_TTL).await.unwrap() <= LONG_TTL);
         assert_eq!(guard.release().await, Released::Deferred);
-        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
         assert!(is_stored().await);
     }
 }

@@ -70,7 +70,8 @@ async fn all_get_a_share(wake_up: WakeUp, locks: usize, expected: RangeInclusive
 /// other process.
 async fn contest(wake_up: WakeUp, locks: usize) -> (f64, Vec<(usize, usize)>) {
     let fleet = Fleet::start(3).await;
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .safety(Safety::Plain)
         .server_deadline(Duration::from_secs(2))
         .wake_up(wake_up)

@@ -95,7 +95,8 @@ fn an_overdue_renewal_that_arrives_after_the_release_leaves_no_key() {
         let server = RedisServer::options().acl(WITHOUT_CLIENT_KILL);
         let server = servers.block_on(server.start());
         let proxy = servers.block_on(Proxy::in_front_of(&server));
-        let config = Config::servers([proxy.url()]).key_prefix("").safety(safety).ttl(8 * SERVER_DEADLINE);
+        let config =
+            Config::servers([proxy.url()]).key_prefix("").safety(safety).ttl(8 * SERVER_DEADLINE);
         let config = config.server_deadline(SERVER_DEADLINE).build().unwrap();
         servers.block_on(async { provision(&Redlock::new(config.clone())).await });
         let until_a_renewal_is_held = async || {
@@ -125,7 +126,7 @@ fn an_overdue_renewal_that_arrives_after_the_release_leaves_no_key() {
             assert_eq!(server.get("order").await, None, "{safety:?}");
             match safety {
                 Safety::Plain => drop(redlock),
-                _ => drop(redlock.close(HANG).await),
+                _ => drop(redlock.shutdown(HANG).await),
             }
             eventually(HANG, "the end of all connections", async || proxy.connections() == 0).await;
         });

@@ -26,7 +26,7 @@ async fn usable(proxies: &[Proxy], safety: Safety) -> ConfigBuilder {
     let config = config.server_deadline(Duration::from_secs(2));
     let first = Redlock::new(config.clone().build().unwrap());
     provision(&first).await;
-    first.close(HANG).await;
+    first.shutdown(HANG).await;
     config
 }
 
@@ -239,7 +239,7 @@ async fn a_distant_server_in_quarantine_has_time_to_answer() {
 
     let first = lasting(usable(&proxies, Safety::Guarded).await);
     let token = first.lock("order").wait(HANG).await.unwrap().into_token();
-    first.close(HANG).await;
+    first.shutdown(HANG).await;
     for server in &fleet {
         server.run(&["FLUSHALL"]).await;
     }

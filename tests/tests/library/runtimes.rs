@@ -25,7 +25,8 @@ fn runtime(threads: usize) -> Runtime {
 /// A client without connections, on servers that vote.
 async fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
     let config = || {
-        Config::servers(fleet.urls()).key_prefix("")
+        Config::servers(fleet.urls())
+            .key_prefix("")
             .safety(safety)
             .server_deadline(SERVER_DEADLINE)
             .build()
@@ -122,7 +123,7 @@ fn a_release_after_close_ends_while_the_runtime_of_its_connections_is_idle() {
     let idle = runtime(0);
     let guard = idle.block_on(redlock.lock("first").wait(HANG).into_future()).unwrap();
     let released = runtime(0).block_on(async {
-        redlock.close(Duration::from_millis(100)).await;
+        redlock.shutdown(Duration::from_millis(100)).await;
         timeout(HANG, guard.release()).await
     });
 
@@ -172,7 +173,10 @@ fn a_release_that_min_hold_delays_is_sent_after_the_end_of_the_runtime_of_the_ti
 fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
-    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(Duration::from_secs(6));
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
+        .safety(Safety::Plain)
+        .ttl(Duration::from_secs(6));
     let config = config.server_deadline(SERVER_DEADLINE).build().unwrap();
     let redlock = Redlock::new(config);
 
@@ -217,7 +221,7 @@ fn close_sends_the_releases_that_another_runtime_has_left() {
             sleep(Duration::from_secs(1)).await;
             fleet.resume(0);
         };
-        tokio::join!(redlock.close(HANG), resume).0
+        tokio::join!(redlock.shutdown(HANG), resume).0
     });
 
     assert_eq!(closed.unreleased, 0);

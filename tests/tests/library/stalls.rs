@@ -194,6 +194,6 @@ async fn close_does_not_wait_for_a_late_connection() {
     let (_cluster, server, redlock) = connected(SECOND).await;
     begin_stall(&server, &redlock).await;
     let began = Instant::now();
-    assert_eq!(redlock.close(MOMENT).await.unreleased, 1);
+    assert_eq!(redlock.shutdown(MOMENT).await.unreleased, 1);
     assert!(began.elapsed() < 3 * MOMENT, "{:?}", began.elapsed());
 }

@@ -29,7 +29,10 @@ fn blocks(
 ) {
     let servers = Runtime::new().unwrap();
     let server = servers.block_on(RedisServer::start());
-    let config = Config::servers([server.url()]).key_prefix("").ttl(TTL).server_deadline(Duration::from_secs(3));
+    let config = Config::servers([server.url()])
+        .key_prefix("")
+        .ttl(TTL)
+        .server_deadline(Duration::from_secs(3));
     Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
@@ -165,7 +168,10 @@ fn a_handler_that_blocks_keeps_its_lock_while_the_server_accepts_no_connection()
 fn a_key_is_renewed_after_a_shutdown_and_the_end_of_the_runtime_while_its_guard_exists() {
     let servers = Runtime::new().unwrap();
     let server = servers.block_on(RedisServer::start());
-    let config = Config::servers([server.url()]).key_prefix("").ttl(TTL).server_deadline(Duration::from_secs(3));
+    let config = Config::servers([server.url()])
+        .key_prefix("")
+        .ttl(TTL)
+        .server_deadline(Duration::from_secs(3));
 
     let guard = Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
@@ -189,7 +195,10 @@ fn closing_counts_the_release_behind_a_renewal_that_the_server_has_not_answered(
     let server = servers.block_on(RedisServer::start());
     let address = servers.block_on(Proxy::in_front_of(&server));
     let of_standby = servers.block_on(Proxy::in_front_of(&server));
-    let config = Config::servers([address.url()]).key_prefix("").ttl(TTL).server_deadline(Duration::from_secs(3));
+    let config = Config::servers([address.url()])
+        .key_prefix("")
+        .ttl(TTL)
+        .server_deadline(Duration::from_secs(3));
 
     Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
@@ -210,6 +219,6 @@ fn closing_counts_the_release_behind_a_renewal_that_the_server_has_not_answered(
 
         guard.release().await;
 
-        assert!(redlock.close(Duration::ZERO).await.unreleased > 0);
+        assert!(redlock.shutdown(Duration::ZERO).await.unreleased > 0);
     });
 }

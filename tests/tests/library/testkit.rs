@@ -150,7 +150,7 @@ async fn a_monitor_counts_commands_from_the_network_but_not_from_scripts() {
     let monitor = Monitor::start(&fleet).await;
 
     redlock.lock("order").await.unwrap().release().await;
-    redlock.close(HANG).await;
+    redlock.shutdown(HANG).await;
     fleet[0].run(&["EVAL", "return redis.call('GET', 'order')", "0"]).await;
     let commands = monitor.commands(&fleet).await;
     let release = fleet[0].release_command().await;

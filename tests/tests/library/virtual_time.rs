@@ -91,7 +91,7 @@ async fn an_empty_server_and_its_service_need_one_short_max_ttl() {
     let service = || cluster.redlock_with(|config| config.max_ttl(max_ttl)).unwrap();
 
     // The first client of a cluster opens its servers.
-    service().close(HANG).await;
+    service().shutdown(HANG).await;
     cluster.server(0).restart_empty();
     let time = time_without_locks(&service()).await;
 

@@ -77,7 +77,7 @@ async fn queued_waiters_send_no_failed_attempts() {
     let locked =
         join_all(waiters.into_iter().map(async |waiter| drop(waiter.await.unwrap()))).await;
     fleet.eventually_empty(HANG).await;
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
 
     let commands = fleet.commands().await;
     let locks = 3 * locked.len() as u64;

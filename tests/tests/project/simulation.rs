@@ -97,7 +97,7 @@ async fn wait_after(cluster: &Cluster, lose: impl Fn(&Cluster)) -> u64 {
         || cluster.redlock_with(|builder| builder.max_ttl(Duration::from_secs(30))).unwrap();
     let earlier = connect();
     earlier.lock("order").await.unwrap().release().await;
-    assert_eq!(earlier.close(Duration::from_secs(1)).await.unreleased, 0);
+    assert_eq!(earlier.shutdown(Duration::from_secs(1)).await.unreleased, 0);
     lose(cluster);
     sleep(Duration::from_secs(20)).await;
     let began = Instant::now();

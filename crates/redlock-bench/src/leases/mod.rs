@@ -42,7 +42,7 @@ pub(crate) async fn measure(scale: &Scale) -> Result<Section> {
             } else {
                 count_losses(&mut section, &fleet, &redlock, count, fault).await?;
             }
-            if redlock.close(MAX_WAIT).await.unreleased > 0 {
+            if redlock.shutdown(MAX_WAIT).await.unreleased > 0 {
                 return Err(format!("some leases were not released ({fault})").into());
             }
         }

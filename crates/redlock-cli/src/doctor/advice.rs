@@ -195,7 +195,11 @@ mod tests {
             let _dropped = end.lock().map(|end| end.recv());
             Err(io::ErrorKind::NotFound.into())
         });
-        let config = Config::servers(["redis://slow.test"]).key_prefix("").safety(Safety::Plain).build().unwrap();
+        let config = Config::servers(["redis://slow.test"])
+            .key_prefix("")
+            .safety(Safety::Plain)
+            .build()
+            .unwrap();
 
         let error = Redlock::new(config).try_lock("k").await.unwrap_err();
 

@@ -117,7 +117,7 @@ impl Run {
             Some(slot) => format!("{}#{slot}", self.key),
             None => self.key.clone(),
         };
-        // The result is not needed: if a server is slow, `Redlock::close` waits for the release.
+        // The result is not needed: if a server is slow, `Redlock::shutdown` waits for the release.
         let _released = redlock.unlock(key, &guard.into_token()).await;
     }
 }

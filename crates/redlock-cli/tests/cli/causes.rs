@@ -17,7 +17,10 @@ use super::{SECRET, ended};
 fn redlock(servers: &str, fleet: &str, arguments: &[&str]) -> Command {
     let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
     command.args(["--server-deadline", "4s"]).args(arguments);
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", servers).env("REDLOCK_FLEET", fleet);
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", servers)
+        .env("REDLOCK_FLEET", fleet);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }

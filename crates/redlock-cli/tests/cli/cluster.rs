@@ -9,7 +9,11 @@ use super::{Ended, Running, SECRET, WAIT, answered, ended};
 
 fn redlock(servers: &str, arguments: &[&str]) -> Command {
     let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
-    command.args(["--server-deadline", "4s"]).args(arguments).env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", servers);
+    command
+        .args(["--server-deadline", "4s"])
+        .args(arguments)
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", servers);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }

@@ -23,12 +23,15 @@ async fn used_with(settings: ConfigBuilder) {
     let service = Redlock::new(settings.build().unwrap());
     provision(&service).await;
     all_vote(&service).await;
-    service.close(HANG).await;
+    service.shutdown(HANG).await;
 }
 
 async fn redlock(fleet: &Fleet, variables: &[(&str, &str)], arguments: &[&str]) -> Ended {
     let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_MAX_TTL", "2s");
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", fleet.urls().join(","))
+        .env("REDLOCK_MAX_TTL", "2s");
     command.envs(variables.iter().copied()).args(arguments).kill_on_drop(true);
     ended(command).await
 }
@@ -82,7 +85,8 @@ async fn a_move_that_began_with_wrong_servers_continues_with_a_larger_epoch() {
     let new = Fleet::start(3).await;
     used_with(settings(&old)).await;
     let wrong = Fleet::start(2).await;
-    let mistaken = Config::servers([new.urls(), wrong.urls()].concat()).key_prefix("").max_ttl(MAX_TTL);
+    let mistaken =
+        Config::servers([new.urls(), wrong.urls()].concat()).key_prefix("").max_ttl(MAX_TTL);
     used_with(mistaken.previous([old.urls()]).epoch(1)).await;
     let previous = old[0].url();
     let moving = |epoch| [("REDLOCK_EPOCH", epoch), ("REDLOCK_PREVIOUS", &*previous)];

@@ -283,7 +283,11 @@ async fn the_default_server_deadline_fits_a_short_ttl() {
     {
         let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
         // No server is contacted.
-        command.args(["ring", "job"]).env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", "redis://a").env(variable, time);
+        command
+            .args(["ring", "job"])
+            .env("REDLOCK_KEY_PREFIX", "\"\"")
+            .env("REDLOCK_SERVERS", "redis://a")
+            .env(variable, time);
         let ring = ended(command).await;
         assert_eq!(ring.code, Some(0), "{variable}={time}: {ring:?}");
     }
@@ -292,7 +296,10 @@ async fn the_default_server_deadline_fits_a_short_ttl() {
         let run = answered(|| {
             let mut command = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
             command.args(["--safety", "plain", "run", "--ttl", ttl, "--server-wait", "0s"]);
-            command.args(["job", "--", "true"]).env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet[0].url());
+            command
+                .args(["job", "--", "true"])
+                .env("REDLOCK_KEY_PREFIX", "\"\"")
+                .env("REDLOCK_SERVERS", fleet[0].url());
             command
         });
         let run = run.await;

@@ -92,7 +92,7 @@ async fn name_the_groups(safety: &str, ring: &str) {
             ("REDLOCK_SERVERS", servers),
             ("REDLOCK_EPOCH", epoch),
             ("REDLOCK_KEY_PREFIX", "app:"),
-("REDLOCK_FLEET", "locks"),
+            ("REDLOCK_FLEET", "locks"),
             ("REDLOCK_SAFETY", safety),
             ("REDLOCK_RING", ring),
             ("REDLOCK_MAX_TTL", "10s"),

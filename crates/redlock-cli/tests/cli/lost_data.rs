@@ -105,7 +105,8 @@ async fn provision_takes_no_value_of_a_cache_for_a_lock() {
 #[tokio::test]
 async fn provision_opens_new_servers_beside_a_service_that_waits_for_them() {
     let fleet = Fleet::start(1).await;
-    let config = Config::servers(fleet.urls()).key_prefix("").max_ttl(LONG_TTL).server_deadline(DEADLINE);
+    let config =
+        Config::servers(fleet.urls()).key_prefix("").max_ttl(LONG_TTL).server_deadline(DEADLINE);
     let service = Redlock::new(config.build().unwrap());
 
     eventually(HANG, "the service's record", async || {

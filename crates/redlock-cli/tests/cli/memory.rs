@@ -56,7 +56,8 @@ async fn doctor_shows_how_full_a_server_is_and_names_eviction_as_the_reason_of_a
 #[tokio::test]
 async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
     let fleet = Fleet::start(1).await;
-    let config = Config::servers(fleet.urls()).key_prefix("").label("web-1").server_deadline(DEADLINE);
+    let config =
+        Config::servers(fleet.urls()).key_prefix("").label("web-1").server_deadline(DEADLINE);
     let holder = Redlock::new(config.build().unwrap());
     provision(&holder).await;
     keep_entries(&fleet, &holder).await;

@@ -39,7 +39,7 @@ impl Move {
         let service = Redlock::new(this.config(Old));
         provision(&service).await;
         all_vote(&service).await;
-        service.close(HANG).await;
+        service.shutdown(HANG).await;
         this
     }
 
@@ -60,7 +60,7 @@ impl Move {
         };
         variables.extend([
             ("REDLOCK_KEY_PREFIX", "\"\"".into()),
-("REDLOCK_SAFETY", self.safety.into()),
+            ("REDLOCK_SAFETY", self.safety.into()),
             ("REDLOCK_MAX_TTL", format!("{MAX_TTL:?}")),
             ("REDLOCK_SERVER_DEADLINE", "4s".into()),
         ]);
@@ -81,7 +81,7 @@ impl Move {
     async fn serve_until_all_vote(&self, settings: Settings) {
         let service = Redlock::new(self.config(settings));
         all_vote(&service).await;
-        service.close(HANG).await;
+        service.shutdown(HANG).await;
     }
 
     /// Runs the commands that the guide prints in step 2, and returns the end of the last one.
@@ -126,7 +126,7 @@ impl Move {
             })
             .await;
         }
-        service.close(HANG).await;
+        service.shutdown(HANG).await;
     }
 }
 

@@ -281,7 +281,10 @@ async fn doctor_tells_why_servers_are_in_quarantine_and_which_configuration_they
     };
     // The program itself leaves no trace on the servers.
     let service = |epoch| {
-        let config = Config::servers(fleet.urls()).key_prefix("").max_ttl(Duration::from_secs(60)).epoch(epoch);
+        let config = Config::servers(fleet.urls())
+            .key_prefix("")
+            .max_ttl(Duration::from_secs(60))
+            .epoch(epoch);
         Redlock::new(config.server_deadline(DEADLINE).build().unwrap())
     };
     let _first = service(1);
@@ -321,7 +324,10 @@ async fn doctor_compares_the_distance_of_a_server_with_its_deadline() {
             let mut doctor = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
             doctor.args(["--safety", "plain", "--server-deadline", deadline, "doctor"]);
             let report = ended({
-                doctor.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", proxy.url()).kill_on_drop(true);
+                doctor
+                    .env("REDLOCK_KEY_PREFIX", "\"\"")
+                    .env("REDLOCK_SERVERS", proxy.url())
+                    .kill_on_drop(true);
                 doctor
             });
             let report = report.await.stdout;

@@ -104,7 +104,8 @@ mod tests {
     /// new processes.
     #[test]
     fn fingerprints_never_change() {
-        let one = Config::servers(["redis://B:7/1", "redis://localhost", "redis://a"]).key_prefix("");
+        let one =
+            Config::servers(["redis://B:7/1", "redis://localhost", "redis://a"]).key_prefix("");
         let text = "ring xxh3, servers 127.0.0.1:6379/0 a:6379/0 b:7/1";
 
         assert_eq!(fingerprint(one.clone()), text);
@@ -116,12 +117,17 @@ mod tests {
         assert_eq!(fingerprint(Config::servers(["redis://a"]).key_prefix("").max_readers(8)), text);
 
         let text = "ring xxh3, servers mymaster/1";
-        assert_eq!(fingerprint(Config::servers(["redis+sentinel://s1,s2/mymaster/1"]).key_prefix("")), text);
+        assert_eq!(
+            fingerprint(Config::servers(["redis+sentinel://s1,s2/mymaster/1"]).key_prefix("")),
+            text
+        );
 
         let text = "ring xxh3, group \"eu\" servers b:6379/0, group \"us\" servers c:6379/0";
         assert_eq!(fingerprint(Config::cluster(two_groups()).key_prefix("")), text);
 
-        let grown = Config::cluster(two_groups()).key_prefix("").previous([Group::named("eu", ["redis://b"])]);
+        let grown = Config::cluster(two_groups())
+            .key_prefix("")
+            .previous([Group::named("eu", ["redis://b"])]);
         let text = format!("{text}; before: ring xxh3, servers b:6379/0");
         assert_eq!(fingerprint(grown.epoch(1)), text);
     }
@@ -137,7 +143,8 @@ mod tests {
         assert_eq!(at_first(one), "ring xxh3, servers this:cluster/0");
 
         let ring = [("us", "redis+cluster://a"), ("eu", "redis+cluster://b")];
-        let ring = Config::cluster(ring.map(|(name, url)| Group::named(name, [url]))).key_prefix("");
+        let ring =
+            Config::cluster(ring.map(|(name, url)| Group::named(name, [url]))).key_prefix("");
         let text = "ring xxh3, group \"eu\" servers another:cluster/0, group \"us\" servers this:cluster/0";
         assert_eq!(at_first(ring), text);
     }

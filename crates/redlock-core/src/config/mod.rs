@@ -518,7 +518,10 @@ mod tests {
 
     #[test]
     fn the_defaults_are_those_of_the_documentation() {
-        let config = Config::servers(["redis://a", "redis://b", "redis://c"]).key_prefix("").build().unwrap();
+        let config = Config::servers(["redis://a", "redis://b", "redis://c"])
+            .key_prefix("")
+            .build()
+            .unwrap();
         let millis = Duration::from_millis;
 
         assert_eq!(config.ttl(), secs(10));
@@ -580,7 +583,8 @@ mod tests {
             assert!(shown.contains("b:6379/1") && !shown.contains("s3cret"), "{shown}");
         }
 
-        let error = Config::cluster([Group::from(servers), Group::from(servers)]).key_prefix("").build();
+        let error =
+            Config::cluster([Group::from(servers), Group::from(servers)]).key_prefix("").build();
         let error = error.unwrap_err();
         assert_eq!(error.field(), "cluster[1].servers[0]");
         for shown in [error.to_string(), format!("{error:?}")] {

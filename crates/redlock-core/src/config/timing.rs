@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn each_time_follows_from_the_ttl_and_the_server_deadline() {
         for (ttl, server_deadline, expected) in TIMES {
-            let mut builder = Config::servers(["redis://a"]).key_prefix("").ttl(millis(ttl)).max_ttl(millis(ttl));
+            let mut builder =
+                Config::servers(["redis://a"]).key_prefix("").ttl(millis(ttl)).max_ttl(millis(ttl));
             if let Some(deadline) = server_deadline {
                 builder = builder.server_deadline(millis(deadline));
             }

@@ -92,7 +92,7 @@ impl Leadership {
     ///         println!("the role of this process: {role:?}");
     ///     }
     /// });
-    /// redlock.close(Duration::from_secs(5)).await;
+    /// redlock.shutdown(Duration::from_secs(5)).await;
     /// log.await.unwrap(); // ends when the handle is closed
     /// # Ok(()) }
     /// ```
@@ -100,7 +100,7 @@ impl Leadership {
     /// # Errors
     ///
     /// [`Invalid`](ErrorKind::Invalid) if the key is not valid, and [`Closed`](ErrorKind::Closed)
-    /// once [`Redlock::close`](crate::Redlock::close) was called.
+    /// once [`Redlock::shutdown`](crate::Redlock::shutdown) was called.
     ///
     /// # Cancel safety
     ///

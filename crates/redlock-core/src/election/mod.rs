@@ -145,7 +145,7 @@ impl Election {
     /// # Errors
     ///
     /// [`Invalid`](ErrorKind::Invalid) if the key or an option is not valid, and
-    /// [`Closed`](ErrorKind::Closed) once [`Redlock::close`] or [`Redlock::finish_jobs`] was
+    /// [`Closed`](ErrorKind::Closed) once [`Redlock::shutdown`] or [`Redlock::finish_jobs`] was
     /// called.
     ///
     /// # Panics
@@ -219,7 +219,7 @@ impl Election {
             }
             output = work(term.clone()) => Some(output),
         };
-        if output.is_none() && self.redlock.context.renewer.kept_keys.includes_all() {
+        if output.is_none() && self.redlock.context.closing.initialized() {
             guard.keep_on_close();
         }
         // Discard the output if the term was resigned. This check has to come before the release of

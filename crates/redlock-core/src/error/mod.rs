@@ -104,7 +104,7 @@ impl LockError {
     ///
     /// A server is in [quarantine](crate::guide::default_mode) if it may have lost its data, or was
     /// never used before. [`retry_after`](Self::retry_after) is the rest of the quarantine.
-    /// [`provision`](crate::Redlock::provision) lets new servers skip it.
+    /// `redlock provision` lets new servers skip it.
     #[must_use]
     pub fn is_quarantined(&self) -> bool {
         self.is_unavailable() && are_quarantined(&self.0.servers)

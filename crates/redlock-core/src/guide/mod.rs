@@ -193,7 +193,7 @@ pub mod services {}
 /// [`Config::cluster`](crate::Config::cluster),
 /// [`ConfigBuilder`](crate::config::ConfigBuilder), [`ServerCheck`](crate::config::ServerCheck),
 /// [`Server::credentials`](crate::config::Server::credentials),
-/// [`Redlock::provision`](crate::Redlock::provision), [`Redlock::ready`](crate::Redlock::ready),
+/// [`Redlock::ready`](crate::Redlock::ready),
 /// [`Redlock::health`](crate::Redlock::health).
 pub mod servers {}
 

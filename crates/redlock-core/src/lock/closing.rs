@@ -21,9 +21,6 @@ use crate::protocol::votes::Majority;
 /// locks may still run.
 #[derive(Debug, Default)]
 pub(crate) struct KeptKeys {
-    /// Set by `shutdown`. Closing then keeps the key of every lock that its holder has not
-    /// released, and not only the keys that `keep_on_close` has marked.
-    includes_all: AtomicBool,
     count: AtomicUsize,
     /// Kept keys that the standby has to renew, and has not picked up yet.
     to_renew: Mutex<Vec<KeptKey>>,
@@ -31,15 +28,6 @@ pub(crate) struct KeptKeys {
 }
 
 impl KeptKeys {
-    /// Makes closing keep the key of every lock that its holder has not released.
-    pub(crate) fn include_all(&self) {
-        self.includes_all.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn includes_all(&self) -> bool {
-        self.includes_all.load(Ordering::Acquire)
-    }
-
     /// The number of keys that were left to expire since the last call.
     pub(crate) fn take_count(&self) -> usize {
         self.count.swap(0, Ordering::AcqRel)
@@ -116,15 +104,15 @@ impl HeldLock {
             && self.state() == LeaseState::Lost(LostReason::Closed)
     }
 
-    /// Marks the lock so that its key is left to expire, and not released, if the `Redlock` is
-    /// closed while the lock is held.
+    /// Marks the lock so that its key is left to expire if the `Redlock` is closed while the lock is
+    /// held, even if its holder then releases it.
     pub(crate) fn keep_on_close(&self) {
         self.is_kept_on_close.store(true, Ordering::Release);
     }
 }
 
-/// Locks that ended because their `Redlock` was closed. Dropping this value releases their keys,
-/// except for the [`KeptKeys`].
+/// Locks that ended because their `Redlock` was closed. Dropping this value keeps the keys that
+/// their holders have not released.
 #[derive(Debug)]
 pub(crate) struct EndedLocks {
     pub(super) locks: Vec<Arc<HeldLock>>,
@@ -144,9 +132,7 @@ impl Drop for EndedLocks {
     fn drop(&mut self) {
         for lock in &self.locks {
             let kept_keys = &self.renewer.kept_keys;
-            if kept_keys.includes_all() {
-                lock.keep_on_close();
-            }
+            lock.keep_on_close();
             let is_kept = lock.is_kept();
             // `release` returns `None` if the holder has released the lock already. Its key then
             // needs no renewal.

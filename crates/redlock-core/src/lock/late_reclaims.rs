@@ -7,7 +7,7 @@
 //! A late reclaim can still block the key for one TTL in these cases:
 //!
 //! - The lock was handed off by its token, so another process may hold the key under that token.
-//! - The process ends without `close` or `shutdown`, or before the end of the lock's `min_hold`.
+//! - The process ends without `shutdown`, or before the end of the lock's `min_hold`.
 
 use std::sync::Arc;
 
@@ -175,7 +175,7 @@ mod tests {
 
         let reclaim = reclaim(&guard);
         drop(guard);
-        let closed = redlock.close(SECOND).await;
+        let closed = redlock.shutdown(SECOND).await;
 
         assert_eq!(closed.unreleased, 0);
         assert!(reclaim.is_finished());
@@ -220,7 +220,7 @@ mod tests {
         drop(guard);
 
         let began = Instant::now();
-        let closed = redlock.close(5 * SECOND).await;
+        let closed = redlock.shutdown(5 * SECOND).await;
 
         assert_eq!(closed.unreleased, 0);
         assert!(began.elapsed() < 50 * MILLISECOND, "{:?}", began.elapsed());
@@ -232,7 +232,7 @@ mod tests {
 
         let _in_flight = reclaim(&guard);
         let token = guard.into_token();
-        redlock.close(SECOND).await;
+        redlock.shutdown(SECOND).await;
 
         sleep(SECOND).await;
         assert_eq!(server.holder("order"), Some(token));

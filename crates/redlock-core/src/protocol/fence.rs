@@ -75,7 +75,7 @@ pub enum FenceBasis {
     /// their clocks. The token is larger than all tokens before that if the servers' clocks agree
     /// to within half a [`max_ttl`](crate::config::ConfigBuilder::max_ttl).
     ///
-    /// New servers that [`Redlock::provision`](crate::Redlock::provision) set up never report this,
+    /// New servers that `redlock provision` set up never report this,
     /// because they have no earlier tokens. Their counters also begin at the time on their clocks,
     /// which is above the counters of any servers that they replace.
     Clock,

@@ -36,7 +36,7 @@ pub enum LostReason {
     TakenOver,
     /// The lock was held for [`max_hold`](crate::LockRequest::max_hold).
     MaxHold,
-    /// [`Redlock::close`](crate::Redlock::close) was called.
+    /// [`Redlock::shutdown`](crate::Redlock::shutdown) was called.
     Closed,
 }
 

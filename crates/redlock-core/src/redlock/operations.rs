@@ -7,7 +7,7 @@ use crate::recovery::resharding;
 use crate::redlock::Redlock;
 use crate::tasks::yielding::cooperate;
 
-/// The result of [`Redlock::provision`].
+/// The result of `Redlock::provision`, which needs the feature `test-util`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Provisioned {
@@ -21,21 +21,17 @@ pub enum Provisioned {
 
 /// # New servers and resharding
 impl Redlock {
-    /// Declares that the servers are new, so that they grant locks at once.
+    /// For tests: declares that the servers are new, so that they grant locks at once.
     ///
     /// A new server looks like a server that has lost its data. Without this call, a new server is
     /// therefore in [quarantine](crate::guide::default_mode) until it has run for one
     /// [`max_ttl`](crate::config::ConfigBuilder::max_ttl). On a server with a replica, on a cluster and
     /// with Redis 6.2, the `max_ttl` counts from the server's first use instead of from its start.
     ///
-    /// Call this only if the servers have forgotten no lock, because they are new or have lost no
-    /// data. Do so in the script that sets them up, and never when a service starts. After a loss
-    /// of data, wait for the end of the quarantine instead. The call does nothing if any server of
-    /// a group is in use already.
-    ///
-    /// Fencing tokens begin at the time on the servers' clocks. If the new servers replace old
-    /// ones, wait one `max_ttl` after the last lock on the old servers before you call this method.
-    /// The new tokens are then larger than the old ones, provided that the clocks are right.
+    /// Call this only on servers that the test has just started. Servers that have lost their data
+    /// look the same, and would grant locks that are still held. So in production, run
+    /// `redlock provision` once, in the script that sets the servers up. The call does nothing if any
+    /// server of a group is in use already.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
@@ -55,7 +51,15 @@ impl Redlock {
     ///
     /// If the future is dropped, some servers may vote and others not. The others vote when their
     /// quarantine is over.
+    #[cfg(feature = "test-util")]
+    #[cfg_attr(docsrs, doc(cfg(feature = "test-util")))]
     pub async fn provision(&self) -> Result<Provisioned, LockError> {
+        self.provision_for_cli().await
+    }
+
+    /// For `redlock provision`, which first looks for locks that the servers have forgotten.
+    #[doc(hidden)]
+    pub async fn provision_for_cli(&self) -> Result<Provisioned, LockError> {
         cooperate().await;
         let context = &self.context;
         context.prepare()?;

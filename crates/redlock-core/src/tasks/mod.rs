@@ -1,7 +1,7 @@
 //! The runtime for the tasks of a lock service: its connections, renewals and timers.
 //!
 //! A service on one server usually has one extra thread, the standby. The tasks run on the runtime
-//! that first needs them, or on the thread `redlock` with `own_thread`. *Closing* is `close`,
+//! that first needs them, or on the thread `redlock` with `own_thread`. *Closing* is
 //! `shutdown`, or the drop of the last `Redlock` and guard.
 //!
 //! # Threads

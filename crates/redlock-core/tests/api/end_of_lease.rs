@@ -112,6 +112,6 @@ async fn close_tells_a_holder_at_once_and_returns_as_soon_as_it_has_stopped() {
     let guard = redlock.lock("order").await.unwrap();
     let holder = tokio::spawn(async move { guard.lost().await });
     sleep(SECOND / 2).await;
-    timeout(SECOND / 100, redlock.close(60 * SECOND)).await.unwrap();
+    timeout(SECOND / 100, redlock.shutdown(60 * SECOND)).await.unwrap();
     assert_eq!(holder.await.unwrap(), LostReason::Closed);
 }

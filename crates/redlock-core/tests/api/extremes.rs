@@ -128,7 +128,10 @@ fn an_extreme_setting_is_accepted_or_refused_with_the_fix() {
         assert_eq!(Key::new(&long).is_ok(), (1..=Key::MAX_LEN).contains(&len));
         assert!(!Key::hashed(&long).as_bytes().is_empty());
         assert_eq!(long.parse::<Token>().is_ok(), (1..=128).contains(&len));
-        assert_eq!(Config::servers(["redis://a"]).key_prefix("").label(&long).build().is_ok(), len == 1);
+        assert_eq!(
+            Config::servers(["redis://a"]).key_prefix("").label(&long).build().is_ok(),
+            len == 1
+        );
 
         let prefixed = Config::servers(["redis://a"]).key_prefix(&long).build();
         assert_eq!(prefixed.is_ok(), len <= 256);
@@ -218,14 +221,14 @@ async fn closing_ends_for_any_grace_period() {
     for grace in DURATIONS {
         let redlock = Redlock::in_memory();
         let _guard = redlock.lock("k").await.unwrap();
-        let closed = timeout(HANG, redlock.close(grace)).await.expect("no hang");
+        let closed = timeout(HANG, redlock.shutdown(grace)).await.expect("no hang");
         assert_eq!(closed.unreleased, 0, "{grace:?}");
     }
 
     let nowhere = Config::servers(["redis://127.0.0.1:1"]).key_prefix("").build().unwrap();
     let redlock = Redlock::new(nowhere);
     assert!(redlock.try_lock("k").await.unwrap_err().is_unavailable());
-    timeout(HANG, redlock.close(Duration::MAX)).await.expect("no hang");
+    timeout(HANG, redlock.shutdown(Duration::MAX)).await.expect("no hang");
 }
 
 /// A clock that always returns the same extreme time.
@@ -246,7 +249,8 @@ impl Clock for Extreme {
 async fn a_clock_at_an_extreme_time_causes_no_panic() {
     for now in DURATIONS {
         for micros in [0, 1, i64::MAX as u64, u64::MAX] {
-            let nowhere = Config::servers(["redis://127.0.0.1:1"]).key_prefix("").clock(Extreme(now, micros));
+            let nowhere =
+                Config::servers(["redis://127.0.0.1:1"]).key_prefix("").clock(Extreme(now, micros));
             let redlock = Redlock::new(nowhere.max_retry(1).build().unwrap());
             let error = timeout(HANG, redlock.lock("k").into_future()).await.unwrap().unwrap_err();
             assert!(error.is_unavailable(), "{error}");
@@ -326,7 +330,7 @@ fn every_future_returns_an_error_without_a_tokio_runtime() {
             assert!(error.to_string().contains("tokio runtime"), "{error}");
         }
         let (r, _) = handle();
-        without_tokio(move || Box::new(async move { r.close(HANG).await }));
+        without_tokio(move || Box::new(async move { r.shutdown(HANG).await }));
     }
 }
 

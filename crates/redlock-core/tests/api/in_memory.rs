@@ -28,7 +28,7 @@ fn all_types_and_futures_can_be_sent_between_threads() {
         send(redlock.inspect("k"));
         send(redlock.election("k").run(|_| async {}));
         send(async |mut leadership: Leadership| leadership.changed().await);
-        send(redlock.close(TTL));
+        send(redlock.shutdown(TTL));
         send(guard.lease().clone().lost());
         send(guard.release());
     }
@@ -225,7 +225,7 @@ async fn closing_releases_all_locks_and_refuses_waiters() {
     let guard = redlock.lock("k").await.unwrap();
     let waiting = tokio::spawn(IntoFuture::into_future(redlock.lock("k").wait(TTL)));
     tokio::task::yield_now().await;
-    assert_eq!(redlock.close(TTL).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(TTL).await.unreleased, 0);
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert_eq!(guard.lost().await, LostReason::Closed);
 
@@ -239,7 +239,7 @@ async fn closing_releases_all_locks_and_refuses_waiters() {
     ];
 
     assert!(refused.iter().all(|error| error.kind() == ErrorKind::Closed), "{refused:?}");
-    assert_eq!(redlock.close(TTL).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(TTL).await.unreleased, 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -158,7 +158,7 @@ async fn after_a_shutdown_a_key_is_renewed_until_its_guard_is_dropped() {
         let guard = stops.lock("report").renew(true).await.unwrap();
         assert_eq!(stops.shutdown(5 * SECOND).await.left_to_expire, 1);
 
-        stops.close(5 * SECOND).await;
+        stops.shutdown(5 * SECOND).await;
         drop(stops);
         assert!(guard.is_lost(), "the holder is told to stop");
 

@@ -118,7 +118,7 @@ async fn closing_does_not_wait_for_a_request_that_is_not_polled() {
     let mut request = redlock.lock("k").into_future();
     assert!((&mut request).now_or_never().is_none());
 
-    timeout(LONG, redlock.close(Duration::MAX)).await.expect("it ends");
+    timeout(LONG, redlock.shutdown(Duration::MAX)).await.expect("it ends");
     assert!(request.await.unwrap_err().is_closed());
 }
 

@@ -80,7 +80,7 @@ async fn a_loop_of_errors_after_a_shutdown_yields() {
 #[tokio::test]
 async fn an_executor_that_blocks_inside_of_a_task_still_gets_its_answers() {
     let redlock = Redlock::in_memory();
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..CALLS {
         let mut call = pin!(redlock.try_lock("order").into_future());

@@ -145,7 +145,7 @@ mod tests {
         assert!(quarantined.is_quarantined(), "{quarantined}");
         assert!(has_no_majority(&quarantined), "{quarantined}");
 
-        redlock.close(Duration::ZERO).await;
+        redlock.shutdown(Duration::ZERO).await;
         assert!(!has_no_majority(&redlock.try_lock("k").await.unwrap_err()));
     }
 }

@@ -194,7 +194,7 @@ mod tests {
     #[tokio::test]
     async fn a_closed_lock_service_is_503_with_retry_after() {
         let redlock = Redlock::in_memory();
-        redlock.close(Duration::ZERO).await;
+        redlock.shutdown(Duration::ZERO).await;
         let rejection = Rejection::from(redlock.try_lock("k").await.unwrap_err());
         assert_eq!(rejection.kind(), RejectionKind::Closing);
         assert_eq!(rejection.lock_error().unwrap().kind(), ErrorKind::Closed);

@@ -182,23 +182,17 @@ async fn a_pass_that_hangs_does_not_delay_the_shutdown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pass_that_is_canceled_by_close_or_shutdown_is_no_error() {
-    for is_graceful in [false, true] {
-        let shop = Shop::with(&["hangs"; 200]);
-        let redlock = Cluster::new(3).redlock();
-        let mut job = shop.job(redlock.clone());
+async fn a_pass_that_is_canceled_by_a_shutdown_is_no_error() {
+    let shop = Shop::with(&["hangs"; 200]);
+    let redlock = Cluster::new(3).redlock();
+    let mut job = shop.job(redlock.clone());
 
-        let pass = tokio::spawn(async move { job.run_once().await });
-        sleep(MINUTE / 2).await;
-        assert!(!pass.is_finished());
+    let pass = tokio::spawn(async move { job.run_once().await });
+    sleep(MINUTE / 2).await;
+    assert!(!pass.is_finished());
 
-        if is_graceful {
-            redlock.shutdown(MINUTE).await;
-        } else {
-            redlock.close(MINUTE).await;
-        }
-        pass.await.unwrap().unwrap();
-    }
+    redlock.shutdown(MINUTE).await;
+    pass.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -54,7 +54,7 @@ pub(crate) async fn start(count: usize) -> Result<Vec<RedisServer>, Box<dyn Erro
         }
         sleep(Duration::from_millis(50)).await;
     }
-    redlock.close(Duration::from_secs(1)).await;
+    redlock.shutdown(Duration::from_secs(1)).await;
     Ok(servers)
 }
 

@@ -120,7 +120,10 @@ async fn the_dashboard_shows_the_first_crash_of_the_lock_servers() {
     let database = Database::sqlite();
     let provider = Provider::start().await;
     let mut command = command(&database);
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", fleet.urls().join(","))
+        .env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_PROVIDER_TIMEOUT", "600s");
     let services = [0, 1].map(|_| Service::start(&mut command));
 

@@ -286,7 +286,8 @@ async fn a_healthy_start_logs_no_warning_in_any_mode() {
         (
             "deployment",
             command(&postgres)
-                .env("REDLOCK_KEY_PREFIX", "\"\"").envs([("REDLOCK_SERVERS", &*servers), ("REDLOCK_SERVER_DEADLINE", "4s")])
+                .env("REDLOCK_KEY_PREFIX", "\"\"")
+                .envs([("REDLOCK_SERVERS", &*servers), ("REDLOCK_SERVER_DEADLINE", "4s")])
                 .env("PAYMENTS_PROVIDER", &provider.url),
         ),
     ] {

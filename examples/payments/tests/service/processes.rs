@@ -25,7 +25,10 @@ async fn forty_payments_are_charged_once_while_processes_and_a_lock_server_are_k
     provider.args(["provider", "--address", "127.0.0.1:0"]);
     let provider = Service::start(provider.args(["--fail-before", "0.1", "--fail-after", "0.1"]));
     let mut command = command(&database);
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", fleet.urls().join(","))
+        .env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_RECOVERY", "500ms");
     let services = [0, 1, 2].map(|_| RwLock::new(Arc::new(Service::start(&mut command))));
 
@@ -71,7 +74,10 @@ async fn without_a_majority_of_the_lock_servers_no_account_is_charged() {
     let fleet = fleet().await;
     let database = Database::sqlite();
     let mut command = command(&database);
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", fleet.urls().join(","))
+        .env("REDLOCK_SERVER_DEADLINE", "4s");
     let service = Service::start(&mut command);
 
     assert!(service.locks.contains("REDLOCK_SERVERS"), "{}", service.locks);
@@ -168,7 +174,10 @@ async fn a_stopped_service_finishes_a_charge_and_leaves_no_lock() {
     let database = Database::sqlite();
     let provider = Provider::start().await;
     let mut command = command(&database);
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(",")).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", fleet.urls().join(","))
+        .env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url).env("PAYMENTS_GRACE", "1h");
     let service = Service::start(&mut command);
 
@@ -306,7 +315,10 @@ async fn payments_are_charged_once_with_their_locks_on_a_cache_that_is_always_fu
     let database = Database::sqlite();
     let provider = Provider::start().await;
     let mut command = command(&database);
-    command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", server.url()).env("REDLOCK_SERVER_DEADLINE", "4s");
+    command
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("REDLOCK_SERVERS", server.url())
+        .env("REDLOCK_SERVER_DEADLINE", "4s");
     command.env("PAYMENTS_PROVIDER", &provider.url);
     let services = [0, 1].map(|_| Service::start(&mut command));
 

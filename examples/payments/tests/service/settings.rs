@@ -10,7 +10,8 @@ async fn a_byte_order_mark_in_front_of_the_servers_does_not_keep_the_locks_in_me
     let database = Database::sqlite();
     let mut command = command(&database);
     command
-        .env("REDLOCK_KEY_PREFIX", "\"\"").env("\u{feff}REDLOCK_SERVERS", fleet.urls().join(","))
+        .env("REDLOCK_KEY_PREFIX", "\"\"")
+        .env("\u{feff}REDLOCK_SERVERS", fleet.urls().join(","))
         .env("REDLOCK_SERVER_DEADLINE", "4s");
     let service = Service::start(&mut command);
     assert!(service.locks.contains("on the servers of REDLOCK_SERVERS"), "{}", service.locks);
@@ -92,7 +93,9 @@ async fn the_start_warns_of_the_plain_mode_exactly_if_withdrawals_fail() {
         let mut command = command(&database);
         command.env("REDLOCK_SAFETY", safety).env("REDLOCK_SERVER_DEADLINE", "4s");
         if has_servers {
-            command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", fleet.urls().join(","));
+            command
+                .env("REDLOCK_KEY_PREFIX", "\"\"")
+                .env("REDLOCK_SERVERS", fleet.urls().join(","));
         }
         let log = Log::of(&mut command);
 

@@ -53,7 +53,8 @@ pub(super) struct Services {
 
 impl Services {
     pub(super) async fn start(locks: &RedisServer, records: Records, count: usize) -> Self {
-        let redlock = || Redlock::new(Config::servers([locks.url()]).key_prefix("").build().expect("a URL"));
+        let redlock =
+            || Redlock::new(Config::servers([locks.url()]).key_prefix("").build().expect("a URL"));
         provision(&redlock()).await;
         let store = SlowStore::start(records).await;
         let runs = Runs::default();

@@ -69,7 +69,13 @@ impl Restart {
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let (redis, server) = start_server(folder.path()).await;
-        let config = || Config::servers([server.clone()]).key_prefix("").max_ttl(options.max_ttl).build().unwrap();
+        let config = || {
+            Config::servers([server.clone()])
+                .key_prefix("")
+                .max_ttl(options.max_ttl)
+                .build()
+                .unwrap()
+        };
         provision(&Redlock::new(config())).await;
         redis.config_resetstat().await;
 

@@ -41,7 +41,7 @@ async fn document_describes_the_responses<D: Serialize>(
     let held = redlock.lock("account:7").await.unwrap();
     let locked = withdraw(&router).await;
     held.release().await;
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let closed = withdraw(&router).await;
 
     for (expected, (status, content_type, body)) in [("423", locked), ("503", closed)] {

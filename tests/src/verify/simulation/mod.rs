@@ -283,7 +283,7 @@ impl World {
     /// Checks that no server has a key after all locks and pending releases have ended.
     async fn expect_no_keys(&self, redlocks: &[Redlock], mode: FaultMode, forbids_kill: bool) {
         for redlock in redlocks {
-            let unreleased = redlock.close(GRACE).await.unreleased;
+            let unreleased = redlock.shutdown(GRACE).await.unreleased;
             if unreleased > 0 {
                 self.trace.violation(format!("{unreleased} commands were never confirmed"));
             }

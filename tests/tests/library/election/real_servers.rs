@@ -23,7 +23,11 @@ const SERVER_DEADLINE: Duration = Duration::from_secs(2);
 const SHORT: Duration = Duration::from_secs(6);
 
 fn redlock(urls: &[String]) -> Redlock {
-    let config = Config::servers(urls).key_prefix("").ttl(SHORT).max_ttl(SHORT).server_deadline(SERVER_DEADLINE);
+    let config = Config::servers(urls)
+        .key_prefix("")
+        .ttl(SHORT)
+        .max_ttl(SHORT)
+        .server_deadline(SERVER_DEADLINE);
     Redlock::new(config.build().unwrap())
 }
 
@@ -119,7 +123,8 @@ async fn each_candidate_leads_once_if_every_leader_resigns() {
     for label in ["one", "two", "three"] {
         // A long pause after a term, so that a slow machine does not matter.
         let pause = Duration::from_secs(20);
-        let config = Config::servers(fleet.urls()).key_prefix("").ttl(pause).retry_interval(pause, pause);
+        let config =
+            Config::servers(fleet.urls()).key_prefix("").ttl(pause).retry_interval(pause, pause);
         let config = config.server_deadline(Duration::from_secs(5)).label(label);
         let redlock = Redlock::new(config.build().unwrap());
         let sender = sender.clone();

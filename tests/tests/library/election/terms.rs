@@ -244,7 +244,7 @@ async fn close_ends_the_election_of_leaders_followers_and_processes_that_pause()
     leadership.changed().await.unwrap();
 
     for (redlock, run) in [(follows, follower.run), (pauses, pausing.run), (leads, leader.run)] {
-        assert_eq!(redlock.close(SECOND).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(SECOND).await.unreleased, 0);
         let start = Instant::now();
         let error = timeout(HANG, run).await.unwrap().unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Closed);

@@ -17,7 +17,7 @@ async fn lead_blocking(redlock: &Redlock) -> Result<(), BoxError> {
     loop {
         let lock = redlock.lock("mailer:batch").wait(Duration::MAX);
         let guard = lock.renew(true).max_hold(limit).await?;
-        guard.keep_on_close(); // `close` would release it under the running work
+        guard.keep_on_close(); // the work may outlive the guard
         let batch = tokio::task::spawn_blocking(move || send_batch(&guard));
         timeout(limit, batch).await???; // fails if the batch hangs, panics or returns an error
     }

@@ -98,16 +98,14 @@ async fn the_mailer_finishes_slow_batches_and_logs_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_silently_ends_a_mailer_that_leads_waits_or_pauses() {
     for work in [Work::Takes(SECOND), Work::Fails] {
-        for call in ["close", "shutdown", "finish_jobs"] {
+        for call in ["shutdown", "finish_jobs"] {
             WORK.set(work);
             let redlock = Redlock::in_memory();
 
             let mailers = [(); 2].map(|()| tokio::spawn(run_mailer(redlock.clone())));
             sleep(SECOND).await;
             LOG.take();
-            if call == "close" {
-                redlock.close(SECOND).await;
-            } else if call == "shutdown" {
+            if call == "shutdown" {
                 redlock.shutdown(SECOND).await;
             } else {
                 redlock.finish_jobs().await;

@@ -9,7 +9,7 @@ use redlock_tests::{Fleet, RedisServer, clean_command};
 async fn with_servers(servers: Option<String>) -> String {
     let mut process = clean_command(env!("CARGO_BIN_EXE_contender"));
     process.arg("environment").env("REDLOCK_KEY_PREFIX", "\"\"");
- process.envs(servers.map(|servers| ("REDLOCK_SERVERS", servers)));
+    process.envs(servers.map(|servers| ("REDLOCK_SERVERS", servers)));
     let ended = tokio::task::spawn_blocking(move || process.output());
     let Output { status, stdout, stderr } = ended.await.unwrap().unwrap();
     let output = String::from_utf8(stdout).unwrap();

@@ -8,7 +8,10 @@ use super::millis;
 
 /// Acquires a lock with the credentials in `server`.
 async fn locks(server: Server) -> String {
-    let config = Config::servers([server]).key_prefix("").safety(Safety::Plain).server_deadline(millis(4_000));
+    let config = Config::servers([server])
+        .key_prefix("")
+        .safety(Safety::Plain)
+        .server_deadline(millis(4_000));
     let redlock = Redlock::new(config.build().unwrap());
     match redlock.try_lock("order").await {
         Ok(guard) => format!("{:?}", guard.release().await),

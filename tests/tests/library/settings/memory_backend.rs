@@ -117,7 +117,7 @@ async fn several(redlock: &Redlock) -> Outcomes {
         outcomes.push((what, outcome(request.await.map(drop))));
     }
     let held = redlock.lock("a").await.unwrap();
-    outcomes.push(("closed", format!("{:?}", redlock.close(HANG).await)));
+    outcomes.push(("closed", format!("{:?}", redlock.shutdown(HANG).await)));
     outcomes.push(("lost", format!("{:?}", held.lost().await)));
     outcomes.push(("no more", outcome(redlock.lock("a").await.map(drop))));
     outcomes.push(("not ready", outcome(redlock.ready().await)));

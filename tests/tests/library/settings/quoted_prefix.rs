@@ -60,7 +60,7 @@ async fn a_process_that_took_quotes_off_is_refused_and_told_how_to_share_the_loc
 #[tokio::test]
 async fn a_refused_process_locks_after_the_keys_of_the_quoted_prefix_were_deleted() {
     let server = RedisServer::start().await;
-    using(&server, "\"shop:\"").await.close(HANG).await;
+    using(&server, "\"shop:\"").await.shutdown(HANG).await;
     let new = build(written(&server.url(), "\"shop:\""));
     let keys = ["\"shop:\"{redlock}:node", "\"shop:\"{redlock}:fence"];
 

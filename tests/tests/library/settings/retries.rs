@@ -33,7 +33,7 @@ async fn rounds(fleet: &Fleet, settings: ConfigBuilder, wait: Option<Duration>) 
     };
     let error = timeout(HANG, request.into_future()).await.expect("an end").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Contended);
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     let set = fleet.commands().await["set"];
     assert!(set.is_multiple_of(3), "{set} SET are not as many on each of three servers");
     set / 3
@@ -115,7 +115,12 @@ async fn retry_interval_grows_from_the_base_to_the_cap() {
 
 /// A client of one server that closes every connection.
 fn client_of_closing_server(fake: &FakeServer, base: Duration, cap: Duration) -> Redlock {
-    build(Config::servers([fake.url()]).key_prefix("").safety(Safety::Plain).reconnection_interval(base, cap))
+    build(
+        Config::servers([fake.url()])
+            .key_prefix("")
+            .safety(Safety::Plain)
+            .reconnection_interval(base, cap),
+    )
 }
 
 #[tokio::test]

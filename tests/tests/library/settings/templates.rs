@@ -20,7 +20,7 @@ const LIKELY: [&str; 6] =
 
 fn with(variable: &str, value: &str) -> Result<Config, ConfigError> {
     let required = [("REDLOCK_SERVERS", "redis://a"), ("REDLOCK_KEY_PREFIX", "app:")];
- Config::from_vars(required.into_iter().chain([(variable, value)]))?.build()
+    Config::from_vars(required.into_iter().chain([(variable, value)]))?.build()
 }
 
 #[track_caller]

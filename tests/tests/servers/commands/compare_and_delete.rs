@@ -198,7 +198,7 @@ async fn background_releases_and_cancelled_acquisitions_use_the_native_command()
         assert!(futures_util::FutureExt::now_or_never(cancelled).is_none());
     }
 
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     fleet.eventually_empty(HANG).await;
 
     for (fake, before) in fakes.iter().zip(before) {

@@ -27,7 +27,8 @@ fn at(server: &RedisServer) -> Server {
 
 /// Two handles, which compete for keys like two processes.
 async fn connected(servers: Vec<Server>) -> [Redlock; 2] {
-    let config = Config::servers(servers).key_prefix("")
+    let config = Config::servers(servers)
+        .key_prefix("")
         .ttl(Duration::from_secs(10))
         .server_deadline(Duration::from_secs(4))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(50));
@@ -230,7 +231,8 @@ async fn is_refused(redlock: &Redlock, words: &[&str]) {
 
 fn plain(server: Server) -> Redlock {
     let often = Duration::from_millis(20);
-    let config = Config::servers([server]).key_prefix("")
+    let config = Config::servers([server])
+        .key_prefix("")
         .safety(Safety::Plain)
         .server_deadline(Duration::from_secs(2))
         .reconnection_interval(often, often);

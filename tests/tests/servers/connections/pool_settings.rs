@@ -196,8 +196,9 @@ async fn a_login_or_tls_beside_a_pool_logs_a_warning_without_the_secret() {
     let log = Log::listen(Level::WARN);
     let server = RedisServer::start().await;
     let named = || Server::from(server.url());
-    let build =
-        |named: Server| Config::servers([named.pool(pool(&server.url(), None))]).key_prefix("").build().unwrap();
+    let build = |named: Server| {
+        Config::servers([named.pool(pool(&server.url(), None))]).key_prefix("").build().unwrap()
+    };
 
     build(named());
     assert_eq!(log.text(), "");

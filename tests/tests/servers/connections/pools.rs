@@ -18,7 +18,7 @@ async fn pool(url: &str) -> Pool<RedisConnectionManager> {
 }
 
 fn on_pool(pool: Pool<RedisConnectionManager>) -> Redlock {
- Redlock::new(Config::servers([pool]).key_prefix("").build().unwrap())
+    Redlock::new(Config::servers([pool]).key_prefix("").build().unwrap())
 }
 
 #[tokio::test]
@@ -26,7 +26,8 @@ async fn locks_over_a_pool_and_over_an_address_exclude_each_other() {
     let server = RedisServer::start().await;
     let over_pool = on_pool(pool(&server.url()).await);
     provision(&over_pool).await;
-    let over_address = Redlock::new(Config::servers([&*server.url()]).key_prefix("").build().unwrap());
+    let over_address =
+        Redlock::new(Config::servers([&*server.url()]).key_prefix("").build().unwrap());
     provision(&over_address).await;
 
     for (first, second) in [(&over_pool, &over_address), (&over_address, &over_pool)] {
@@ -127,7 +128,7 @@ async fn permits_health_and_closing_work_over_a_pool() {
 
     assert!(permit().await.unwrap_err().is_contended());
     assert!(redlock.health().await.unwrap()[0].has_majority());
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     assert!(held.iter().all(|guard| guard.is_lost()));
     assert_eq!(server.keys().await, Vec::<String>::new());
 }

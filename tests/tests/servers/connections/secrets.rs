@@ -55,7 +55,8 @@ fn random_half(lease: &Lease) -> String {
 
 fn settings(servers: Vec<Server>) -> ConfigBuilder {
     let often = Duration::from_millis(20);
-    Config::servers(servers).key_prefix("")
+    Config::servers(servers)
+        .key_prefix("")
         .ttl(HANG)
         .max_ttl(HANG)
         .server_deadline(Duration::from_secs(3))
@@ -135,7 +136,7 @@ async fn logs_errors_and_debug_output_of_locks_contain_no_secret() {
     .await;
     output.error(held.extend(HANG).await);
     output.value(&(held, &redlock));
-    output.value(&redlock.close(Duration::from_secs(3)).await);
+    output.value(&redlock.shutdown(Duration::from_secs(3)).await);
     output.error(redlock.lock(KEY).await);
 
     // The recording works: it contains the expected events.

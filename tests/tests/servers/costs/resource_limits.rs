@@ -71,7 +71,8 @@ async fn an_endless_reply_does_not_extend_the_deadline() {
     let floods = FakeServer::in_front_of(&server, move |command| {
         (command.name() == "SET").then(|| Reply::Endless(push.clone()))
     });
-    let config = Config::servers([floods.url()]).key_prefix("")
+    let config = Config::servers([floods.url()])
+        .key_prefix("")
         .safety(Safety::Plain)
         .max_retry(0)
         .server_deadline(Duration::from_millis(200));

@@ -184,7 +184,8 @@ async fn clients_of_a_named_fleet_may_use_different_addresses() {
 
     let _held = by_address.lock("order").await.unwrap();
     let by_name = fleet.iter().map(|server| format!("redis://localhost:{}", server.port()));
-    let by_name = Config::servers(by_name).key_prefix("")
+    let by_name = Config::servers(by_name)
+        .key_prefix("")
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2));

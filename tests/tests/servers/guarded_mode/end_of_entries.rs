@@ -98,7 +98,7 @@ async fn ended_entries_leave_the_record_and_held_ones_stay_with_or_without_the_p
 async fn a_server_that_ended_entries_have_filled_grants_locks_again_even_after_a_restart() {
     let recovers = async |restarts: bool| {
         let server = persistent().maxmemory(8 << 20, "volatile-lru").start().await;
-        with_entries(&server, process(&server.url(), SHORT)).await.close(HANG).await;
+        with_entries(&server, process(&server.url(), SHORT)).await.shutdown(HANG).await;
         server.run(&["EVAL", LEAVE_ENDED, "1", RECORD, "4000"]).await;
         if restarts {
             server.restart().await;
@@ -187,7 +187,7 @@ async fn a_job_whose_key_was_evicted_is_not_repeated_after_a_failover() {
 
     first.lock("job").min_hold(LONG_TTL).wait(HANG).run(async |_| ()).await.unwrap();
     let token = first.lock("order").wait(HANG).await.unwrap().into_token();
-    first.close(HANG).await;
+    first.shutdown(HANG).await;
     primary.evict_all().await;
     replica.follow(primary.port()).await;
     replica.promote().await;

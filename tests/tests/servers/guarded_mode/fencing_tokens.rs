@@ -61,7 +61,7 @@ async fn provisioned_servers_continue_above_the_tokens_of_the_servers_that_they_
     let mut last = 0;
     for servers in [1, 1, 3, 1] {
         let fleet = Fleet::start(servers).await;
-        provisioned(&fleet, LONG_TTL).await.close(HANG).await;
+        provisioned(&fleet, LONG_TTL).await.shutdown(HANG).await;
         let job = redlock(&fleet, LONG_TTL);
 
         let first = token(&job, "order").await;
@@ -86,7 +86,7 @@ async fn a_lock_of_a_frequently_used_key_needs_one_round_trip() {
     for _ in 0..20 {
         token(&redlock, "order").await;
     }
-    redlock.close(HANG).await;
+    redlock.shutdown(HANG).await;
     let commands = fleet.commands().await;
 
     // A lock is a SET and a ZADD on each of three servers. A release is a script with a GET, or the

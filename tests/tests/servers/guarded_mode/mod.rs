@@ -40,7 +40,8 @@ const SERVER_DEADLINE: Duration = Duration::from_secs(2);
 const SHORT: Duration = Duration::from_secs(6);
 
 fn settings<S: AsRef<str>>(urls: &[S], ttl: Duration) -> ConfigBuilder {
-    Config::servers(urls.iter().map(lock_server)).key_prefix("")
+    Config::servers(urls.iter().map(lock_server))
+        .key_prefix("")
         .ttl(ttl)
         .max_ttl(ttl)
         .server_deadline(SERVER_DEADLINE)

@@ -155,7 +155,9 @@ struct World {
 
 impl World {
     async fn new(server: &RedisServer, source: &str) -> Self {
-        let wire = Wire::connect(&Config::servers([server.url()]).key_prefix("").build().unwrap()).await.unwrap();
+        let wire = Wire::connect(&Config::servers([server.url()]).key_prefix("").build().unwrap())
+            .await
+            .unwrap();
         let mut world = Self {
             connection: server.connection().await,
             script: Script::new(wire, format!("{PREFIX}{source}")),

@@ -107,7 +107,7 @@ async fn healthy_servers_cause_no_warning_under_load_or_after_closing() {
 
         join_all(instances.iter().cycle().take(8).map(use_each_kind_of_lock)).await;
         let guard = instances[0].lock("last").await.unwrap();
-        instances[0].close(Duration::ZERO).await;
+        instances[0].shutdown(Duration::ZERO).await;
         guard.release().await;
 
         assert_eq!(log.lines(WARNING), [""; 0], "{safety:?}, {servers} servers");

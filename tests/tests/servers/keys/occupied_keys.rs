@@ -14,7 +14,8 @@ const MODES: [Safety; 2] = [Safety::Plain, Safety::Guarded];
 const KEY: &str = "order:42";
 
 async fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .safety(safety)
         .ttl(Duration::from_secs(20))
         .server_deadline(Duration::from_secs(2))

@@ -14,7 +14,8 @@ use redlock_tests::{Fleet, LONG_TTL, RedisServer, provision};
 const VALUES: [&str; 3] = ["", "1", ":"];
 
 fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))

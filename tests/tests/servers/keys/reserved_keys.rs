@@ -44,7 +44,7 @@ async fn connects(fleet: &Fleet, safety: Safety, prefix: &str) {
     newcomer.ready().await.unwrap();
     newcomer.lock("order").await.unwrap().release().await;
     assert!(!newcomer.inspect("order").await.unwrap().held);
-    newcomer.close(HANG).await;
+    newcomer.shutdown(HANG).await;
 }
 
 #[tokio::test]
@@ -85,7 +85,7 @@ async fn a_new_connection_keeps_foreign_data_under_similar_names() {
         let newcomer = redlock(&fleet, safety, "");
 
         newcomer.lock("another").await.unwrap().release().await;
-        newcomer.close(HANG).await;
+        newcomer.shutdown(HANG).await;
         for server in &fleet {
             let mut exist = redis::cmd("EXISTS");
             exist.arg("redlock:preflight").arg("{redlock}:preflight");

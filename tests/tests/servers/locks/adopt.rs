@@ -14,7 +14,8 @@ const TTL: Duration = Duration::from_secs(9);
 async fn two_processes(safety: Safety) -> (Fleet, Redlock, Redlock) {
     let fleet = Fleet::start(3).await;
     let process = || {
-        let config = Config::servers(fleet.urls()).key_prefix("").safety(safety).ttl(TTL).max_ttl(TTL);
+        let config =
+            Config::servers(fleet.urls()).key_prefix("").safety(safety).ttl(TTL).max_ttl(TTL);
         Redlock::new(config.server_deadline(TTL / 3).build().unwrap())
     };
     let sender = process();

@@ -16,7 +16,11 @@ const MODES: [Safety; 2] = [Safety::Plain, Safety::Guarded];
 
 fn settings(fleet: &Fleet, safety: Safety) -> ConfigBuilder {
     let deadline = Duration::from_secs(2);
-    Config::servers(fleet.urls()).key_prefix("").safety(safety).server_deadline(deadline).label("waiting")
+    Config::servers(fleet.urls())
+        .key_prefix("")
+        .safety(safety)
+        .server_deadline(deadline)
+        .label("waiting")
 }
 
 /// A client whose servers vote.

@@ -85,7 +85,7 @@ async fn commands_per_hand_off(count: usize, inside: Duration, safety: Safety) -
     })
     .await;
     eventually_free(&fleet).await;
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     let commands = fleet.commands().await;
     let calls = |name: &str| commands.get(name).copied().unwrap_or_default();
     // In the plain mode, a SET that is not part of a hand-off is a separate message.
@@ -239,7 +239,7 @@ async fn a_waiter_that_is_dropped_during_a_hand_off_leaves_no_key() {
             drop(leaves);
             eventually_free(&fleet).await;
         }
-        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     }
 }
 
@@ -262,7 +262,7 @@ async fn a_silent_server_neither_blocks_hand_offs_nor_keeps_a_key() {
         }
         fleet.resume(2);
         eventually_free(&fleet).await;
-        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     }
 }
 
@@ -292,7 +292,7 @@ async fn close_hands_no_lock_to_waiters() {
     let _first = lock_everywhere(&redlock, &fleet).await;
     let waiters: Vec<_> = (0..5).map(|_| tokio::spawn(waiter(&redlock))).collect();
 
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     for waiter in waiters {
         assert_eq!(waiter.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     }

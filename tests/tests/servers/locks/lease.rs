@@ -19,7 +19,8 @@ use tokio::time::timeout;
 const SHORT: Duration = Duration::from_secs(6);
 
 fn redlock<S: AsRef<str>>(urls: &[S], label: &str) -> Redlock {
-    let config = Config::servers(urls.iter().map(AsRef::as_ref)).key_prefix("")
+    let config = Config::servers(urls.iter().map(AsRef::as_ref))
+        .key_prefix("")
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))
@@ -40,7 +41,7 @@ async fn everywhere(fleet: &Fleet) {
 
 /// Waits until the servers have run all commands, including background releases.
 async fn everything_arrived(redlock: &Redlock) {
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -294,7 +295,8 @@ async fn with_lock_drops_the_work_when_the_lock_is_lost() {
     assert!(fleet.total_keys().await <= 1, "released on a majority before it returns");
 
     let quick = Redlock::new(
-        Config::servers(fleet.urls()).key_prefix("")
+        Config::servers(fleet.urls())
+            .key_prefix("")
             .ttl(SHORT)
             .server_deadline(Duration::from_secs(2))
             .safety(Safety::Plain)
@@ -327,8 +329,11 @@ async fn lock_all_avoids_deadlocks_and_locks_all_keys_or_none() {
     // Opposite orders without a timeout would deadlock if the keys were not sorted.
     let lock_often = async |keys: [&'static str; 3]| {
         let pauses = (Duration::from_millis(1), Duration::from_millis(5));
-        let config =
-            Config::servers(fleet.urls()).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL).max_retry(u32::MAX);
+        let config = Config::servers(fleet.urls())
+            .key_prefix("")
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL)
+            .max_retry(u32::MAX);
         let config = config.safety(Safety::Plain).server_deadline(Duration::from_secs(2));
         let patient = Redlock::new(config.retry_interval(pauses.0, pauses.1).build().unwrap());
         for _ in 0..50 {
@@ -394,8 +399,11 @@ async fn a_loss_that_this_process_caused_is_reported_with_its_cure() {
 
     let fleet = Fleet::start(1).await;
     let clock = Arc::new(SetClock::default());
-    let config =
-        Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
+        .safety(Safety::Plain)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL);
     let redlock = Redlock::new(config.clock(Arc::clone(&clock)).build().unwrap());
     let guard = redlock.lock("k").wait(HANG).await.unwrap();
     clock.secs_ahead.store(2 * LONG_TTL.as_secs(), Ordering::Relaxed);

@@ -111,8 +111,8 @@ async fn an_acquisition_dropped_at_any_await_point_leaves_no_key() {
     assert!(ready[10] > 10, "a future that is polled often ends: {ready:?}");
 
     taken.release().await;
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
-    assert_eq!(other.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
+    assert_eq!(other.shutdown(HANG).await.unreleased, 0);
     assert_eq!(fleet.total_keys().await, 0);
 }
 
@@ -136,8 +136,8 @@ async fn drop_at_random_times(redlock: Redlock, other: Redlock) -> u32 {
         })
     });
     let dropped = join_all(tasks).await.into_iter().map(Result::unwrap).sum();
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
-    assert_eq!(other.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
+    assert_eq!(other.shutdown(HANG).await.unreleased, 0);
     dropped
 }
 
@@ -206,7 +206,7 @@ async fn close_releases_held_dropped_and_requested_locks() {
     drop(dropped.await);
     let waiting = tokio::spawn(redlock.lock("held:0").wait(HANG).into_future());
 
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     assert_eq!(fleet.total_keys().await, 0);
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert!(held.into_iter().all(|guard| guard.unwrap().is_lost()));
@@ -237,7 +237,7 @@ async fn close_releases_a_lock_after_its_holder_has_stopped() {
         assert!(!works.load(Ordering::SeqCst), "two have the lock");
     });
 
-    assert_eq!(closed.close(HANG).await.unreleased, 0);
+    assert_eq!(closed.shutdown(HANG).await.unreleased, 0);
     holder.await.unwrap();
     next.await.unwrap();
 }
@@ -254,7 +254,7 @@ async fn close_releases_locks_that_are_being_acquired() {
                 let redlock = redlock.clone();
                 let begun = begun.clone();
                 tokio::spawn(async move {
-                    // Only `close` releases them.
+                    // Only `shutdown` releases them.
                     let mut guards = Vec::new();
                     loop {
                         match redlock.lock(format!("{task}:{}", guards.len())).await {
@@ -268,7 +268,7 @@ async fn close_releases_locks_that_are_being_acquired() {
             .collect();
         beginnings.recv().await.unwrap();
 
-        assert_eq!(redlock.close(HANG).await.unreleased, 0);
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
         assert_eq!(fleet.total_keys().await, 0);
 
         for task in join_all(tasks).await {
@@ -288,7 +288,7 @@ async fn close_reports_the_locks_that_it_could_not_release() {
     eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     fleet.pause(1);
 
-    assert_eq!(redlock.close(Duration::from_secs(5)).await.unreleased, 1);
+    assert_eq!(redlock.shutdown(Duration::from_secs(5)).await.unreleased, 1);
     fleet.resume(1);
 }
 
@@ -297,14 +297,15 @@ async fn close_reports_the_locks_that_it_could_not_release() {
 async fn close_does_not_wait_for_a_server_that_died_long_ago() {
     let fleet = Fleet::start(3).await;
     let ttl = Duration::from_secs(6);
-    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
+    let config =
+        Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
     let redlock = Redlock::new(config.server_deadline(Duration::from_secs(2)).build().unwrap());
     all_answer(&redlock).await;
 
     let guard = redlock.lock("k").wait(HANG).await.unwrap();
     fleet.kill(1);
     guard.release().await;
-    let closed = timeout(HANG, redlock.close(Duration::MAX)).await.expect("it ends");
+    let closed = timeout(HANG, redlock.shutdown(Duration::MAX)).await.expect("it ends");
 
     assert_eq!(closed.unreleased, 0);
 }
@@ -319,7 +320,7 @@ async fn close_does_not_wait_for_a_server_that_never_had_the_lock() {
     guard.extend(LONG_TTL).await.unwrap();
     guard.extend(LONG_TTL).await.unwrap();
     guard.release().await;
-    let closed = timeout(HANG, redlock.close(Duration::MAX)).await.expect("it ends");
+    let closed = timeout(HANG, redlock.shutdown(Duration::MAX)).await.expect("it ends");
 
     assert_eq!(closed.unreleased, 0);
 }
@@ -399,7 +400,7 @@ async fn a_server_that_hangs_during_acquisitions_and_releases_keeps_no_key() {
     fleet.resume(1);
     redlock.lock("last").wait(HANG).await.unwrap().release().await;
 
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     fleet.eventually_empty(HANG).await;
 }
 
@@ -471,7 +472,7 @@ async fn connections_that_break_during_acquisitions_leave_no_key() {
         drop(locking.await.unwrap());
     }
 
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     fleet.eventually_empty(HANG).await;
 }
 

@@ -402,7 +402,8 @@ async fn two_processes_share_a_single_permit() {
 async fn the_time_to_a_free_permit_is_current_while_another_request_waits() {
     let fleet = Fleet::start(3).await;
     let ttl = Duration::from_secs(8);
-    let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
+    let config =
+        Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(ttl).max_ttl(ttl);
     let config = config.server_deadline(ttl / 4).build().unwrap();
     let ours = Redlock::new(config.clone());
     let theirs = Redlock::new(config);

@@ -13,7 +13,8 @@ const READERS: u32 = 6;
 /// A handle, which stands for a process. Two of them share nothing.
 async fn process(fleet: &Fleet) -> Redlock {
     // A busy machine needs a long deadline.
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(10))

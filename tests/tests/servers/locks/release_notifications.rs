@@ -438,7 +438,7 @@ async fn close_and_drop_end_all_key_notifications() {
 
     watched(&fleet).await;
     eventually(HANG, "both to watch", async || watching(&fleet).await == 2).await;
-    closed.close(HANG).await;
+    closed.shutdown(HANG).await;
     assert_eq!(one.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
 
     eventually(WITHIN_A_MINUTE, "one to be gone", async || watching(&fleet).await == 1).await;

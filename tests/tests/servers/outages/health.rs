@@ -49,7 +49,7 @@ async fn health_reports_a_majority_with_one_of_three_servers_down_but_not_with_t
         }
         assert!(voting(&redlock, 3).await.has_majority());
     }
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     assert_eq!(redlock.health().await.unwrap_err().kind(), ErrorKind::Closed);
 }
 

@@ -18,7 +18,8 @@ struct Scene {
 impl Scene {
     async fn new(safety: Safety) -> Self {
         let fleet = Fleet::start(3).await;
-        let config = Config::servers(fleet.urls()).key_prefix("")
+        let config = Config::servers(fleet.urls())
+            .key_prefix("")
             .safety(safety)
             .ttl(LONG_TTL)
             .max_ttl(LONG_TTL)
@@ -39,7 +40,7 @@ impl Scene {
 async fn release_reaches_the_silent_server(fleet: &Fleet, redlock: &Redlock) {
     fleet.resume(1);
     fleet.eventually_empty(HANG).await;
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
 }
 
 fn assert_undecided(error: &LockError) {
@@ -108,8 +109,11 @@ async fn an_inspection_fails_if_a_silent_server_may_decide_whether_the_key_is_he
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
     let fleet = Fleet::start(3).await;
-    let config =
-        Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
+        .safety(Safety::Plain)
+        .ttl(LONG_TTL)
+        .max_ttl(LONG_TTL);
     let config = config.server_deadline(Duration::from_secs(2));
     let redlock = Redlock::new(config.build().unwrap());
     all_answer(&redlock).await;
@@ -133,8 +137,11 @@ async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
 async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
     for silent in [false, true] {
         let fleet = Fleet::start(3).await;
-        let config =
-            Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL).max_ttl(LONG_TTL);
+        let config = Config::servers(fleet.urls())
+            .key_prefix("")
+            .safety(Safety::Plain)
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL);
         let config = config.server_deadline(Duration::from_secs(2));
         let redlock = Redlock::new(config.build().unwrap());
         all_answer(&redlock).await;
@@ -145,7 +152,7 @@ async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
             fleet.pause(0);
             fleet.pause(1);
         }
-        redlock.close(Duration::from_secs(4)).await;
+        redlock.shutdown(Duration::from_secs(4)).await;
 
         let expected = if silent { Released::Indeterminate } else { Released::Released };
         assert_eq!(guard.release().await, expected);

@@ -70,7 +70,8 @@ impl Scene {
     }
 
     async fn redlock(&self) -> Redlock {
-        let config = Config::servers([self.proxy.url().as_str()]).key_prefix("")
+        let config = Config::servers([self.proxy.url().as_str()])
+            .key_prefix("")
             .safety(self.safety)
             .ttl(LONG_TTL)
             .max_ttl(LONG_TTL)

@@ -12,7 +12,8 @@ use tokio::time::timeout;
 async fn three_servers() -> (Fleet, Vec<Proxy>, Redlock) {
     let fleet = Fleet::start(3).await;
     let proxies = join_all(fleet.iter().map(Proxy::in_front_of)).await;
-    let config = Config::servers(proxies.iter().map(Proxy::url)).key_prefix("").safety(Safety::Plain);
+    let config =
+        Config::servers(proxies.iter().map(Proxy::url)).key_prefix("").safety(Safety::Plain);
     // The limit of an attempt follows the TTL and the real clock, which a busy machine would exceed.
     let redlock = Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
     in_step_with(&fleet, all_answer(&redlock)).await;

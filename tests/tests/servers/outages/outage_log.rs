@@ -21,7 +21,8 @@ fn of_each(log: &Log, event: &str, servers: usize) -> Result<Vec<String>, String
 }
 
 fn settings(fleet: &Fleet) -> ConfigBuilder {
-    Config::servers(fleet.urls()).key_prefix("")
+    Config::servers(fleet.urls())
+        .key_prefix("")
         .ttl(Duration::from_secs(6))
         .server_deadline(Duration::from_secs(2))
         .reconnection_interval(Duration::from_millis(5), Duration::from_millis(20))
@@ -128,7 +129,7 @@ async fn the_cure_for_a_long_quarantine_also_fits_a_pool() {
     let fleet = Fleet::start(1).await;
     let manager = RedisConnectionManager::new(fleet[0].url()).unwrap();
     let config = Config::servers([Pool::builder().build_unchecked(manager)]).key_prefix("");
- let _redlock = Redlock::new(config.build().unwrap());
+    let _redlock = Redlock::new(config.build().unwrap());
     let begun = async || of_each(&log, "server is in quarantine", 1);
 
     let begun = eventually(HANG, "the quarantine", begun).await;
@@ -175,7 +176,7 @@ async fn errors_after_close_are_not_reported_as_an_outage() {
     }
     // A busy machine may have lost a connection.
     let before = log.text();
-    redlock.close(HANG).await;
+    redlock.shutdown(HANG).await;
     let token = held[0].token();
     let errors = [
         redlock.try_lock("order").await.unwrap_err(),

@@ -14,7 +14,8 @@ use redlock_tests::{
 };
 
 async fn connected<S: AsRef<str>>(urls: &[S], safety: Safety) -> Redlock {
-    let config = Config::servers(urls.iter().map(AsRef::as_ref)).key_prefix("")
+    let config = Config::servers(urls.iter().map(AsRef::as_ref))
+        .key_prefix("")
         .safety(safety)
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)
@@ -52,7 +53,7 @@ async fn released_while(refusing: &[&str], healing: &[&str]) {
         eventually(HANG, "two servers to be free", async || fleet.total_keys().await == 1).await;
         tell(&fleet[1], healing).await;
         fleet.eventually_empty(HANG).await;
-        assert_eq!(redlock.close(HANG).await.unreleased, 0, "{safety:?}");
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0, "{safety:?}");
     }
 }
 
@@ -111,7 +112,7 @@ async fn a_release_is_sent_again_after_any_error() {
 
             assert_eq!(guard.release().await, Released::Released);
             fleet.eventually_empty(HANG).await;
-            assert_eq!(redlock.close(HANG).await.unreleased, 0, "{error}");
+            assert_eq!(redlock.shutdown(HANG).await.unreleased, 0, "{error}");
         }
     }
 }
@@ -137,6 +138,6 @@ async fn a_refused_release_of_one_key_does_not_block_locks_of_other_keys() {
         tell(&fleet[1], &["ACL", "SETUSER", "default", "allkeys"]).await;
 
         fleet.eventually_empty(HANG).await;
-        assert_eq!(redlock.close(HANG).await.unreleased, 0, "{safety:?}");
+        assert_eq!(redlock.shutdown(HANG).await.unreleased, 0, "{safety:?}");
     }
 }

@@ -24,7 +24,8 @@ impl Scene {
     async fn start() -> Self {
         let servers = Fleet::start(3).await;
         let proxies = join_all(servers.iter().map(Proxy::in_front_of)).await;
-        let config = Config::servers(proxies.iter().map(|proxy| lock_server(proxy.url()))).key_prefix("");
+        let config =
+            Config::servers(proxies.iter().map(|proxy| lock_server(proxy.url()))).key_prefix("");
         let redlock = Redlock::new(config.ttl(LONG_TTL).max_ttl(LONG_TTL).build().unwrap());
         Self { servers, proxies, redlock }
     }

@@ -29,7 +29,10 @@ impl Scene {
     async fn start_with(safety: Safety, server_at: fn(String) -> Server) -> Self {
         let server = RedisServer::start().await;
         let proxy = Proxy::in_front_of(&server).await;
-        let config = Config::servers([server_at(proxy.url())]).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL);
+        let config = Config::servers([server_at(proxy.url())])
+            .key_prefix("")
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL);
         let redlock = Redlock::new(config.safety(safety).build().unwrap());
         let pace = Fleet::start(1).await;
         in_step_with(&pace, async {

@@ -15,7 +15,8 @@ async fn balancer_over(fleet: &Fleet) -> Proxy {
 }
 
 fn settings(balancer: &Proxy, safety: Safety) -> ConfigBuilder {
-    Config::servers([balancer.url()]).key_prefix("")
+    Config::servers([balancer.url()])
+        .key_prefix("")
         .ttl(Duration::from_secs(6))
         .max_ttl(Duration::from_secs(6))
         .server_deadline(Duration::from_secs(2))

@@ -25,7 +25,8 @@ const SECRET: &str = "s3cret";
 
 /// Frequent retries make the tests short, and long deadlines tolerate a busy machine.
 fn redlock<S: AsRef<str>>(urls: &[S]) -> Redlock {
-    let config = Config::servers(urls.iter().map(AsRef::as_ref)).key_prefix("")
+    let config = Config::servers(urls.iter().map(AsRef::as_ref))
+        .key_prefix("")
         .ttl(LONG_TTL)
         .server_deadline(Duration::from_secs(2))
         .retry_interval(Duration::from_millis(5), Duration::from_millis(20))

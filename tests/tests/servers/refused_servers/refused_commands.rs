@@ -178,6 +178,6 @@ async fn an_answer_that_violates_the_protocol_is_no_vote_and_closes_the_connecti
         first.connections() >= 2 && second.connections() >= 2
     })
     .await;
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
     servers.eventually_empty(HANG).await;
 }

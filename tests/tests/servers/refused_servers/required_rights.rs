@@ -84,7 +84,7 @@ async fn no_key_without_the_prefix_is_accessed() {
     let redlock = redlock(&fleet);
 
     redlock.lock("order").await.unwrap().release().await;
-    redlock.close(HANG).await;
+    redlock.shutdown(HANG).await;
     for server in &fleet {
         let log: Vec<redis::Value> =
             redis::cmd("ACL").arg("LOG").query_async(&mut server.connection().await).await.unwrap();

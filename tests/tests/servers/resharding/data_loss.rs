@@ -56,7 +56,7 @@ async fn never_locks(refused: &Redlock) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_lost_all_data_after_a_resharding_accepts_the_next_configuration() {
     let fleet = Fleet::start(6).await;
-    connected(settings(groups(&fleet, 1), 0)).await.close(HANG).await;
+    connected(settings(groups(&fleet, 1), 0)).await.shutdown(HANG).await;
     let during = connected(settings(groups(&fleet, 2), 1).previous(groups(&fleet, 1))).await;
     finish_resharding(&during).await;
     for server in 3..6 {
@@ -76,7 +76,7 @@ async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
     let during = || long_settings(groups(&fleet, 2), 1).previous(groups(&fleet, 1));
     let operator = connected(during()).await;
     finish_resharding(&operator).await;
-    operator.close(HANG).await;
+    operator.shutdown(HANG).await;
 
     for server in 0..3 {
         fleet.restart(server).await;
@@ -99,7 +99,7 @@ async fn a_locked_out_process_does_not_open_servers_that_lost_their_data() {
         if marks.iter().all(Option::is_some) { Ok(()) } else { Err(format!("{marks:?}")) }
     })
     .await;
-    between.close(HANG).await;
+    between.shutdown(HANG).await;
 
     // Longer than the quarantine.
     let _ = timeout(2 * LONG, never_locks(&old)).await;
@@ -126,7 +126,7 @@ async fn a_server_that_lost_its_data_opens_after_the_last_process_with_both_grou
             field(&fleet, 0, "resharding").await == Some(1)
         })
         .await;
-        operator.close(HANG).await;
+        operator.shutdown(HANG).await;
         if is_finished {
             all_vote(&Redlock::new(settings(2, 1).build().unwrap())).await;
         } else {

@@ -13,7 +13,8 @@ const DEADLINE: Duration = Duration::from_millis(100);
 async fn moving(cluster: &Cluster) -> Redlock {
     let client = |cluster: &Cluster| cluster.redlock_with(|it| it.server_deadline(DEADLINE));
     let clients = vec![client(cluster).unwrap(), client(&Cluster::new(1)).unwrap()];
-    let config = Config::servers(["redis://a.test", "redis://b.test", "redis://c.test"]).key_prefix("")
+    let config = Config::servers(["redis://a.test", "redis://b.test", "redis://c.test"])
+        .key_prefix("")
         .previous([["redis://old.test"]])
         .epoch(1)
         .server_deadline(DEADLINE);

@@ -30,7 +30,8 @@ fn groups(fleet: &Fleet, count: usize) -> Vec<Group> {
 }
 
 fn settings(groups: Vec<Group>, epoch: u32) -> ConfigBuilder {
-    Config::cluster(groups).key_prefix("")
+    Config::cluster(groups)
+        .key_prefix("")
         .ttl(TTL)
         .max_ttl(TTL)
         .epoch(epoch)
@@ -124,7 +125,7 @@ impl Service {
         while let Some(ended) = self.tasks.join_next().await {
             ended.unwrap();
         }
-        self.redlock.close(HANG).await;
+        self.redlock.shutdown(HANG).await;
     }
 }
 

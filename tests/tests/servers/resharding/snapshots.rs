@@ -20,7 +20,7 @@ fn settings(urls: &[String], epoch: u32) -> ConfigBuilder {
 /// with both groups.
 async fn resharding(fleet: &Fleet) -> Redlock {
     let urls = fleet.urls();
-    connected(settings(&urls[..1], 0)).await.close(HANG).await;
+    connected(settings(&urls[..1], 0)).await.shutdown(HANG).await;
     let both = connected(settings(&urls[1..], 1).previous([[&urls[0]]])).await;
     all_vote(&both).await;
     for server in fleet.iter().skip(1) {
@@ -40,7 +40,7 @@ async fn servers_that_restart_from_snapshots_of_a_finished_resharding_vote_again
         let fleet = Fleet::start(4).await;
         let both = resharding(&fleet).await;
         finish_resharding(&both).await;
-        both.close(HANG).await;
+        both.shutdown(HANG).await;
         fleet.kill(0);
         for server in 1..=restarted {
             fleet.restart(server).await;
@@ -54,7 +54,7 @@ async fn servers_that_restart_from_snapshots_of_a_finished_resharding_vote_again
 async fn one_server_that_knows_of_an_unfinished_resharding_keeps_restarted_ones_closed() {
     let fleet = Fleet::start(4).await;
 
-    resharding(&fleet).await.close(HANG).await;
+    resharding(&fleet).await.shutdown(HANG).await;
     fleet.kill(1);
     fleet.kill(2);
     let early = next(&fleet);

@@ -51,7 +51,10 @@ impl Scene {
     async fn start(safety: Safety, server_at: fn(String) -> Server) -> Self {
         let servers = Fleet::start(2).await;
         let address = Proxy::in_front_of(&servers[0]).await;
-        let config = Config::servers([server_at(address.url())]).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL);
+        let config = Config::servers([server_at(address.url())])
+            .key_prefix("")
+            .ttl(LONG_TTL)
+            .max_ttl(LONG_TTL);
         let redlock = Redlock::new(config.safety(safety).build().unwrap());
         in_long_steps_with(&servers, async {
             if safety == Safety::Guarded {

@@ -19,7 +19,8 @@ fn groups(fleet: &Fleet) -> Vec<Group> {
 }
 
 fn settings(groups: Vec<Group>) -> ConfigBuilder {
-    Config::cluster(groups).key_prefix("")
+    Config::cluster(groups)
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(LONG_TTL)
         .max_ttl(LONG_TTL)

@@ -35,7 +35,8 @@ fn hurried(ttl: Duration, server: impl Into<Server>) -> Redlock {
 }
 
 fn settings(ttl: Duration, server: impl Into<Server>) -> ConfigBuilder {
-    Config::servers([server]).key_prefix("")
+    Config::servers([server])
+        .key_prefix("")
         .ttl(ttl)
         .max_ttl(ttl)
         .retry_interval(Duration::from_millis(5), Duration::from_millis(20))

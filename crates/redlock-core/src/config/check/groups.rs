@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn a_group_needs_an_odd_number_of_servers() {
-        let servers = |count| Config::servers((0..count).map(|i| format!("redis://h{i}"))).key_prefix("");
+        let servers =
+            |count| Config::servers((0..count).map(|i| format!("redis://h{i}"))).key_prefix("");
 
         assert_refused(servers(0), "servers", "0 servers", "three or five");
         assert_refused(servers(2), "servers", "2 servers", "name 1 or 3");
@@ -266,7 +267,8 @@ mod tests {
             assert!(servers(count).build().is_ok());
         }
 
-        let even = Config::cluster([vec!["redis://a"], vec!["redis://b", "redis://c"]]).key_prefix("");
+        let even =
+            Config::cluster([vec!["redis://a"], vec!["redis://b", "redis://c"]]).key_prefix("");
         assert_refused(even, "cluster[1]", "2 servers", "name 1 or 3");
     }
 
@@ -287,10 +289,16 @@ mod tests {
             "same server as servers[0], even if the database differs",
         );
 
-        let across = Config::cluster([Group::named("x", ["redis://a"]), ["redis://a/1"].into()]).key_prefix("");
+        let across = Config::cluster([Group::named("x", ["redis://a"]), ["redis://a/1"].into()])
+            .key_prefix("");
         let first = "same server as cluster[0].servers[0]";
         assert_refused(across, "cluster[1].servers[0]", "a:6379/1", first);
-        assert!(Config::servers(["redis://a:1", "redis://a:2", "redis://a:3"]).key_prefix("").build().is_ok());
+        assert!(
+            Config::servers(["redis://a:1", "redis://a:2", "redis://a:3"])
+                .key_prefix("")
+                .build()
+                .is_ok()
+        );
     }
 
     #[cfg(unix)]
@@ -304,7 +312,8 @@ mod tests {
     #[test]
     fn each_group_needs_its_own_name() {
         let groups = |name, other| {
-            Config::cluster([Group::named(name, ["redis://a"]), Group::named(other, ["redis://b"])]).key_prefix("")
+            Config::cluster([Group::named(name, ["redis://a"]), Group::named(other, ["redis://b"])])
+                .key_prefix("")
         };
         assert!(groups("eu", "us").build().is_ok());
         assert_refused(groups("eu", "eu"), "cluster[1].name", "eu", "cluster[0] has the same name");
@@ -314,7 +323,9 @@ mod tests {
     #[test]
     fn a_previous_group_has_the_servers_of_a_present_one_or_none_of_them() {
         let groups = || [Group::named("eu", ["redis://a"]), Group::named("us", ["redis://b"])];
-        let config = |previous: Vec<Group>| Config::cluster(groups()).key_prefix("").previous(previous).epoch(1);
+        let config = |previous: Vec<Group>| {
+            Config::cluster(groups()).key_prefix("").previous(previous).epoch(1)
+        };
 
         assert!(config(vec![["redis://a"].into()]).build().is_ok());
         assert!(config(vec![["redis://c"].into()]).build().is_ok());

@@ -57,8 +57,8 @@ impl ConfigBuilder {
         check_interval("retry_interval", self.settings.retry_interval)?;
         check_interval("reconnection_interval", self.settings.reconnection_interval)?;
         if let Some(prefix) = &self.key_prefix {
- check_key_prefix(prefix)?;
-}
+            check_key_prefix(prefix)?;
+        }
         self.check_durable()?;
         if let Some(label) = &self.label {
             check_label(label)?;
@@ -438,7 +438,10 @@ pub(super) mod tests {
 
     #[test]
     fn the_quarantine_of_a_server_that_sentinels_name_is_longer() {
-        let config = Config::servers([Server::sentinel("a", ["redis://s1"])]).key_prefix("").build().unwrap();
+        let config = Config::servers([Server::sentinel("a", ["redis://s1"])])
+            .key_prefix("")
+            .build()
+            .unwrap();
         // `max_ttl` (30 s) and `LEAVING_TIME` (3 s), plus a drift of 1% and 2 ms.
         assert_eq!(config.quarantine(), millis(33_332));
         assert_eq!(one().build().unwrap().quarantine(), millis(30_302));

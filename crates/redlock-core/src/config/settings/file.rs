@@ -273,7 +273,9 @@ pub(super) mod tests {
 
     #[test]
     fn a_setting_that_is_left_out_has_its_default() {
-        let config = read(r#"{ "key_prefix": "", "servers": ["redis://a"], "retry_interval_max": "60ms" }"#).unwrap();
+        let config =
+            read(r#"{ "key_prefix": "", "servers": ["redis://a"], "retry_interval_max": "60ms" }"#)
+                .unwrap();
         let default = Config::servers(["redis://a"]).key_prefix("").label(config.label());
 
         let default = default.retry_interval(Duration::from_millis(50), Duration::from_millis(60));
@@ -282,7 +284,8 @@ pub(super) mod tests {
         assert_eq!(config.retry_interval(), default.retry_interval());
         assert_eq!(config.server_deadline(), default.server_deadline());
 
-        let config = read(r#"{ "key_prefix": "", "servers": ["redis://a"], "max_ttl": "2s" }"#).unwrap();
+        let config =
+            read(r#"{ "key_prefix": "", "servers": ["redis://a"], "max_ttl": "2s" }"#).unwrap();
         assert_eq!(config.ttl(), Duration::from_secs(2));
     }
 

@@ -168,9 +168,11 @@ mod tests {
 
     #[test]
     fn servers_can_be_one_text_as_in_the_environment() {
-        let config = read(r#"{ "key_prefix": "", "servers": "redis://a, redis://b,redis://c" }"#).unwrap();
+        let config =
+            read(r#"{ "key_prefix": "", "servers": "redis://a, redis://b,redis://c" }"#).unwrap();
         assert_eq!(addresses(&config), [["a:6379/0", "b:6379/0", "c:6379/0"]]);
-        let config = read(r#"{ "key_prefix": "", "cluster": "eu=redis://a;us=redis://b" }"#).unwrap();
+        let config =
+            read(r#"{ "key_prefix": "", "cluster": "eu=redis://a;us=redis://b" }"#).unwrap();
         assert_eq!(config.groups[1].name(), "us");
     }
 

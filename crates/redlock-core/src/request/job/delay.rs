@@ -139,8 +139,9 @@ mod tests {
         let obstacle =
             async |redlock: &Redlock| Obstacle::of(&redlock.try_lock("k").await.unwrap_err());
         let is_named = async |url: &str, after: Duration| {
-            let redlock =
-                Redlock::new(Config::servers([url]).key_prefix("").safety(Safety::Plain).build().unwrap());
+            let redlock = Redlock::new(
+                Config::servers([url]).key_prefix("").safety(Safety::Plain).build().unwrap(),
+            );
             let began = Instant::now();
             while obstacle(&redlock).await != Obstacle::Resolver {
                 sleep(Duration::from_millis(10)).await;

@@ -85,7 +85,7 @@ async fn a_running_request_is_stopped_when_its_lock_is_lost() {
     let request = under(guard.lease(), &url);
     let sending = tokio::spawn(send(patient(), request, ""));
     gate.entered().await;
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let error = sending.await.unwrap().unwrap_err();
 
     assert!(error.lock_error().is_some(), "{error:?}");
@@ -111,7 +111,7 @@ async fn a_request_is_not_sent_again_after_its_lock_was_lost() {
     let guard = redlock.lock("account:7").renew(true).await.unwrap();
     let sending = tokio::spawn(send(patient(), under(guard.lease(), &url), ""));
     gate.entered().await;
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let error = sending.await.unwrap().unwrap_err();
 
     assert!(error.lock_error().is_some(), "{error:?}");

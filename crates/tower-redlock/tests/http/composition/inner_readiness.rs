@@ -125,7 +125,7 @@ async fn a_request_that_loses_its_lock_while_it_waits_for_a_permit_is_not_handle
         gate.entered().await;
         let waiting = send(&service, 2);
         eventually(HANG, "the lock is held", async || is_held(&redlock, 2).await).await;
-        redlock.close(Duration::ZERO).await;
+        redlock.shutdown(Duration::ZERO).await;
         assert_eq!(status(waiting).await, StatusCode::SERVICE_UNAVAILABLE, "{on_lost:?}");
 
         gate.open();

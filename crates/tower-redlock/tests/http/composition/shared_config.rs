@@ -58,7 +58,7 @@ async fn layers_from_clones_of_a_configuration_are_closed_together_and_later_one
     for config in [memory(), on(&fleet)] {
         let apps = [app(config.clone()), app(config.clone())];
         let own = app(Redlock::new(config.clone()));
-        Redlock::from(config.clone()).close(Duration::ZERO).await;
+        Redlock::from(config.clone()).shutdown(Duration::ZERO).await;
         for app in &apps {
             assert_eq!(status(app).await, StatusCode::SERVICE_UNAVAILABLE);
         }
@@ -103,7 +103,7 @@ fn a_layer_that_is_made_before_the_runtime_is_closed_with_its_configuration() {
     let early = app(config.clone());
     runtime().block_on(async {
         assert_eq!(status(&early).await, StatusCode::OK);
-        Redlock::from(config).close(Duration::ZERO).await;
+        Redlock::from(config).shutdown(Duration::ZERO).await;
         assert_eq!(status(&early).await, StatusCode::SERVICE_UNAVAILABLE);
     });
 }

@@ -271,7 +271,7 @@ async fn closing_the_lock_service_drops_detached_handlers() {
 
     let request = tokio::spawn(send(app, Request::post("/")));
     gate.entered().await;
-    assert_eq!(redlock.close(HANG).await.unreleased, 0);
+    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
 
     gate.dropped().await;
     tokio::time::timeout(HANG, detached.finished()).await.expect("the handler ends");
@@ -385,7 +385,7 @@ async fn a_body_that_loses_its_lock_ends_with_an_error() {
     let (app, _sender) = streaming(Hold::Body, &redlock);
 
     let response = send(app, Request::post("/")).await;
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let body = tokio::time::timeout(HANG, response.into_body().collect()).await;
     let error = body.expect("the body ends").unwrap_err();
 

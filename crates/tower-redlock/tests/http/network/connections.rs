@@ -270,7 +270,7 @@ async fn a_graceful_shutdown_finishes_running_requests_and_leaves_no_key() {
     assert_eq!(first_line(&mut client).await, "HTTP/1.1 200 OK");
 
     server.await.unwrap().unwrap();
-    let closed = redlock.close(HANG).await;
+    let closed = redlock.shutdown(HANG).await;
     assert_eq!(closed.unreleased, 0);
     fleet.eventually_empty(HANG).await;
 }

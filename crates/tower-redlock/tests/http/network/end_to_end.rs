@@ -83,7 +83,11 @@ async fn sequential_requests_of_a_client_never_meet_their_own_lock() {
 async fn a_handler_finishes_although_the_only_server_loses_all_keys() {
     let fleet = Fleet::start(1).await;
     let ttl = Duration::from_secs(8);
-    let config = Config::servers(fleet.urls()).key_prefix("").ttl(ttl).max_ttl(ttl).server_deadline(ttl * 9 / 20);
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
+        .ttl(ttl)
+        .max_ttl(ttl)
+        .server_deadline(ttl * 9 / 20);
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     let gate = Gate::default();
@@ -254,7 +258,8 @@ async fn a_request_to_another_instance_is_423_with_retry_after() {
 async fn during_a_quarantine_retry_after_is_the_time_until_servers_vote() {
     let fleet = Fleet::start(3).await;
     let quarantine = Duration::from_secs(6);
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .ttl(quarantine)
         .max_ttl(quarantine)
         .server_deadline(Duration::from_millis(400));

@@ -62,7 +62,7 @@ async fn a_rejected_grpc_request_gets_a_status_without_any_setup() {
     assert_eq!(keyless.code(), Code::InvalidArgument);
     assert_eq!(pushback(&keyless), None);
     assert_eq!(keyless.message(), "the header `x-order` is missing");
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let closed = client.check(request(Some("7"))).await.unwrap_err();
     assert_eq!(closed.code(), Code::Unavailable);
     assert_eq!(pushback(&closed), Some(1_000));

@@ -559,7 +559,7 @@ async fn the_refused_lock_of_a_stream_is_not_stored() {
 async fn a_stream_without_lock_servers_is_unavailable() {
     own_process!();
     let closed = Redlock::in_memory();
-    closed.close(Duration::ZERO).await;
+    closed.shutdown(Duration::ZERO).await;
     let instance = Instance::with_shop(EXAMPLE, |shop| Shop { redlock: closed, ..shop });
 
     instance.stream(PACK, &[TOKEN, KEY]).await.unwrap_err();

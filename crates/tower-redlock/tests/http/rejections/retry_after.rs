@@ -24,7 +24,8 @@ async fn work() {
 }
 
 fn redlock(fleet: &Fleet) -> Redlock {
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(TTL)
         .server_deadline(Duration::from_secs(10));

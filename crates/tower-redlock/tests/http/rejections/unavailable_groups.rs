@@ -242,7 +242,8 @@ async fn all_kinds_of_locks_skip_their_wait_while_the_only_group_is_dead() {
 #[tokio::test(start_paused = true)]
 async fn keys_that_move_away_from_a_dead_group_are_refused_after_one_wait() {
     for policy in POLICIES {
-        let config = Config::cluster(groups(&GROUPS)).key_prefix("").previous(groups(&["a"])).epoch(1);
+        let config =
+            Config::cluster(groups(&GROUPS)).key_prefix("").previous(groups(&["a"])).epoch(1);
         let service = Service::start(config, policy).await;
         assert_eq!(service.request("b").await, (Locked, AtOnce));
 
@@ -257,7 +258,9 @@ async fn keys_that_move_away_from_a_dead_group_are_refused_after_one_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn without_a_fallback_each_request_waits_for_a_dead_group() {
-    let service = Service::start(Config::cluster(groups(&GROUPS)).key_prefix(""), OnUnavailable::Refuse).await;
+    let service =
+        Service::start(Config::cluster(groups(&GROUPS)).key_prefix(""), OnUnavailable::Refuse)
+            .await;
     service.pause("a");
 
     assert_eq!(service.request("a").await, (Refused, AfterWaiting));

@@ -31,7 +31,8 @@ impl LockResource for AccountId {
 /// The deadline of a server is long, because a busy machine must not look like a server that is
 /// stopped.
 fn redlock(fleet: &Fleet, ttl: Duration) -> Redlock {
-    let config = Config::servers(fleet.urls()).key_prefix("")
+    let config = Config::servers(fleet.urls())
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(ttl)
         .server_deadline((ttl / 4).min(Duration::from_secs(10)));

@@ -101,7 +101,7 @@ async fn close_completes_although_the_log_panics() {
     sleep(MOMENT).await;
     let _log = break_the_log(Level::TRACE);
 
-    let closed = redlock.close(HANG).await;
+    let closed = redlock.shutdown(HANG).await;
 
     assert!(guard.is_lost());
     assert_eq!(closed.left_to_expire, 1);

@@ -196,7 +196,7 @@ async fn a_server_that_stops_leaves_the_keys_of_work_that_may_still_run_to_expir
     assert!(guard.is_lost());
 
     drop(guard);
-    redlock.close(HANG).await;
+    redlock.shutdown(HANG).await;
     let mut keys = redis.keys().await;
     keys.sort();
     assert_eq!(keys, ["a", "b", "guard", "job", "leader", "path:/7"]);
@@ -216,7 +216,7 @@ async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_
     let _leader = tokio::spawn(redlock.election("leader").run(|_| pending::<()>()));
     let _guard = redlock.lock("guard").await.unwrap();
     eventually(HANG, "all locks", async || redlock.held().len() == 4).await;
-    assert_eq!(redlock.close(HANG).await.left_to_expire, 2);
+    assert_eq!(redlock.shutdown(HANG).await.left_to_expire, 2);
 
     let redlock = connect();
     let guard = redlock.lock("stops").await.unwrap();
@@ -368,7 +368,7 @@ async fn scheduled_jobs_are_refused_only_while_all_servers_are_stopping() {
 #[tokio::test]
 async fn a_request_to_a_closed_lock_service_is_503() {
     let redlock = Redlock::in_memory();
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let app = Router::new().route("/", post(|| async {})).layer(keyed(&redlock));
 
     let refused = send(app, with_key("/", "k")).await;

@@ -183,7 +183,7 @@ async fn an_outage_is_logged_once_at_its_beginning_and_once_at_its_end() {
     let held = redlock.lock("path:/a").await.unwrap();
     assert_eq!(send_to("/a").await, StatusCode::LOCKED);
     held.release().await;
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let closed = send(app.clone(), Request::post("/a")).await;
     assert_eq!(problem(closed).await["type"], "https://docs.rs/tower-redlock/#closing");
     let lines = new_lines(&log, &mut seen);

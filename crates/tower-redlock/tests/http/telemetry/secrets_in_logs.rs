@@ -56,7 +56,7 @@ async fn keys_and_tokens_are_in_neither_logs_nor_responses() {
     send(fenced.clone(), late).await;
     let late = post_with_key().header(fencing::HEADER, "7100000000000000");
     let stale = send(fenced.clone(), late).await;
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let closed = send(app.clone(), post_with_key()).await;
 
     let statuses = [&lost, &locked, &stale, &closed].map(|answer| answer.status().as_u16());

@@ -117,7 +117,8 @@ impl<T: Records> Service<T> {
         // SQLite has a single writer. A queue for one connection is fair, and its locks are not.
         let connections = if database.starts_with("sqlite") { 1 } else { 10 };
         let database = AnyPoolOptions::new().max_connections(connections).connect(database).await;
-        let config = Config::servers([locks]).key_prefix("")
+        let config = Config::servers([locks])
+            .key_prefix("")
             .ttl(Duration::from_secs(3))
             .server_deadline(Duration::from_millis(400));
         let database = database.unwrap();

@@ -92,7 +92,7 @@ async fn a_response_that_is_being_stored_needs_neither_lock_nor_client() {
             request.abort();
             assert!(request.await.unwrap_err().is_cancelled());
         } else {
-            redlock.close(Duration::ZERO).await;
+            redlock.shutdown(Duration::ZERO).await;
             let lost = problem(request.await.unwrap()).await;
             assert_eq!(lost["type"], "https://docs.rs/tower-redlock/#lock-lost");
         }

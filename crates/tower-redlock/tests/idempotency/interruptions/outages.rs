@@ -197,7 +197,7 @@ async fn without_a_lock_service_new_requests_are_503_and_stored_responses_are_re
 
     assert_eq!(send(&app, keyed("done"), "").await.status(), StatusCode::CREATED);
 
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let refused = send(&app, keyed("new"), "").await;
     assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(problem(refused).await["type"], "https://docs.rs/tower-redlock/#closing");

@@ -65,7 +65,8 @@ async fn records_with_a_hash_tag_of_their_own_are_not_in_the_slot_of_the_locks()
     let cluster = RedisCluster::start().await;
     let of_locks = cluster.owner("{locks}").await;
     let of_records = cluster.owner("{records}").await;
-    let config = Config::servers([cluster.url()]).key_prefix("").server_deadline(Duration::from_secs(4));
+    let config =
+        Config::servers([cluster.url()]).key_prefix("").server_deadline(Duration::from_secs(4));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     let records = RedisRecords::from_redlock(&redlock, Persistence::NotRequired)

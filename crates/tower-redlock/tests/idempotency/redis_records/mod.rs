@@ -370,8 +370,11 @@ async fn records_stay_while_volatile_lru_evicts_a_cache() {
 #[tokio::test]
 async fn a_cache_that_is_always_full_keeps_the_locks_and_the_records_of_requests() {
     let server = RedisServer::options().maxmemory(4 << 20, "volatile-ttl").start().await;
-    let config =
-        || redlock_core::Config::servers([server.url()]).key_prefix("").server_deadline(Duration::from_secs(4));
+    let config = || {
+        redlock_core::Config::servers([server.url()])
+            .key_prefix("")
+            .server_deadline(Duration::from_secs(4))
+    };
     let processes = [(); 2].map(|()| Redlock::new(config().build().unwrap()));
     redlock_tests::provision(&processes[0]).await;
     redlock_tests::keep_entries([&server], &processes[0]).await;

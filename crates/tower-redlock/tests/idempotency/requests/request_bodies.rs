@@ -21,7 +21,7 @@ use crate::{Store, Work, keyed, once, send};
 async fn a_request_body_that_is_too_large_or_broken_locks_nothing() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let layer = IdempotencyLayer::new(redlock, Store::default())
         .shared_between_callers()
         .max_request_body(4);
@@ -117,7 +117,7 @@ fn trickle() -> Body {
 async fn a_slow_request_body_is_408_after_ten_seconds_and_locks_nothing() {
     let work = Work::ungated();
     let redlock = Redlock::in_memory();
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let app = work.app(IdempotencyLayer::new(redlock, Store::default()).shared_between_callers());
 
     let start = tokio::time::Instant::now();

@@ -116,7 +116,7 @@ async fn each_refused_lock_keeps_its_reason_after_work_and_other_rejections_keep
     let redlock = cluster.redlock();
     cluster.server(0).pause();
     let unavailable = Rejection::from(refusal_of(&redlock).await);
-    redlock.close(Duration::ZERO).await;
+    redlock.shutdown(Duration::ZERO).await;
     let closing = Rejection::from(refusal_of(&redlock).await);
     let stale = Rejection::stale_token();
 

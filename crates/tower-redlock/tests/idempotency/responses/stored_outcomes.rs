@@ -234,7 +234,7 @@ async fn the_rejection_of_a_locked_argument_is_not_stored() {
     };
     let request = || Request::post("/alice").header("idempotency-key", "k");
     let closed = Redlock::in_memory();
-    closed.close(Duration::ZERO).await;
+    closed.shutdown(Duration::ZERO).await;
     let redlock = Redlock::in_memory();
 
     let held = redlock.lock("alice").await.unwrap();
@@ -392,7 +392,7 @@ async fn the_lock_lost_response_of_an_inner_layer_is_not_stored_if_the_handler_h
             redlock.inspect("account").await.unwrap().held
         })
         .await;
-        redlock.close(Duration::ZERO).await
+        redlock.shutdown(Duration::ZERO).await
     };
     let (lost, _) = tokio::join!(send(&app, keyed("k"), ""), close);
 

@@ -15,7 +15,8 @@ async fn records_in_memory_beside_real_lock_servers_are_logged_once() {
     let log = Log::listen(Level::INFO);
 
     // Without a runtime, it does not connect.
-    let on_servers = || Redlock::new(Config::servers(["redis://127.0.0.1:1"]).key_prefix("").build().unwrap());
+    let on_servers =
+        || Redlock::new(Config::servers(["redis://127.0.0.1:1"]).key_prefix("").build().unwrap());
     let on_servers = std::thread::spawn(on_servers).join().unwrap();
     for (redlock, warnings) in [(Redlock::in_memory(), 0), (on_servers.clone(), 1), (on_servers, 1)]
     {

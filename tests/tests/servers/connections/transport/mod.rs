@@ -28,7 +28,8 @@ fn redlock_with(
     server_deadline: Duration,
     servers: impl IntoIterator<Item: Into<Server>>,
 ) -> Redlock {
-    let config = Config::servers(servers).key_prefix("")
+    let config = Config::servers(servers)
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(LONG_TTL)
         .server_deadline(server_deadline)
@@ -92,7 +93,9 @@ async fn locks_work_with_default_settings_on_servers_that_are_80_ms_away() {
     }
 
     for safety in [Safety::Plain, Safety::Guarded] {
-        let redlock = Redlock::new(Config::servers(urls.clone()).key_prefix("").safety(safety).build().unwrap());
+        let redlock = Redlock::new(
+            Config::servers(urls.clone()).key_prefix("").safety(safety).build().unwrap(),
+        );
         provision(&redlock).await;
         eventually(HANG, "10 locks in a row", async || {
             for _ in 0..10 {

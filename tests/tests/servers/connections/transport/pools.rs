@@ -36,7 +36,9 @@ fn over_tls(server: &RedisServer, trusted: &Certificates, client: Option<&Certif
 /// Checks that locks work in the plain mode, and have fencing tokens in the default one.
 async fn both_modes_work(fleet: &Fleet, server: impl Fn(&RedisServer) -> Server) {
     works(&redlock(fleet.iter().map(&server)), fleet).await;
-    let config = Config::servers(fleet.iter().map(server)).key_prefix("").server_deadline(Duration::from_secs(2));
+    let config = Config::servers(fleet.iter().map(server))
+        .key_prefix("")
+        .server_deadline(Duration::from_secs(2));
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
     let guard = redlock.lock("order").await.unwrap();

@@ -104,7 +104,8 @@ async fn a_closed_connection_is_replaced_although_the_server_refuses_sessions() 
 async fn the_standby_connects_although_the_server_refuses_sessions() {
     for protocol in ["TLSv1.2", "TLSv1.3"] {
         let server = refusing_sessions(protocol).await;
-        let config = Config::servers([trusting(&server)]).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL);
+        let config =
+            Config::servers([trusting(&server)]).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL);
         let config = config.server_deadline(Duration::from_secs(2));
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;

@@ -127,7 +127,10 @@ impl Bank {
         command.args([thread::current().name().unwrap(), "--exact"]);
         command.current_dir(&folder).stdout(Stdio::null()).kill_on_drop(true);
         command.envs(VARIABLES.into_iter().zip([server, &self.database.url("postgres")]));
-        command.env("REDLOCK_KEY_PREFIX", "\"\"").env("REDLOCK_SERVERS", &self.fleet.urls()[0]).env("REDLOCK_SERVER_DEADLINE", "60s");
+        command
+            .env("REDLOCK_KEY_PREFIX", "\"\"")
+            .env("REDLOCK_SERVERS", &self.fleet.urls()[0])
+            .env("REDLOCK_SERVER_DEADLINE", "60s");
         command.env("REDLOCK_TTL", &ttl).env("REDLOCK_MAX_TTL", &ttl);
         let process = command.spawn().unwrap();
         let address = eventually(HANG, "the service listens", async || {
