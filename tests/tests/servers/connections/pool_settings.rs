@@ -1,8 +1,6 @@
 //! The database of a pool, and settings beside a pool that do not count.
 
-use std::env;
 use std::pin::Pin;
-use std::process::Command;
 
 use bb8_redis::RedisConnectionManager;
 use bb8_redis::bb8::{CustomizeConnection, Pool};
