@@ -113,6 +113,7 @@ async fn a_closed_service_keeps_the_key_for_the_rest_of_min_hold_and_no_longer()
         drop(redlock.lock_all(["a", "b"]).min_hold(min_hold).await.unwrap());
         let held = lock("held").await.unwrap();
         held.extend(LONG_TTL).await.unwrap();
+        drop(held);
         assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
 
         for server in &fleet {

@@ -115,7 +115,7 @@ fn a_lock_fails_while_the_runtime_of_its_connections_is_idle() {
 }
 
 #[test]
-fn a_release_after_close_ends_while_the_runtime_of_its_connections_is_idle() {
+fn a_release_after_a_shutdown_ends_while_the_runtime_of_its_connections_is_idle() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
     let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain);
@@ -127,7 +127,7 @@ fn a_release_after_close_ends_while_the_runtime_of_its_connections_is_idle() {
         timeout(HANG, guard.release()).await
     });
 
-    assert_eq!(released.unwrap(), Released::Indeterminate);
+    assert_eq!(released.unwrap(), Released::Deferred);
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
 }
 
 #[test]
-fn close_sends_the_releases_that_another_runtime_has_left() {
+fn shutdown_sends_the_releases_that_another_runtime_has_left() {
     let servers = runtime(1);
     let fleet = servers.block_on(Fleet::start(3));
     let config = Config::servers(fleet.urls()).key_prefix("").safety(Safety::Plain).ttl(LONG_TTL);

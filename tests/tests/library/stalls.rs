@@ -190,7 +190,7 @@ async fn a_server_that_is_always_too_late_gets_no_connection_that_is_not_used() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_does_not_wait_for_a_late_connection() {
+async fn shutdown_does_not_wait_for_a_late_connection() {
     let (_cluster, server, redlock) = connected(SECOND).await;
     begin_stall(&server, &redlock).await;
     let began = Instant::now();

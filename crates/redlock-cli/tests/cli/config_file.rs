@@ -186,8 +186,9 @@ async fn the_deadline_is_that_of_the_option_or_else_of_the_file_or_else_the_defa
         ("", "--ttl 1s", "250ms"),
     ] {
         let servers = fleet.urls();
-        let folder =
-            Folder::new(&format!("servers = {servers:?}\nmax_clock_skew = '600ms'\n{settings}"));
+        let folder = Folder::new(&format!(
+            "key_prefix = ''\nservers = {servers:?}\nmax_clock_skew = '600ms'\n{settings}"
+        ));
         let mut command = folder.configured(&format!("run {options} job -- true"));
         command.env("REDLOCK_SERVER_DEADLINE", "800ms");
 

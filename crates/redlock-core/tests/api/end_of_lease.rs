@@ -107,7 +107,7 @@ async fn a_short_min_hold_does_not_free_the_key_before_the_lease_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_tells_a_holder_at_once_and_returns_as_soon_as_it_has_stopped() {
+async fn shutdown_tells_a_holder_at_once_and_returns_as_soon_as_it_has_stopped() {
     let redlock = Redlock::in_memory();
     let guard = redlock.lock("order").await.unwrap();
     let holder = tokio::spawn(async move { guard.lost().await });

@@ -228,7 +228,7 @@ async fn dropping_the_election_drops_the_work_and_passes_the_leadership_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_ends_the_election_of_leaders_followers_and_processes_that_pause() {
+async fn shutdown_ends_the_election_of_leaders_followers_and_processes_that_pause() {
     let cluster = Cluster::new(3);
     let [leads, follows, pauses] = [(); 3].map(|()| cluster.redlock());
     let mut pausing = candidate(&pauses, "pauses");

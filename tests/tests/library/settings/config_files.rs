@@ -113,7 +113,7 @@ fn a_commented_line_of_the_documented_file_is_valid_too() {
     assert_eq!(other.len(), 3, "{text}");
 
     for line in other {
-        file(line).unwrap();
+        file(format!("key_prefix = ''\n{line}")).unwrap();
     }
 }
 

@@ -128,7 +128,7 @@ async fn permits_health_and_closing_work_over_a_pool() {
 
     assert!(permit().await.unwrap_err().is_contended());
     assert!(redlock.health().await.unwrap()[0].has_majority());
+    drop(held);
     assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
-    assert!(held.iter().all(|guard| guard.is_lost()));
     assert_eq!(server.keys().await, Vec::<String>::new());
 }

@@ -286,13 +286,15 @@ async fn a_hand_off_works_on_servers_that_forgot_their_scripts() {
 }
 
 #[tokio::test]
-async fn close_hands_no_lock_to_waiters() {
+async fn a_shutdown_hands_no_lock_to_waiters() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock(&fleet, Safety::Plain).await;
-    let _first = lock_everywhere(&redlock, &fleet).await;
+    let first = lock_everywhere(&redlock, &fleet).await;
     let waiters: Vec<_> = (0..5).map(|_| tokio::spawn(waiter(&redlock))).collect();
 
-    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
+    let (closed, _) = tokio::join!(biased; redlock.shutdown(HANG), first.release());
+
+    assert_eq!(closed.unreleased, 0);
     for waiter in waiters {
         assert_eq!(waiter.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     }

@@ -197,7 +197,7 @@ async fn a_panic_while_a_lock_is_held_leaves_no_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn close_releases_held_dropped_and_requested_locks() {
+async fn a_shutdown_leaves_only_the_keys_of_living_guards() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
 
@@ -206,15 +206,20 @@ async fn close_releases_held_dropped_and_requested_locks() {
     drop(dropped.await);
     let waiting = tokio::spawn(redlock.lock("held:0").wait(HANG).into_future());
 
-    assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
-    assert_eq!(fleet.total_keys().await, 0);
+    let closed = redlock.shutdown(HANG).await;
+
+    assert_eq!(closed.unreleased, 0);
+    assert_eq!(closed.left_to_expire, 20);
+    let keys = fleet.keys().await;
+    assert!(keys.values().flatten().all(|key| key.starts_with("held:")), "{keys:?}");
+    assert!(fleet.total_keys().await >= 2 * 20, "{keys:?}");
     assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
     assert!(held.into_iter().all(|guard| guard.unwrap().is_lost()));
 }
 
 /// The holder needs a moment to notice that its lock has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn close_releases_a_lock_after_its_holder_has_stopped() {
+async fn shutdown_releases_a_lock_after_its_holder_has_stopped() {
     let fleet = Fleet::start(3).await;
     let closed = connected(&fleet.urls()).await;
     let rival = connected(&fleet.urls()).await;
@@ -243,9 +248,9 @@ async fn close_releases_a_lock_after_its_holder_has_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn close_releases_locks_that_are_being_acquired() {
+async fn a_shutdown_releases_locks_that_are_being_acquired() {
     let fleet = Fleet::start(3).await;
-    for _ in 0..60 {
+    for round in 0..60 {
         let redlock = connected(&fleet.urls()).await;
         let (begun, mut beginnings) = tokio::sync::mpsc::channel(1);
 
@@ -254,10 +259,9 @@ async fn close_releases_locks_that_are_being_acquired() {
                 let redlock = redlock.clone();
                 let begun = begun.clone();
                 tokio::spawn(async move {
-                    // Only `shutdown` releases them.
                     let mut guards = Vec::new();
                     loop {
-                        match redlock.lock(format!("{task}:{}", guards.len())).await {
+                        match redlock.lock(format!("{round}:{task}:{}", guards.len())).await {
                             Ok(guard) => guards.push(guard),
                             Err(error) => return (error.kind(), guards),
                         }
@@ -269,24 +273,29 @@ async fn close_releases_locks_that_are_being_acquired() {
         beginnings.recv().await.unwrap();
 
         assert_eq!(redlock.shutdown(HANG).await.unreleased, 0);
-        assert_eq!(fleet.total_keys().await, 0);
+        let mut orphans: Vec<String> = fleet.keys().await.into_values().flatten().collect();
+        orphans.retain(|key| key.starts_with(&format!("{round}:")));
 
         for task in join_all(tasks).await {
             let (kind, guards) = task.unwrap();
             assert_eq!(kind, ErrorKind::Closed);
             assert!(guards.iter().all(|guard| guard.is_lost()));
+            orphans
+                .retain(|key| guards.iter().all(|guard| guard.key().as_bytes() != key.as_bytes()));
         }
+        assert_eq!(orphans, [""; 0]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn close_reports_the_locks_that_it_could_not_release() {
+async fn shutdown_reports_the_locks_that_it_could_not_release() {
     let fleet = Fleet::start(3).await;
     let redlock = connected(&fleet.urls()).await;
 
-    let _guard = redlock.lock("k").await.unwrap();
+    let guard = redlock.lock("k").await.unwrap();
     eventually(HANG, "all three keys", async || fleet.total_keys().await == 3).await;
     fleet.pause(1);
+    drop(guard);
 
     assert_eq!(redlock.shutdown(Duration::from_secs(5)).await.unreleased, 1);
     fleet.resume(1);
@@ -294,7 +303,7 @@ async fn close_reports_the_locks_that_it_could_not_release() {
 
 /// Their keys have expired, so nothing is left to release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn close_does_not_wait_for_a_server_that_died_long_ago() {
+async fn shutdown_does_not_wait_for_a_server_that_died_long_ago() {
     let fleet = Fleet::start(3).await;
     let ttl = Duration::from_secs(6);
     let config =
@@ -311,7 +320,7 @@ async fn close_does_not_wait_for_a_server_that_died_long_ago() {
 }
 
 #[tokio::test]
-async fn close_does_not_wait_for_a_server_that_never_had_the_lock() {
+async fn shutdown_does_not_wait_for_a_server_that_never_had_the_lock() {
     let fleet = Fleet::start(3).await;
     fleet.kill(1);
     let redlock = redlock(&fleet.urls());

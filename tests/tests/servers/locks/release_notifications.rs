@@ -428,7 +428,7 @@ async fn one_waiter_per_process_sends_attempts() {
 }
 
 #[tokio::test]
-async fn close_and_drop_end_all_key_notifications() {
+async fn shutdown_and_drop_end_all_key_notifications() {
     let fleet = Fleet::start(3).await;
     foreign_lock(&fleet).await;
     let closed = redlock(&fleet).await;

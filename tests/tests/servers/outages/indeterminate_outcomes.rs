@@ -132,29 +132,3 @@ async fn an_inspection_reports_no_expiry_for_a_key_that_never_expires() {
     assert_eq!(error.kind(), ErrorKind::Contended);
     assert_eq!(error.retry_after(), None);
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_after_close_reports_the_outcome_of_the_release_by_close() {
-    for silent in [false, true] {
-        let fleet = Fleet::start(3).await;
-        let config = Config::servers(fleet.urls())
-            .key_prefix("")
-            .safety(Safety::Plain)
-            .ttl(LONG_TTL)
-            .max_ttl(LONG_TTL);
-        let config = config.server_deadline(Duration::from_secs(2));
-        let redlock = Redlock::new(config.build().unwrap());
-        all_answer(&redlock).await;
-
-        let guard = redlock.lock("k").await.unwrap();
-        eventually(HANG, "all keys", async || fleet.total_keys().await == 3).await;
-        if silent {
-            fleet.pause(0);
-            fleet.pause(1);
-        }
-        redlock.shutdown(Duration::from_secs(4)).await;
-
-        let expected = if silent { Released::Indeterminate } else { Released::Released };
-        assert_eq!(guard.release().await, expected);
-    }
-}

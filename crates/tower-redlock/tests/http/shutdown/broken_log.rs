@@ -93,7 +93,7 @@ async fn finish_jobs_waits_for_a_job_although_the_log_panics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_completes_although_the_log_panics() {
+async fn a_shutdown_completes_although_the_log_panics() {
     own_process!();
     let redlock = Redlock::in_memory();
     let guard = redlock.lock("guard").await.unwrap();
@@ -104,7 +104,7 @@ async fn close_completes_although_the_log_panics() {
     let closed = redlock.shutdown(HANG).await;
 
     assert!(guard.is_lost());
-    assert_eq!(closed.left_to_expire, 1);
+    assert_eq!(closed.left_to_expire, 2);
     assert_eq!(closed.unreleased, 0);
 }
 

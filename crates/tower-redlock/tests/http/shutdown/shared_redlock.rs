@@ -205,8 +205,7 @@ async fn a_server_that_stops_leaves_the_keys_of_work_that_may_still_run_to_expir
 }
 
 #[tokio::test]
-async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_a_holder_that_stops()
- {
+async fn a_shutdown_frees_only_the_key_of_a_holder_that_stops() {
     let redis = RedisServer::start().await;
     let connect = || Redlock::new(plain_config([redis.url()]).build().unwrap());
     let redlock = connect();
@@ -216,7 +215,7 @@ async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_
     let _leader = tokio::spawn(redlock.election("leader").run(|_| pending::<()>()));
     let _guard = redlock.lock("guard").await.unwrap();
     eventually(HANG, "all locks", async || redlock.held().len() == 4).await;
-    assert_eq!(redlock.shutdown(HANG).await.left_to_expire, 2);
+    assert_eq!(redlock.shutdown(HANG).await.left_to_expire, 4);
 
     let redlock = connect();
     let guard = redlock.lock("stops").await.unwrap();
@@ -231,7 +230,7 @@ async fn close_leaves_the_key_of_interrupted_work_and_shutdown_releases_that_of_
 
     let mut keys = redis.keys().await;
     keys.sort();
-    assert_eq!(keys, ["job", "path:/7"]);
+    assert_eq!(keys, ["guard", "job", "leader", "path:/7"]);
 }
 
 #[tokio::test]
