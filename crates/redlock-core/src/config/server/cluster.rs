@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crc::{CRC_16_XMODEM, Crc};
+
 use crate::config::server::{CheckedServer, Endpoint, Server};
 
 /// The key prefix of a configuration that has only clusters and sets none.
@@ -79,14 +81,8 @@ pub(crate) fn with_hash_tag(key_prefix: &str) -> String {
 
 /// The slot of a hash tag, by the CRC16 (XMODEM) of the cluster specification.
 fn slot_of(tag: &[u8]) -> u16 {
-    let mut crc: u16 = 0;
-    for byte in tag {
-        crc ^= u16::from(*byte) << 8;
-        for _ in 0..8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
-        }
-    }
-    crc % SLOTS
+    const CRC16: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+    CRC16.checksum(tag) % SLOTS
 }
 
 #[cfg(test)]

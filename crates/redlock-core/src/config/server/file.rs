@@ -43,19 +43,10 @@ pub(in crate::config) fn read(path: &Path) -> Result<Vec<u8>, String> {
 
 /// Removes the byte-order mark, with which editors on Windows begin a file. The mark would become a
 /// part of the password, or hide the first certificate. Also converts UTF-16, which PowerShell
-/// writes.
+/// writes. Other bytes stay as they are, for the reader of the file to refuse.
 pub(super) fn in_utf8(content: Vec<u8>) -> Vec<u8> {
-    let decoded = |text: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).ok().map(String::into_bytes)
-    };
-    let decoded = match content.as_slice() {
-        [0xef, 0xbb, 0xbf, text @ ..] => Some(text.to_vec()),
-        [0xff, 0xfe, text @ ..] => decoded(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => decoded(text, u16::from_be_bytes),
-        _ => None,
-    };
-    decoded.unwrap_or(content)
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(&content);
+    if has_errors { content } else { text.into_owned().into_bytes() }
 }
 
 /// Reads a password, which ends with the first line.
