@@ -44,7 +44,7 @@ impl ConfigError {
     }
 
     /// Adds the position in a file to the error.
-    #[cfg(feature = "serde")]
+    #[cfg(feature = "toml")]
     pub(crate) fn at(self, position: impl fmt::Display) -> Self {
         Self { fix: format!("{} ({position})", self.fix), ..self }
     }

@@ -5,20 +5,17 @@
 
 use std::fmt;
 
-use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error, MapAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error, MapAccess, Visitor};
 
 use super::fields::{not_given, twice, wrong};
-use super::servers::{groups, how_to_write_groups, servers};
-use super::value::{Value, ValueVisitor};
-use super::{LISTS, SETTINGS, is_top_level, named, shown, similar, unknown};
+use super::servers::{groups, servers};
+use super::value::Value;
+use super::{LISTS, SETTINGS, is_top_level, named, unknown};
 use crate::config::check::groups::Source;
 use crate::config::server::Server;
 use crate::config::{Config, ConfigBuilder, ConfigError, Group};
 
 const EXPECTED: &str = "expected the settings of a lock service, such as servers and ttl";
-
-/// Names that people guess for `cluster`, and that are too different for a suggestion by spelling.
-const GUESSES_FOR_CLUSTER: [&str; 4] = ["group", "groups", "shard", "shards"];
 
 /// The reason why a file can't be used.
 pub(super) enum Refusal<E> {
@@ -33,9 +30,8 @@ struct File {
     servers: Option<Vec<Server>>,
     cluster: Option<Vec<Group>>,
     names: Vec<String>,
-    /// The error that ended the reading. The flag says whether the deserializer was still on the
-    /// faulty line, so that its line number can be added to the error.
-    refused: Option<(ConfigError, bool)>,
+    /// The error that ended the reading. An error of serde can carry only a message.
+    refused: Option<ConfigError>,
 }
 
 impl<'de> Deserialize<'de> for Config {
@@ -60,28 +56,8 @@ pub(super) fn read<'de, D: Deserializer<'de>>(
     };
     match deserializer.deserialize_any(&mut file) {
         Ok(()) => file.into_builder().map_err(Refusal::Setting),
-        Err(error) => Err(match file.refused {
-            Some((refused, true)) => {
-                let line = line_in(&error.to_string());
-                Refusal::Setting(match line {
-                    Some(line) => refused.at(format_args!("line {line}")),
-                    None => refused,
-                })
-            }
-            Some((refused, false)) => Refusal::Setting(refused),
-            None => Refusal::Format(error),
-        }),
+        Err(error) => Err(file.refused.map_or(Refusal::Format(error), Refusal::Setting)),
     }
-}
-
-/// Extracts the line number from a parser's error, such as `… at line 3 column 5`.
-fn line_in(error: &str) -> Option<u64> {
-    let (_, position) = error.rsplit_once(" at line ")?;
-    let mut numbers = position.split(|c: char| !c.is_ascii_digit()).filter(|part| !part.is_empty());
-    let line: u64 = numbers.next()?.parse().ok()?;
-    // Column 0 means that the parser has already passed the end of the faulty line, so the error
-    // belongs to the previous line.
-    Some(if numbers.next() == Some("0") { line.saturating_sub(1) } else { line })
 }
 
 impl File {
@@ -125,7 +101,7 @@ impl File {
                 return Err(wrong(name, "write the names of checks and their policies"));
             }
             (name, value) => {
-                let setting = named(name).ok_or_else(|| unknown_field(name, &value))?;
+                let setting = named(name).ok_or_else(|| unknown_field(name))?;
                 let value = match value {
                     Value::Text(text) => text,
                     // Refuse a number where a string is expected, because parsing may have changed
@@ -141,46 +117,18 @@ impl File {
         Ok(())
     }
 
-    /// Stores the error, so that `read` can return it later, and returns its text for serde. An
-    /// error of serde can carry only a message, and not a `ConfigError`.
-    fn refuse(&mut self, error: ConfigError, has_line: bool) -> String {
-        let text = error.to_string();
-        self.refused = Some((error, has_line));
-        text
+    /// Stores the error for `read`, and returns one that stops the deserializer.
+    fn refuse<E: Error>(&mut self, error: ConfigError) -> E {
+        E::custom(self.refused.insert(error))
     }
 }
 
-fn unknown_field(name: &str, value: &Value) -> ConfigError {
-    if GUESSES_FOR_CLUSTER.contains(&name) {
-        let fix =
-            format!("no setting has this name: under cluster, {}", how_to_write_groups("cluster"));
-        return wrong(name, fix);
-    }
+fn unknown_field(name: &str) -> ConfigError {
     let settings = SETTINGS.iter().map(|setting| setting.name);
     let known = settings.chain(LISTS).map(str::to_owned);
-    if !has_settings(value) {
-        let hint = "the host, password and database belong in the URLs of servers";
-        return unknown(name, known, hint);
-    }
-    let name = shown(name);
-    let hint = "write the settings at the top level of the file, and not under this name";
-    // A similar name may be a typo, as in `[[clusters]]`, or chance, as in `[service]`.
-    let fix = match similar(&name, known) {
-        Some(meant) => format!("no setting has this name: did you mean {meant}? If not, {hint}"),
-        None => format!("no setting has this name: {hint}"),
-    };
-    wrong(&name, fix)
-}
-
-/// Whether the value is a table around settings, such as `[locks]` or `[app.locks]`.
-fn has_settings(value: &Value) -> bool {
-    match value {
-        Value::Fields(fields) => {
-            fields.iter().any(|(name, value)| is_top_level(name) || has_settings(value))
-        }
-        Value::List(values) => values.iter().any(has_settings),
-        _ => false,
-    }
+    let hint = "settings belong at the top level of the file, and the host, password and database belong in the \
+                URLs of servers";
+    unknown(name, known, hint)
 }
 
 macro_rules! refuse {
@@ -205,36 +153,14 @@ impl<'de> Visitor<'de> for &mut File {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
         while let Some(name) = fields.next_key::<String>()? {
-            fields.next_value_seed(Field(&mut *self, &name))?;
+            // Check the name first. The parser's error for a malformed value may quote a password.
+            if !is_top_level(&name) {
+                return Err(self.refuse(unknown_field(&name)));
+            }
+            let value = fields.next_value()?;
+            self.set(&name, value).map_err(|error| self.refuse::<A::Error>(error))?;
         }
         Ok(())
-    }
-}
-
-/// Reads one field, and validates it during deserialization, so that the deserializer adds the
-/// field's line to an error.
-struct Field<'a>(&'a mut File, &'a str);
-
-impl<'de> DeserializeSeed<'de> for Field<'_> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
-        let Self(file, name) = self;
-        let is_known = is_top_level(name);
-        let read = deserializer.deserialize_any(ValueVisitor(|value: Value| {
-            // Report no line number for an error in a list or a table, because the deserializer has
-            // already reached the end of the value, which may be on a later line than the error.
-            let has_line = !matches!(value, Value::List(_) | Value::Fields(_));
-            if !is_known {
-                return Err(file.refuse(unknown_field(name, &value), has_line));
-            }
-            file.set(name, value).map_err(|error| file.refuse(error, has_line))
-        }));
-        if !is_known && file.refused.is_none() {
-            // The value is malformed, and the parser's error may quote a password.
-            file.refuse(unknown_field(name, &Value::Missing), true);
-        }
-        read
     }
 }
 
@@ -318,22 +244,6 @@ pub(super) mod tests {
     fn an_unknown_field_is_refused_even_if_its_value_is_malformed() {
         let refused = read("{\n\"tll\": no JSON").unwrap_err();
         assert!(refused.starts_with("tll = ***: no setting has this name"), "{refused}");
-        assert!(refused.contains("(line 2)"), "{refused}");
-    }
-
-    #[test]
-    fn the_error_of_a_setting_has_its_line() {
-        for json in [
-            "{\n\"servers\": [\"redis://a\"],\n\"ttl\": 10\n}",
-            "{\n\"servers\": [\"redis://a\"],\n\"ttl\": \"10\"\n\n}",
-            "{\n\n\"ttl\": 10\n,\"servers\": [\"redis://a\"]}",
-        ] {
-            let from_reader = serde_json::from_reader::<_, Config>(json.as_bytes());
-            for refused in [read(json).unwrap_err(), from_reader.unwrap_err().to_string()] {
-                assert!(refused.starts_with("ttl = 10: write a time with its unit"), "{refused}");
-                assert!(refused.ends_with("(line 3)"), "{json}: {refused}");
-            }
-        }
     }
 
     #[test]

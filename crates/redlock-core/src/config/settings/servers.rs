@@ -46,7 +46,7 @@ pub(super) fn groups(field: &str, value: Value) -> Result<Vec<Group>, ConfigErro
     }
 }
 
-pub(super) fn how_to_write_groups(field: &str) -> String {
+fn how_to_write_groups(field: &str) -> String {
     format!(
         "write a list of groups; in TOML, begin each group with the line [[{field}]], followed by \
          its name and servers"

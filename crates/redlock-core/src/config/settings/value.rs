@@ -3,8 +3,7 @@
 //! The errors of serde repeat the value that they found, which may be a password. So every type is
 //! accepted here, and checked afterwards.
 
-use std::convert::Infallible;
-use std::fmt::{self, Display};
+use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
@@ -35,92 +34,79 @@ impl Value {
 
 impl<'de> Deserialize<'de> for Value {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ValueVisitor(Ok::<_, Infallible>))
+        deserializer.deserialize_any(ValueVisitor)
     }
 }
 
-/// A visitor that passes the value to a function, so that it is validated during deserialization.
-/// The deserializer then adds the value's own line to an error. An error raised later would get the
-/// line of whatever follows.
-pub(super) struct ValueVisitor<F>(pub(super) F);
+struct ValueVisitor;
 
-impl<F> ValueVisitor<F> {
-    fn pass<T, R: Display, E: Error>(self, value: Value) -> Result<T, E>
-    where
-        F: FnOnce(Value) -> Result<T, R>,
-    {
-        (self.0)(value).map_err(E::custom)
-    }
-}
-
-impl<'de, F, T, R> Visitor<'de> for ValueVisitor<F>
-where
-    F: FnOnce(Value) -> Result<T, R>,
-    R: Display,
-{
-    type Value = T;
+impl<'de> Visitor<'de> for ValueVisitor {
+    type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a value")
     }
 
-    fn visit_bool<E: Error>(self, flag: bool) -> Result<T, E> {
-        self.pass(Value::Flag(flag))
+    fn visit_bool<E: Error>(self, flag: bool) -> Result<Value, E> {
+        Ok(Value::Flag(flag))
     }
 
-    fn visit_i64<E: Error>(self, integer: i64) -> Result<T, E> {
-        self.pass(Value::Integer(integer.into()))
+    fn visit_i64<E: Error>(self, integer: i64) -> Result<Value, E> {
+        Ok(Value::Integer(integer.into()))
     }
 
-    fn visit_u64<E: Error>(self, integer: u64) -> Result<T, E> {
-        self.pass(Value::Integer(integer.into()))
+    fn visit_u64<E: Error>(self, integer: u64) -> Result<Value, E> {
+        Ok(Value::Integer(integer.into()))
     }
 
-    fn visit_i128<E: Error>(self, integer: i128) -> Result<T, E> {
-        self.pass(Value::Integer(integer))
+    fn visit_i128<E: Error>(self, integer: i128) -> Result<Value, E> {
+        Ok(Value::Integer(integer))
     }
 
-    fn visit_u128<E: Error>(self, integer: u128) -> Result<T, E> {
-        self.pass(Value::Text(integer.to_string()))
+    fn visit_u128<E: Error>(self, integer: u128) -> Result<Value, E> {
+        Ok(Value::Text(integer.to_string()))
     }
 
-    fn visit_f64<E: Error>(self, decimal: f64) -> Result<T, E> {
-        self.pass(Value::Decimal(decimal))
+    fn visit_f64<E: Error>(self, decimal: f64) -> Result<Value, E> {
+        Ok(Value::Decimal(decimal))
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<T, E> {
-        self.pass(Value::Text(text.into()))
+    fn visit_str<E: Error>(self, text: &str) -> Result<Value, E> {
+        Ok(Value::Text(text.into()))
     }
 
-    fn visit_unit<E: Error>(self) -> Result<T, E> {
-        self.pass(Value::Missing)
+    fn visit_unit<E: Error>(self) -> Result<Value, E> {
+        Ok(Value::Missing)
     }
 
-    fn visit_none<E: Error>(self) -> Result<T, E> {
-        self.pass(Value::Missing)
+    fn visit_none<E: Error>(self) -> Result<Value, E> {
+        Ok(Value::Missing)
     }
 
-    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<T, D::Error> {
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
         deserializer.deserialize_any(self)
     }
 
-    fn visit_newtype_struct<D: Deserializer<'de>>(self, deserializer: D) -> Result<T, D::Error> {
+    fn visit_newtype_struct<D: Deserializer<'de>>(
+        self,
+        deserializer: D,
+    ) -> Result<Value, D::Error> {
         deserializer.deserialize_any(self)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<T, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
         let mut values = Vec::new();
         while let Some(value) = list.next_element()? {
             values.push(value);
         }
-        self.pass(Value::List(values))
+        Ok(Value::List(values))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<T, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut values = Vec::new();
         while let Some(field) = fields.next_entry()? {
             values.push(field);
         }
-        self.pass(Value::Fields(values))
+        Ok(Value::Fields(values))
     }
 }
