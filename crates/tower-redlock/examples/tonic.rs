@@ -205,7 +205,7 @@ impl Orders for Shop {
     async fn pack(&self, request: Request<OrderId>) -> Result<Response<OrderStream>, Status> {
         let id = request.get_ref().id;
         let lock = self.redlock.lock(order_key(id)).wait(self.stream_wait);
-        let lock = lock.renew(true).max_hold(Duration::from_secs(60));
+        let lock = lock.max_hold(Duration::from_secs(60));
         let guard = lock.await.map_err(|error| refusal(error, request.extensions().get()))?;
 
         let (progress, mut receiver) = mpsc::channel(64);

@@ -110,7 +110,7 @@ async fn a_panic_at_the_loss_of_a_lock_neither_hides_the_loss_nor_stops_other_re
     let server = RedisServer::start().await;
     let config = config(&server).ttl(TTL).label("full-log");
     let redlock = Redlock::new(config.build().unwrap());
-    let lock = async |key| redlock.lock(key).renew(true).await;
+    let lock = async |key| redlock.lock(key).await;
 
     let kept = eventually(HANG, "a lock", async || lock("kept").await).await;
     let lost = lock("lost").await.unwrap();

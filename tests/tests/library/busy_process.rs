@@ -38,7 +38,7 @@ fn settings(config: ConfigBuilder) -> ConfigBuilder {
 }
 
 async fn hold(redlock: &Redlock, count: usize) -> Vec<Guard> {
-    let lock = |number| redlock.lock(format!("order:{number}")).renew(true).into_future();
+    let lock = |number| redlock.lock(format!("order:{number}")).into_future();
     try_join_all((0..count).map(lock)).await.unwrap()
 }
 

@@ -45,7 +45,7 @@ fn keeps_its_lock(servers: &Runtime, fleet: &Fleet, workers: usize, config: Conf
     let block = || thread::sleep(3 * TTL + TTL / 4);
     let is_kept = runtime(workers).block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
-        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        let guard = redlock.lock("order").wait(HANG).await.unwrap();
         let rival = servers.spawn(rival.lock("order").wait(HANG).into_future());
         match workers {
             0 => block(),
@@ -112,7 +112,7 @@ fn an_overdue_renewal_that_arrives_after_the_release_leaves_no_key() {
 
         runtime(0).block_on(async {
             let redlock = Redlock::new(config);
-            let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+            let guard = redlock.lock("order").wait(HANG).await.unwrap();
             // Blocks this runtime for that time.
             thread::scope(|scope| {
                 scope.spawn(|| servers.block_on(until_a_renewal_is_held()));
@@ -176,7 +176,7 @@ fn the_threads_end_with_the_last_handle() {
     servers.block_on(async {
         for (own_thread, name) in [(true, "redlock"), (false, "redlock-standby")] {
             let redlock = redlock(&fleet, 4 * SERVER_DEADLINE, own_thread);
-            let guard = redlock.lock("other").renew(true).wait(HANG).await.unwrap();
+            let guard = redlock.lock("other").wait(HANG).await.unwrap();
             eventually(HANG, "the thread", async || threads(name) > 0).await;
             drop((redlock, guard));
             fleet.eventually_empty(HANG).await;

@@ -92,8 +92,7 @@ fn a_lease_is_renewed_after_the_end_of_the_runtime_that_renewed_it() {
         let guard = redlock.lock("first").wait(HANG).await.unwrap();
         assert_eq!(guard.release().await, Released::Released);
     });
-    let guard =
-        second.block_on(redlock.lock("order").wait(HANG).renew(true).into_future()).unwrap();
+    let guard = second.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();
     drop(first);
     let lost = second.block_on(async { timeout(2 * TTL, guard.lost()).await });
 

@@ -15,7 +15,7 @@ const OVERDUE: &str = "WARN redlock_core::recovery::overdue: the quarantine of a
 
 /// Holds a lock as a lone leader does: the process sends renewals, and no further acquisition.
 async fn lead(cluster: &Cluster) -> Guard {
-    cluster.redlock().lock("leader").renew(true).await.unwrap()
+    cluster.redlock().lock("leader").await.unwrap()
 }
 
 async fn stall(cluster: &Cluster, duration: Duration) {

@@ -36,7 +36,7 @@ fn blocks(
     Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
-        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        let guard = redlock.lock("order").wait(HANG).await.unwrap();
         before(&server).await;
         thread::scope(|scope| {
             scope.spawn(|| {
@@ -176,7 +176,7 @@ fn a_key_is_renewed_after_a_shutdown_and_the_end_of_the_runtime_while_its_guard_
     let guard = Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
-        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        let guard = redlock.lock("order").wait(HANG).await.unwrap();
         assert_eq!(redlock.shutdown(HANG).await.left_to_expire, 1);
         guard
     });
@@ -205,7 +205,7 @@ fn closing_counts_the_release_behind_a_renewal_that_the_server_has_not_answered(
         provision(&redlock).await;
         redlock.lock("first").renew(false).wait(HANG).await.unwrap().release().await;
         address.lead_new_connections_to_ports(&[of_standby.port()]);
-        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        let guard = redlock.lock("order").wait(HANG).await.unwrap();
         let valid_until = guard.valid_until();
         let hold_a_renewal = async || {
             let is_renewed = async || guard.valid_until() > valid_until + TTL / 8;

@@ -108,7 +108,7 @@ async fn a_loss_is_reported_when_the_validity_ends_and_before_the_keys_expire() 
     for silence in silences {
         let cluster = Cluster::new(3);
         let redlock = cluster.redlock_with(settings).unwrap();
-        let guard = redlock.lock("order").renew(true).await.unwrap();
+        let guard = redlock.lock("order").await.unwrap();
         // Between two renewals, so that none is in flight.
         sleep(MAX_TTL * 3 / 4).await;
         let began = Instant::now();

@@ -121,7 +121,7 @@ async fn lock_all(redlock: &Redlock, count: usize) -> Result<Vec<Guard>> {
         let mut guards = Vec::new();
         for lease in (task..count).step_by(TASKS) {
             sleep_until(start + taken_over.mul_f64(lease as f64 / count as f64)).await;
-            let lock = redlock.lock(format!("lease:{lease}")).wait(MAX_WAIT).renew(true);
+            let lock = redlock.lock(format!("lease:{lease}")).wait(MAX_WAIT);
             guards.push(lock.await?);
         }
         Result::Ok(guards)

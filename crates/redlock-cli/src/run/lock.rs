@@ -80,8 +80,7 @@ impl Run {
             .ttl(self.ttl.unwrap_or_else(|| redlock.config().ttl()))
             .min_hold(self.min_hold)
             .wait(self.wait.unwrap_or_default())
-            .server_wait(self.server_wait(redlock))
-            .renew(true);
+            .server_wait(self.server_wait(redlock));
         let request = match self.max_hold {
             Some(max_hold) => request.max_hold(max_hold),
             None => request,
@@ -326,7 +325,7 @@ mod tests {
         ] {
             let cluster = Cluster::new(servers);
 
-            let request = cluster.redlock().lock("report").wait(Duration::MAX).renew(true);
+            let request = cluster.redlock().lock("report").wait(Duration::MAX);
             let request = if options.contains(&"--permits") { request.permits(1) } else { request };
             let _held = request.await.unwrap();
             cluster.servers().for_each(|server| server.delay(millis(10)));

@@ -26,7 +26,7 @@ impl Loss {
         let config = Config::servers([&url]).key_prefix("app:").ttl(ttl).max_ttl(max_ttl);
         let service = Redlock::new(config.server_deadline(DEADLINE).build().unwrap());
         provision(&service).await;
-        let _held = service.lock("job").renew(true).wait(HANG).await.unwrap();
+        let _held = service.lock("job").wait(HANG).await.unwrap();
         fleet.restart(0).await;
         let loss = Self { fleet, url, max_ttl, service, _held };
         eventually(HANG, "the service's record", async || {

@@ -63,7 +63,7 @@ async fn an_evicted_lock_is_shown_listed_and_released_by_force() {
     keep_entries(&fleet, &holder).await;
     let mut guards = Vec::new();
     for key in ["order:1", "order:50%\n", "job"] {
-        guards.push(holder.lock(key).renew(true).wait(HANG).await.unwrap());
+        guards.push(holder.lock(key).wait(HANG).await.unwrap());
     }
     let after_eviction = async |arguments: &[&str]| {
         fleet[0].evict_all().await;

@@ -105,7 +105,7 @@ async fn the_output_has_only_the_answer_if_another_application_shares_the_server
 
     let _other = service(&fleet[0].url(), "depot:").await;
     let jobs = service(&fleet[0].url(), "").await;
-    let _held = jobs.lock("report").renew(true).wait(HANG).await.unwrap();
+    let _held = jobs.lock("report").wait(HANG).await.unwrap();
 
     for command in [&["ls"][..], &["inspect", "report"]] {
         let told = eventually(HANG, "the other prefix", async || {

@@ -28,7 +28,7 @@ use crate::tasks::yielding::cooperate;
 /// An election among all processes that use the same key. [`run`](Self::run) makes this process a
 /// candidate, and [`watch`](Self::watch) reports the leader.
 ///
-/// A leader holds an ordinary lock with renewal for each [`Term`]. The
+/// A leader holds an ordinary lock for each [`Term`]. The
 /// [guide](crate::guide::leader_election) describes each failure, and how long it takes until
 /// another process leads.
 ///
@@ -233,7 +233,7 @@ impl Election {
     fn request(&self) -> LockRequest {
         let context = Arc::clone(&self.redlock.context);
         let request = LockRequest::new(context, self.key.clone());
-        let request = request.ttl(self.ttl).name(self.name).wait(Duration::MAX).renew(true);
+        let request = request.ttl(self.ttl).name(self.name).wait(Duration::MAX);
         match &self.label {
             Some(label) => request.label(label),
             None => request,

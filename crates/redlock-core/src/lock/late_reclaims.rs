@@ -139,7 +139,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_reclaim_that_timed_out_long_ago_is_forgotten() {
         let cluster = Cluster::new(1);
-        let guard = cluster.redlock().lock("order").renew(true).await.unwrap();
+        let guard = cluster.redlock().lock("order").await.unwrap();
         let lock = guard.lease().0.clone();
         assert_eq!(reclaim(&guard).await.unwrap(), Majority::Yes);
         cluster.server(0).deliver_late(SECOND);

@@ -2,11 +2,15 @@
 //!
 //! One order can't serve both. While a renewal is in flight, the renewer has nothing to do until
 //! the lease ends, but the standby has to step in long before.
+//!
+//! Most locks are released long before their first timer. So a new lock is sorted into the two
+//! orders only when one of them is read, which happens at its first timer at the latest.
 
 use std::collections::BTreeMap;
 use std::mem::replace;
 use std::sync::Arc;
 
+use slab::Slab;
 use tokio::task::yield_now;
 
 use crate::clock::{Clock, Moment};
@@ -18,19 +22,54 @@ const TIMERS_PER_TURN: usize = 512;
 
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// The locks that are held, or whose release was put off, by [`LockTimers::due`].
-    pub(super) due: TimerQueue,
-    /// The locks that are renewed, by [`LockTimers::overdue`].
-    pub(super) overdue: TimerQueue,
+    /// The locks that were added since one of the queues was last read.
+    unsorted: Slab<Arc<HeldLock>>,
+    due: TimerQueue,
+    overdue: TimerQueue,
 }
 
 impl Timers {
     /// Replaces the timers of a lock. The caller still has a reference to the lock, so removing its
     /// timers never runs its destructor.
     pub(super) fn set(&mut self, lock: &Arc<HeldLock>, new: LockTimers) {
-        let old = replace(&mut *lock.timers.lock(), new);
-        self.due.replace(lock, old.due, new.due);
-        self.overdue.replace(lock, old.overdue, new.overdue);
+        let mut entry = lock.entry.lock();
+        let old = replace(&mut entry.timers, new);
+        if let Some(index) = entry.unsorted_at {
+            if new.due.is_none() {
+                entry.unsorted_at = None;
+                self.unsorted.try_remove(index);
+            }
+        } else if old.due.is_none() && new.due.is_some() {
+            entry.unsorted_at = Some(self.unsorted.insert(Arc::clone(lock)));
+        } else {
+            self.due.replace(lock, old.due, new.due);
+            self.overdue.replace(lock, old.overdue, new.overdue);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.unsorted.is_empty() && self.due.0.is_empty()
+    }
+
+    /// The locks that are held, or whose release was put off, by [`LockTimers::due`].
+    pub(super) fn due(&mut self) -> &TimerQueue {
+        self.sort();
+        &self.due
+    }
+
+    /// The locks that are renewed, by [`LockTimers::overdue`].
+    pub(super) fn overdue(&mut self) -> &TimerQueue {
+        self.sort();
+        &self.overdue
+    }
+
+    fn sort(&mut self) {
+        for lock in self.unsorted.drain() {
+            let mut entry = lock.entry.lock();
+            entry.unsorted_at = None;
+            self.due.replace(&lock, None, entry.timers.due);
+            self.overdue.replace(&lock, None, entry.timers.overdue);
+        }
     }
 }
 
@@ -39,10 +78,6 @@ impl Timers {
 pub(super) struct TimerQueue(BTreeMap<(Moment, u64), Arc<HeldLock>>);
 
 impl TimerQueue {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub(super) fn locks(&self) -> impl Iterator<Item = &Arc<HeldLock>> {
         self.0.values()
     }

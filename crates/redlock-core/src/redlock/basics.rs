@@ -35,8 +35,8 @@ impl Redlock {
 
     /// Locks `key`. If the key is held, the request is retried for less than a second by default.
     ///
-    /// The lock ends after its [`ttl`](LockRequest::ttl), 10 seconds by default. For longer work,
-    /// add [`.renew(true)`](LockRequest::renew) and a [`max_hold`](LockRequest::max_hold).
+    /// The lock is [renewed](LockRequest::renew) while its guard exists. If the work may hang, set a
+    /// [`max_hold`](LockRequest::max_hold).
     ///
     /// [`LockRequest`] has the options, errors and cancel safety. [`Guard`](crate::Guard) describes
     /// how the lock ends.
@@ -108,7 +108,7 @@ impl Redlock {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
     /// # let redlock = redlock_core::Redlock::in_memory();
-    /// let accounts = redlock.lock_all(["account:7", "account:3"]).renew(true).await?;
+    /// let accounts = redlock.lock_all(["account:7", "account:3"]).await?;
     /// assert_eq!(accounts[0].key().as_bytes(), b"account:3");
     /// accounts.release().await;
     /// # Ok(()) }

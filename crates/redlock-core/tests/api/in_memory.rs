@@ -42,9 +42,9 @@ async fn keys_are_renewed_until_the_last_one_of_a_request_is_acquired() {
     let redlock = Redlock::in_memory();
     let minute = Duration::from_secs(60);
 
-    let held = redlock.lock("b").renew(true).await.unwrap();
+    let held = redlock.lock("b").await.unwrap();
     let both = tokio::spawn(redlock.lock_all(["a", "b"]).wait(minute).into_future());
-    let read = redlock.lock("catalog").read().renew(true).await.unwrap();
+    let read = redlock.lock("catalog").read().await.unwrap();
     let write = tokio::spawn(redlock.lock("catalog").write().wait(minute).into_future());
     sleep(minute / 2).await;
     held.release().await;
@@ -61,8 +61,8 @@ async fn keys_are_renewed_until_the_last_one_of_a_request_is_acquired() {
 async fn all_locks_of_a_request_are_new_when_the_last_one_is_acquired() {
     let redlock = Redlock::in_memory();
     for waited in [2_900, 5_800, 9_100] {
-        let held = redlock.lock("b").renew(true).await.unwrap();
-        let read = redlock.lock("catalog").read().renew(true).await.unwrap();
+        let held = redlock.lock("b").await.unwrap();
+        let read = redlock.lock("catalog").read().await.unwrap();
         let both = tokio::spawn(redlock.lock_all(["a", "b"]).wait(TTL).into_future());
         let write = tokio::spawn(redlock.lock("catalog").write().wait(TTL).into_future());
         sleep(Duration::from_millis(waited)).await;
@@ -157,7 +157,7 @@ async fn a_lease_that_ran_out_stays_lost_if_its_guard_is_dropped_before_any_time
 #[tokio::test(start_paused = true)]
 async fn requests_with_fewer_permits_do_not_block_those_with_more() {
     let redlock = Redlock::in_memory();
-    let lock = |permits| redlock.lock("k").permits(permits).renew(true);
+    let lock = |permits| redlock.lock("k").permits(permits);
     let _held = [lock(2).await.unwrap(), lock(2).await.unwrap()];
 
     let waits = tokio::spawn(lock(2).wait(Duration::from_secs(60)).into_future());
@@ -173,7 +173,7 @@ async fn a_renewed_lease_outlives_its_ttl_and_ends_at_max_hold() {
     let redlock = Redlock::in_memory();
     let max_hold = Duration::from_secs(60);
 
-    let guard = redlock.lock("k").renew(true).max_hold(max_hold).await.unwrap();
+    let guard = redlock.lock("k").max_hold(max_hold).await.unwrap();
     let start = Instant::now();
     for _ in 0..59 {
         advance(Duration::from_secs(1)).await;
@@ -325,7 +325,7 @@ async fn a_lease_can_end_at_max_hold_before_its_min_hold() {
 #[tokio::test(start_paused = true)]
 async fn held_and_waiting_list_the_keys_of_this_process() {
     let redlock = Redlock::in_memory();
-    let first = redlock.lock("a").name("jobs").label("web-1").renew(true).await.unwrap();
+    let first = redlock.lock("a").name("jobs").label("web-1").await.unwrap();
     sleep(Duration::from_secs(1)).await;
     let second = redlock.lock("b").await.unwrap();
     let waits = tokio::spawn(IntoFuture::into_future(redlock.lock("b").wait(TTL)));

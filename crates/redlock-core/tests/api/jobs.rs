@@ -97,7 +97,7 @@ async fn an_instance_that_stops_leaves_jobs_without_a_lock_to_the_others() {
 async fn finish_jobs_waits_for_the_work_and_not_for_the_rest_of_min_hold() {
     let redlock = Redlock::in_memory();
 
-    let _no_job = redlock.lock("other").renew(true).await.unwrap();
+    let _no_job = redlock.lock("other").await.unwrap();
     let running = tokio::spawn(job(&redlock).run(|_| sleep(6 * SECOND)));
     sleep(2 * SECOND).await;
     let began = Instant::now();
@@ -155,7 +155,7 @@ fn a_writer_refuses_server_wait() {
 async fn after_a_shutdown_a_key_is_renewed_until_its_guard_is_dropped() {
     for servers in [1, 3] {
         let (cluster, [stops, other]) = service(servers).await;
-        let guard = stops.lock("report").renew(true).await.unwrap();
+        let guard = stops.lock("report").await.unwrap();
         assert_eq!(stops.shutdown(5 * SECOND).await.left_to_expire, 1);
 
         stops.shutdown(5 * SECOND).await;
@@ -173,7 +173,7 @@ async fn after_a_shutdown_a_key_is_renewed_until_its_guard_is_dropped() {
 #[tokio::test(start_paused = true)]
 async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
     let (_cluster, [stops, other]) = service(3).await;
-    let lock = |key| stops.lock(key).renew(true);
+    let lock = |key| stops.lock(key);
 
     let _not_renewed = stops.lock("ttl").await.unwrap();
     let _limited = lock("max_hold").max_hold(30 * SECOND).await.unwrap();
@@ -195,7 +195,7 @@ async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
 async fn after_a_shutdown_a_key_that_has_run_out_is_not_set_again() {
     let (cluster, [stops, _other]) = service(1).await;
 
-    let _guard = stops.lock("report").renew(true).await.unwrap();
+    let _guard = stops.lock("report").await.unwrap();
     stops.shutdown(5 * SECOND).await;
     cluster.server(0).lose_requests(true);
     sleep(15 * SECOND).await;

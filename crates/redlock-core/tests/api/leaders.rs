@@ -35,9 +35,8 @@ async fn finish_jobs_keeps_the_keys_of_unfinished_work_within_a_leader() {
 async fn blocking_work_with_a_guard_of_its_own_outlasts_a_deployment_without_delaying_the_term() {
     let (_cluster, [stops, next]) = crate::jobs::service(3).await;
     let (to_thread, mut thread) = tokio::sync::mpsc::channel(1);
-    let batch = async |redlock: &Redlock| {
-        redlock.lock("mailer:batch").wait(Duration::MAX).renew(true).await.unwrap()
-    };
+    let batch =
+        async |redlock: &Redlock| redlock.lock("mailer:batch").wait(Duration::MAX).await.unwrap();
 
     let leader = stops.election("mailer").run(|term| async {
         let guard = batch(&stops).await;

@@ -35,7 +35,7 @@ async fn is_held_for(rest: Duration, redlock: &Redlock) {
 async fn a_long_hold_outlasts_renewals_and_a_lost_lock_while_the_lease_stays_short() {
     for servers in [1, 3] {
         let (cluster, [one, other]) = service(servers).await;
-        let guard = job(&one).renew(true).await.unwrap();
+        let guard = job(&one).await.unwrap();
         sleep(20 * SECOND).await;
         assert!((SECOND..=10 * SECOND).contains(&guard.remaining()));
         assert!(guard.extend(5 * SECOND).await.unwrap() <= 10 * SECOND);
@@ -56,14 +56,14 @@ async fn a_long_hold_outlasts_renewals_and_a_lost_lock_while_the_lease_stays_sho
 async fn every_kind_of_lock_in_memory_can_have_a_long_hold() {
     let redlock = Redlock::in_memory();
     let token = redlock.lock("adopted").await.unwrap().into_token();
-    let lock = |key| redlock.lock(key).min_hold(HOLD).renew(true);
+    let lock = |key| redlock.lock(key).min_hold(HOLD);
 
     let held = (
         lock("adopted").adopt(&token).await.unwrap(),
         lock("permit").permits(1).await.unwrap(),
         lock("read").read().await.unwrap(),
         lock("written").write().await.unwrap(),
-        redlock.lock_all(["a", "b"]).min_hold(HOLD).renew(true).await.unwrap(),
+        redlock.lock_all(["a", "b"]).min_hold(HOLD).await.unwrap(),
     );
     sleep(20 * SECOND).await;
     drop(held);
@@ -86,7 +86,7 @@ async fn every_kind_of_lock_in_memory_can_have_a_long_hold() {
 async fn a_long_hold_does_not_lengthen_a_quarantine_and_the_job_never_runs_beside_itself() {
     let (cluster, [one, other]) = service(3).await;
 
-    let first = job(&one).renew(true).await.unwrap();
+    let first = job(&one).await.unwrap();
     sleep(20 * SECOND).await;
     cluster.servers().for_each(|server| server.restart_empty());
     let second = timeout(40 * SECOND, job(&other).into_future()).await;
@@ -98,7 +98,7 @@ async fn a_long_hold_does_not_lengthen_a_quarantine_and_the_job_never_runs_besid
 #[tokio::test(start_paused = true)]
 async fn a_job_that_outlasts_its_long_hold_frees_the_key_when_it_ends() {
     let (_cluster, [one, other]) = service(3).await;
-    let guard = job(&one).renew(true).await.unwrap();
+    let guard = job(&one).await.unwrap();
     sleep(HOLD + 60 * SECOND).await;
     assert_eq!(run(&other).await, Err(ErrorKind::Contended));
     assert_eq!(guard.release().await, Released::Released);

@@ -11,6 +11,7 @@ mod leaders;
 mod long_holds;
 mod overlapping_extensions;
 mod provision;
+mod renewal;
 mod slots;
 mod split_votes;
 mod testing;

@@ -164,7 +164,7 @@ async fn a_renewed_lock_is_on_a_restarted_server_2_seconds_after_it_votes_again(
     let cluster = Cluster::new(3);
     let redlock = cluster.redlock_with(|config| config.max_ttl(TTL)).unwrap();
 
-    let guard = redlock.lock("k").renew(true).await.unwrap();
+    let guard = redlock.lock("k").await.unwrap();
     for server in cluster.servers() {
         server.restart_empty();
         while !server.votes() {

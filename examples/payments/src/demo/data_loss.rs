@@ -68,7 +68,7 @@ async fn lose_data(safety: Safety) -> Result<Report, Box<dyn Error + Send + Sync
     let cluster = Cluster::new(1);
     let a = connect(&cluster, safety)?;
     let b = connect(&cluster, safety)?;
-    let held = a.lock(KEY).renew(true).await?;
+    let held = a.lock(KEY).await?;
     note("A gets the lock, and begins to work.");
     cluster.server(0).flush();
     note("The server loses all its data, including the lock.");

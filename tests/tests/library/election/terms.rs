@@ -46,7 +46,7 @@ async fn another_process_leads_within_the_ttl_after_the_leader_has_died() {
     for candidates in 1..=5 {
         let cluster = Cluster::new(3);
 
-        let dies = cluster.redlock().lock("mailer").ttl(TTL).renew(true).await.unwrap();
+        let dies = cluster.redlock().lock("mailer").ttl(TTL).await.unwrap();
         let (sender, mut led) = mpsc::unbounded_channel();
         for _ in 0..candidates {
             let sender = sender.clone();

@@ -137,7 +137,7 @@ async fn a_primary_that_is_cut_off_allows_no_second_lock_after_its_name_has_move
     let holder = pair.process("failover.test").await;
     // The primary lists no replica from now on, and its later locks are not copied.
     pair.replica.promote().await;
-    let first = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
+    let first = holder.lock("seat").wait(HANG).await.unwrap();
 
     let moved_at = Instant::now();
     resolver.answer(Reply::OneOf(&[REPLICA]));
@@ -159,7 +159,7 @@ async fn a_holder_that_follows_the_name_loses_its_lock_before_the_previous_prima
     let holder = pair.process("timely.test").await;
     let rival = pair.process("late.test").await;
     pair.replica.promote().await;
-    let first = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
+    let first = holder.lock("seat").wait(HANG).await.unwrap();
 
     timely.answer(Reply::OneOf(&[REPLICA]));
     let _second = rival.lock("seat").wait(HANG).await.unwrap();
@@ -200,7 +200,7 @@ async fn a_holder_loses_its_lock_on_a_new_primary_that_has_forgotten_its_promoti
     let rival = pair.process("forgot-late.test").await;
     pair.replica.promote().await;
     pair.replica.restart().await;
-    let first = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
+    let first = holder.lock("seat").wait(HANG).await.unwrap();
 
     timely.answer(Reply::OneOf(&[REPLICA]));
     let _second = rival.lock("seat").wait(HANG).await.unwrap();
@@ -214,7 +214,7 @@ async fn a_quiet_holder_keeps_its_lock_through_a_planned_failover() {
     let ttl = Duration::from_secs(9);
     let config = guarded_config(pair.url("planned.test")).ttl(ttl).max_ttl(6 * ttl);
     let holder = connected(config.server_deadline(ttl / 5)).await;
-    let held = holder.lock("seat").renew(true).wait(HANG).await.unwrap();
+    let held = holder.lock("seat").wait(HANG).await.unwrap();
     // After a renewal, all connections are open, and quiet for longer than a lookup takes.
     let acquired_until = held.lease().valid_until();
     eventually(HANG, "a renewal", async || held.lease().valid_until() > acquired_until).await;
@@ -250,7 +250,7 @@ async fn a_primary_that_is_cut_off_at_an_ip_address_allows_a_second_lock_and_is_
     pair.replica.promote().await;
     resolver.answer(Reply::OneOf(&[REPLICA]));
     let _second = eventually(HANG, "a lock of the new primary", async || {
-        let guard = rival.try_lock("seat").renew(true).await.ok()?;
+        let guard = rival.try_lock("seat").await.ok()?;
         pair.replica.get("seat").await.map(|_| guard)
     })
     .await;
@@ -325,7 +325,7 @@ async fn all_connections_follow_the_name_of_a_server_that_gets_its_replica_later
         let redlock = connected(config(pair.url(host))).await;
         // A renewed lock opens the standby, and a request that waits for another process opens the
         // watcher.
-        let _held = redlock.lock("held").renew(true).wait(HANG).await.unwrap();
+        let _held = redlock.lock("held").wait(HANG).await.unwrap();
         pair.primary.set_foreign("foreign", "another process", LONG_TTL).await;
         let waiting = tokio::spawn(redlock.lock("foreign").wait(LONG_TTL).into_future());
         let open = || pair.relay.connections();

@@ -16,7 +16,7 @@ async fn lead_blocking(redlock: &Redlock) -> Result<(), BoxError> {
     let limit = Duration::from_secs(600); // more than your slowest batch needs
     loop {
         let lock = redlock.lock("mailer:batch").wait(Duration::MAX);
-        let guard = lock.renew(true).max_hold(limit).await?;
+        let guard = lock.max_hold(limit).await?;
         guard.keep_on_close(); // the work may outlive the guard
         let batch = tokio::task::spawn_blocking(move || send_batch(&guard));
         timeout(limit, batch).await???; // fails if the batch hangs, panics or returns an error

@@ -58,14 +58,14 @@ async fn ends(redlock: &Redlock) -> Outcomes {
     // Longer than two server deadlines.
     let ttl = millis(5_000);
     let mut outcomes: Outcomes = Vec::new();
-    let short = redlock.lock("short").ttl(ttl).await.unwrap();
+    let short = redlock.lock("short").ttl(ttl).renew(false).await.unwrap();
     outcomes.push(("expires", format!("{:?}", short.lost().await)));
     eventually(HANG, "the end of the key", async || !redlock.inspect("short").await.unwrap().held)
         .await;
     outcomes.push(("too late", outcome(short.extend(ttl).await)));
     outcomes.push(("released late", format!("{:?}", short.release().await)));
 
-    let long = redlock.lock("long").ttl(ttl).renew(true).max_hold(2 * ttl + ttl / 5);
+    let long = redlock.lock("long").ttl(ttl).max_hold(2 * ttl + ttl / 5);
     let long = long.await.unwrap();
     outcomes.push(("renewed", format!("{:?}", long.lost().await)));
     let stolen = redlock.lock("stolen").await.unwrap();

@@ -236,7 +236,7 @@ async fn all_connections_of_a_process_share_one_check_that_ends_with_them() {
     let owner = &cluster[cluster.owner(DEFAULT).await];
     let config = plain_config([cluster.url()]).pool_size(4).build().unwrap();
     let [holder, waiter] = [(); 2].map(|()| Redlock::new(config.clone()));
-    let guard = holder.lock("order").renew(true).wait(HANG).await.unwrap();
+    let guard = holder.lock("order").wait(HANG).await.unwrap();
     let mut reader = KeyReader::connect(&config).await.remove(0).remove(0).unwrap();
     // Until its first command, it looks like a connection of the check.
     reader.token(b"{locks}:order").await.unwrap();
@@ -276,7 +276,7 @@ async fn a_lock_on_a_cluster_is_renewed_while_the_runtime_is_blocked() {
     let redlock = redlock(Config::servers([cluster.url()]).key_prefix("").max_ttl(ttl));
     provision(&redlock).await;
 
-    let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+    let guard = redlock.lock("order").wait(HANG).await.unwrap();
     let owner = redis::Client::open(cluster.node_url(cluster.owner(DEFAULT).await)).unwrap();
     let mut owner = owner.get_connection().unwrap();
     // Blocks the only thread of the runtime, for longer than a lease and than a confirmation of the

@@ -113,7 +113,7 @@ impl Contest {
     /// tokens.
     pub(super) async fn continues_on(&self, cluster: &RedisCluster, owner: usize) {
         let lock = async |redlock: &Redlock| {
-            eventually(HANG, "a lock", async || redlock.try_lock("later").renew(true).await).await
+            eventually(HANG, "a lock", async || redlock.try_lock("later").await).await
         };
         let of_rival = lock(&self.rival).await.fencing_token();
         let of_holder = lock(&self.holder).await;

@@ -101,7 +101,7 @@ async fn no_lock_fails_while_the_password_is_rotated_three_times() {
     });
     let both = connected(servers.collect()).await;
 
-    let held = both[0].lock("held").renew(true).await.unwrap();
+    let held = both[0].lock("held").await.unwrap();
     let load = Load::start(&both);
 
     let mut old = OLD.to_owned();
@@ -181,7 +181,7 @@ async fn open_connections_log_in_again_before_the_server_closes_them() {
         at(&fleet[i]).credentials(move || tokens.clone().issue(Arc::clone(&issuing), i))
     });
     let both = connected(servers.collect()).await;
-    let held = both[0].lock("held").renew(true).await.unwrap();
+    let held = both[0].lock("held").await.unwrap();
     let load = Load::start(&both);
 
     let mut at_first = Vec::new();

@@ -14,7 +14,7 @@ const QUARANTINE: Duration = Duration::from_secs(30);
 async fn instance(config: ConfigBuilder) -> Redlock {
     let redlock = Redlock::new(config.build().unwrap());
     provision(&redlock).await;
-    redlock.lock("first").renew(true).await.unwrap().release().await;
+    redlock.lock("first").await.unwrap().release().await;
     redlock
 }
 
@@ -79,7 +79,7 @@ async fn a_quarantine_costs_at_most_three_scripts_a_second_while_locks_are_refus
 async fn a_lock_outlasts_a_second_loss_during_a_long_quarantine() {
     let server = RedisServer::start().await;
     let redlock = instance(guarded_config([server.url()])).await;
-    let guard = redlock.lock("order").ttl(Duration::from_secs(12)).renew(true).await.unwrap();
+    let guard = redlock.lock("order").ttl(Duration::from_secs(12)).await.unwrap();
     for _ in 0..2 {
         server.run(&["FLUSHALL"]).await;
         eventually(HANG, "the key", async || server.get("order").await).await;

@@ -51,7 +51,7 @@ async fn a_list_that_adds_two_servers_to_one_in_use_gets_no_lock() {
     let fleet = Fleet::start(3).await;
     let first = Redlock::new(settings(&fleet.urls()[..1], SHORT).build().unwrap());
     provision(&first).await;
-    let _held = first.lock("order").renew(true).wait(HANG).await.unwrap();
+    let _held = first.lock("order").wait(HANG).await.unwrap();
     let second = Redlock::new(settings(&fleet.urls(), SHORT).build().unwrap());
 
     for flushes in [false, true] {

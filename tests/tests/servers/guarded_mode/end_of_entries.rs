@@ -160,7 +160,7 @@ async fn a_durable_server_that_can_no_longer_evict_pauses_at_one_restart_and_kee
     let server = persistent().start().await;
     let process = |ttl| Redlock::new(settings(&[server.url()], ttl).durable(true).build().unwrap());
     let holder = with_entries(&server, process(SHORT)).await;
-    let guard = holder.lock("lock").renew(true).wait(HANG).await.unwrap();
+    let guard = holder.lock("lock").wait(HANG).await.unwrap();
     server.evict_all().await;
     server.restart().await;
     let rival = process(SHORT);

@@ -141,7 +141,7 @@ async fn the_standby_renews_an_evicted_lock() {
     let fleet = Fleet::start(1).await;
     let cache = Cache::on(&fleet, SHORT).await;
 
-    let guard = cache.holder.lock("order").renew(true).wait(HANG).await.unwrap();
+    let guard = cache.holder.lock("order").wait(HANG).await.unwrap();
     cache.evict().await;
     let valid_until = guard.valid_until();
     let deadline = std::time::Instant::now() + HANG;

@@ -198,7 +198,7 @@ async fn a_renewed_lease_survives_consecutive_failbacks() {
     all_answer(&rival).await;
 
     deployment.promote_replicas().await;
-    let guard = holder.lock("order").renew(true).await.unwrap();
+    let guard = holder.lock("order").await.unwrap();
     for server in [0, 1] {
         deployment.fail_back(server).await;
         eventually(HANG, "the loss to be noticed", async || {

@@ -22,7 +22,7 @@ async fn a_lease_is_in_jeopardy_until_a_majority_renews_it() {
     let fleet = Fleet::start(3).await;
     let redlock = provisioned(&fleet, TTL).await;
 
-    let guard = redlock.lock("order").renew(true).await.unwrap();
+    let guard = redlock.lock("order").await.unwrap();
     assert_eq!(guard.state(), LeaseState::Held);
 
     fleet.pause(0);
@@ -53,7 +53,7 @@ async fn a_loss_is_announced_before_the_keys_expire_when_packets_are_dropped() {
 
     assert_eq!(provision(&redlock).await, Provisioned::New);
 
-    let guard = redlock.lock("order").renew(true).await.unwrap();
+    let guard = redlock.lock("order").await.unwrap();
     for proxy in &proxies {
         proxy.blackhole();
     }

@@ -40,7 +40,7 @@ async fn a_renewed_lease_survives_a_rolling_restart_of_all_servers() {
     let rival = redlock(&fleet, SHORT);
 
     vote(&rival, 3).await;
-    let guard = holder.lock("order").renew(true).await.unwrap();
+    let guard = holder.lock("order").await.unwrap();
     for restart in 0..6 {
         fleet.restart(restart % 3).await;
         eventually(HANG, "all servers to vote", async || {

@@ -167,7 +167,7 @@ async fn a_renewed_lease_lasts_until_max_hold() {
     let max_hold = 2 * SHORT;
 
     let start = Instant::now();
-    let guard = redlock.lock("k").ttl(SHORT).renew(true).max_hold(max_hold).await.unwrap();
+    let guard = redlock.lock("k").ttl(SHORT).max_hold(max_hold).await.unwrap();
     let other = self::redlock(&fleet.urls(), "other");
     let waiting = other.lock("k").wait(HANG).into_future();
     let waiting = tokio::spawn(async { (waiting.await.unwrap(), Instant::now()) });
@@ -207,7 +207,7 @@ async fn a_renewed_lease_is_lost_when_its_key_is_deleted() {
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
 
-    let guard = redlock.lock("k").ttl(SHORT).renew(true).await.unwrap();
+    let guard = redlock.lock("k").ttl(SHORT).await.unwrap();
     everywhere(&fleet).await;
     eventually(HANG, "the loss", async || {
         // A renewal between the two sets the first key again.
@@ -233,7 +233,7 @@ async fn a_lease_expires_on_time_even_if_no_server_answers() {
         ("hung", &(|| (0..3).for_each(|server| fleet.pause(server))) as &dyn Fn()),
         ("swallowed", &|| proxies.iter().for_each(Proxy::blackhole)),
     ] {
-        let guard = redlock.lock(key).ttl(SHORT).renew(true).wait(HANG).await.unwrap();
+        let guard = redlock.lock(key).ttl(SHORT).wait(HANG).await.unwrap();
         silence();
         // `library/virtual_time.rs` asserts the moment of the report.
         assert_eq!(timeout(HANG, guard.lost()).await.unwrap(), LostReason::Expired, "{key}");
@@ -269,7 +269,7 @@ async fn another_process_can_extend_and_release_a_lock_with_its_token() {
     let fleet = Fleet::start(3).await;
     let other = redlock(&fleet.urls(), "other");
     let redlock = on(&fleet).await;
-    let token = redlock.lock("k").renew(true).await.unwrap().into_token();
+    let token = redlock.lock("k").await.unwrap().into_token();
     everywhere(&fleet).await;
     let token = token.as_str().parse().expect("a token can be sent as text");
 
@@ -415,7 +415,7 @@ async fn a_loss_that_this_process_caused_is_reported_with_its_cure() {
     // No thread renews locks in memory while their runtime is blocked.
     let redlock = Redlock::in_memory();
     let ttl = Duration::from_millis(200);
-    let guard = redlock.lock("k").ttl(ttl).renew(true).await.unwrap();
+    let guard = redlock.lock("k").ttl(ttl).await.unwrap();
     thread::sleep(2 * ttl);
     let error = guard.ensure(Duration::ZERO).unwrap_err().to_string();
     assert!(error.contains("spawn_blocking"), "{error}");

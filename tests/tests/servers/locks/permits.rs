@@ -408,7 +408,7 @@ async fn the_time_to_a_free_permit_is_current_while_another_request_waits() {
     let ours = Redlock::new(config.clone());
     let theirs = Redlock::new(config);
 
-    let _held = theirs.lock("provider").permits(1).renew(true).wait(HANG).await.unwrap();
+    let _held = theirs.lock("provider").permits(1).wait(HANG).await.unwrap();
     let waiting = tokio::spawn(ours.lock("provider").permits(1).wait(LONG_TTL).into_future());
     tokio::time::sleep(ttl + ttl / 8).await;
     eventually(HANG, "a time that has not passed", async || {

@@ -45,7 +45,7 @@ async fn the_documented_rights_are_sufficient_in_the_plain_mode() {
     let redlock = redlock(&fleet);
     redlock.ready().await.unwrap();
 
-    let guard = redlock.lock("order").renew(true).await.unwrap();
+    let guard = redlock.lock("order").await.unwrap();
     eventually(HANG, "all three to vote", async || fleet.total_keys().await == 3).await;
     assert_eq!(fleet[0].keys().await, ["app:order"]);
     assert!(guard.extend(2 * LONG_TTL).await.unwrap() > LONG_TTL * 3 / 2);

@@ -138,7 +138,7 @@ async fn a_process_that_reaches_no_sentinel_loses_its_lock_before_the_new_primar
     let cut_off = redlock_with(2 * TTL, Server::sentinel("mymaster", urls));
     assert_eq!(provision(&cut_off).await, Provisioned::New);
 
-    let guard = cut_off.lock("order").renew(true).wait(HANG).await.unwrap();
+    let guard = cut_off.lock("order").wait(HANG).await.unwrap();
     let rival = redlock_with(2 * TTL, sentinels.url());
     let next = async {
         let next = eventually(HANG, "the next lock", async || rival.try_lock("order").await).await;
@@ -171,7 +171,7 @@ async fn a_short_lock_has_no_second_holder_on_the_previous_primary() {
     provision(&holder).await;
     all_answer(&cut_off).await;
 
-    let guard = holder.lock("order").renew(true).wait(HANG).await.unwrap();
+    let guard = holder.lock("order").wait(HANG).await.unwrap();
     let next = async { cut_off.lock("order").wait(3 * SECOND).await.map(|_next| guard.is_lost()) };
     let failover = async {
         proxies.iter().for_each(Proxy::blackhole);

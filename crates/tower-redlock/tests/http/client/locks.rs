@@ -81,7 +81,7 @@ async fn a_running_request_is_stopped_when_its_lock_is_lost() {
     let url = serve(Router::new().route("/", post(gate.handler()))).await;
     let redlock = Redlock::in_memory();
 
-    let guard = redlock.lock("account:7").renew(true).await.unwrap();
+    let guard = redlock.lock("account:7").await.unwrap();
     let request = under(guard.lease(), &url);
     let sending = tokio::spawn(send(patient(), request, ""));
     gate.entered().await;
@@ -108,7 +108,7 @@ async fn a_request_is_not_sent_again_after_its_lock_was_lost() {
     let url = serve(Router::new().route("/", post(busy))).await;
     let redlock = Redlock::in_memory();
 
-    let guard = redlock.lock("account:7").renew(true).await.unwrap();
+    let guard = redlock.lock("account:7").await.unwrap();
     let sending = tokio::spawn(send(patient(), under(guard.lease(), &url), ""));
     gate.entered().await;
     redlock.shutdown(Duration::ZERO).await;

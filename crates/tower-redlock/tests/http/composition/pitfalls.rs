@@ -141,7 +141,7 @@ async fn a_task_that_outlives_its_request_is_locked_only_by_a_guard() {
 
     let redlock = Redlock::in_memory();
     let with_guard = post(move |State(database): State<Database>, Path(id): Path<Id>| async move {
-        let lock = redlock.lock(id.lock_key()).wait(WAIT).renew(true).max_hold(WAIT);
+        let lock = redlock.lock(id.lock_key()).wait(WAIT).max_hold(WAIT);
         let guard = lock.await.unwrap();
         tokio::spawn(async move {
             let row = database.load().await;

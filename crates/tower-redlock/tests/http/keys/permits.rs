@@ -145,7 +145,7 @@ async fn a_waiting_request_gets_the_first_free_permit() {
         let mut held = Vec::new();
 
         for _ in 0..2 {
-            held.push(theirs.lock("provider:a").permits(2).renew(true).await.unwrap());
+            held.push(theirs.lock("provider:a").permits(2).await.unwrap());
         }
         let waiting = request(address, "/a");
         eventually(HANG, "the request to wait", async || !ours.waiting().is_empty()).await;

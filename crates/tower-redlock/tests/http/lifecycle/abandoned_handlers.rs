@@ -97,7 +97,7 @@ async fn every_other_detached_handler_finishes() {
 #[tokio::test(start_paused = true)]
 async fn a_wait_for_a_lock_postpones_the_limit() {
     let redlock = Redlock::in_memory();
-    let _held = redlock.lock("report").renew(true).await.unwrap();
+    let _held = redlock.lock("report").await.unwrap();
     let wait = 10 * LIMIT;
     let layer = RedlockLayer::scope_only(redlock).wait(wait).finish_within(LIMIT).unwrap();
     let handler = async |scope: LockScope| {

@@ -113,7 +113,7 @@ async fn a_request_that_meets_an_unusually_long_hold_of_its_process_is_a_warning
     let redlock = Redlock::in_memory();
     let app = app(lock(&redlock), &Gate::default(), SECOND / 50).await;
 
-    let _held = redlock.lock("path:/hangs").renew(true).await.unwrap();
+    let _held = redlock.lock("path:/hangs").await.unwrap();
     for warnings in [0, 1, 1] {
         sleep(6 * SECOND).await;
         retry_after_ms(&app).await;

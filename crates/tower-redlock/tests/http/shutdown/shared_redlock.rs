@@ -145,7 +145,7 @@ async fn a_request_that_only_waits_for_a_lock_gets_a_503_when_the_server_stops()
     let app = transfers(&redlock, &gate).route("/scope", post(locks_itself).layer(scope));
     let server = Server::start(app, &redlock).await;
 
-    let credit = redlock.lock("credit").renew(true).await.unwrap();
+    let credit = redlock.lock("credit").await.unwrap();
     let working = server.post("/7");
     gate.entered().await;
     gate.open();

@@ -219,7 +219,7 @@ async fn an_event_is_not_handled_while_its_object_is_locked() {
     let app = stripe(redlock.clone(), MemoryRecords::new()).unwrap();
     let event = r#"{"id": "evt_1", "data": {"object": {"id": "sub_1"}}}"#;
 
-    let guard = redlock.lock(Key::hashed("stripe:sub_1")).renew(true).await.unwrap();
+    let guard = redlock.lock(Key::hashed("stripe:sub_1")).await.unwrap();
     RUNS.set(0);
     assert_eq!(status_of(&app, signed_for(event), event).await, Some(503));
     assert_eq!(RUNS.get(), 0);

@@ -153,9 +153,9 @@ async fn each_temporary_refusal_of_a_delivery_is_a_503() {
     let route = Router::new().route("/", post(locks));
     let by_account = RedlockLayer::new(redlock.clone(), |_: &_| "account");
 
-    let _held = redlock.lock("account").renew(true).await.unwrap();
-    let _permit = redlock.lock("seats").permits(2).renew(true).await.unwrap();
-    let _other = redlock.lock("seats").permits(2).renew(true).await.unwrap();
+    let _held = redlock.lock("account").await.unwrap();
+    let _permit = redlock.lock("seats").permits(2).await.unwrap();
+    let _other = redlock.lock("seats").permits(2).await.unwrap();
     let by_seats = RedlockLayer::new(redlock.clone(), |_: &_| "seats").permits(2).unwrap();
 
     for (stack, app) in [

@@ -145,7 +145,7 @@ async fn a_delivery_whose_object_is_locked_is_logged_only_at_the_level_debug() {
     let log = Log::listen(Level::DEBUG);
     let redlock = Redlock::in_memory();
     let app = receiver(redlock.clone());
-    let _held = redlock.lock(Key::hashed("sub_1")).renew(true).await.unwrap();
+    let _held = redlock.lock(Key::hashed("sub_1")).await.unwrap();
 
     let event = r#"{"id": 1, "object": "sub_1"}"#;
     let response = send(&app, delivery("/a/1", "application/json"), event).await;

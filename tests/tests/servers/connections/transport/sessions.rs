@@ -110,7 +110,7 @@ async fn the_standby_connects_although_the_server_refuses_sessions() {
         let redlock = Redlock::new(config.build().unwrap());
         provision(&redlock).await;
 
-        let guard = redlock.lock("order").renew(true).wait(HANG).await.unwrap();
+        let guard = redlock.lock("order").wait(HANG).await.unwrap();
 
         // Each connection ends its handshake with `MGET`, and the first one has locked since.
         let is_standby = |line: &str| line.contains(" user=default ") && line.contains("cmd=mget");
