@@ -105,6 +105,10 @@ impl Redlock {
     /// same keys can't wait for each other. [`wait`](LockRequest::wait) bounds the time for all of
     /// them together. The error belongs to the first key that could not be locked.
     ///
+    /// One call locks at most 100,000 keys on the servers, and each key of a
+    /// [writer](LockRequest::write) takes 33 by default. A long list is locked and released 512 keys
+    /// at a time, so that other requests still get their turn.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), redlock_core::LockError> {
     /// # let redlock = redlock_core::Redlock::in_memory();
@@ -120,7 +124,7 @@ impl Redlock {
             keys.dedup();
             keys
         });
-        LockRequest::new(Arc::clone(&self.context), keys)
+        LockRequest::of_list(Arc::clone(&self.context), keys)
     }
 
     /// Creates a lock service and waits until a majority of every group votes.

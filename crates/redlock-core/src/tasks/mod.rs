@@ -33,6 +33,8 @@
 //! - **The renewer** (`lock/renewal_schedule.rs`) renews leases, and announces their loss. The
 //!   first lock starts it, and it ends at closing. If its runtime ends before closing, another
 //!   runtime that has locks takes over the renewals.
+//! - **The release of a long list** (`guards.rs`) releases more than 512 guards that were dropped
+//!   together. It ends with the last answer. If its runtime ends before, the rest is released at once.
 //! - **The watcher** (`node/redis/watcher.rs`) receives the notifications of one server. The first
 //!   request that waits for a key on that server starts it. It ends at closing, and closes its
 //!   connection after a minute without waiting requests.

@@ -9,6 +9,7 @@ mod in_memory;
 mod jobs;
 mod leaders;
 mod long_holds;
+mod long_lists;
 mod overlapping_extensions;
 mod provision;
 mod renewal;

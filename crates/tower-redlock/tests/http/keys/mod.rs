@@ -2,6 +2,7 @@
 
 mod key_functions;
 mod key_limit;
+mod long_lists;
 mod mismatched_keys;
 mod occupied_keys;
 mod path_params;
