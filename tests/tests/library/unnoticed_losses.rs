@@ -59,7 +59,7 @@ async fn a_release_does_not_warn_if_the_key_expires_while_the_release_is_on_its_
     let log = Log::listen(Level::WARN);
     let cluster = Cluster::new(1);
     let redlock = cluster.redlock_with(|config| config.server_deadline(SECOND)).unwrap();
-    let guard = redlock.lock("order").ttl(5 * SECOND).await.unwrap();
+    let guard = redlock.lock("order").renew(false).ttl(5 * SECOND).await.unwrap();
 
     advance(guard.remaining().checked_sub(SECOND / 100).unwrap()).await;
     cluster.server(0).delay(SECOND / 4);

@@ -37,7 +37,7 @@ async fn a_task_that_stalls_for_a_ttl_during_its_acquisition_gets_no_lock() {
 async fn an_expired_lock_does_not_take_the_key_from_the_next_holder_after_a_restart() {
     let (cluster, [one, other]) = service(1).await;
 
-    let expired = one.lock("order").await.unwrap();
+    let expired = one.lock("order").renew(false).await.unwrap();
     sleep(11 * SECOND).await;
     let holder = other.lock("order").await.unwrap();
     cluster.server(0).restart_empty();

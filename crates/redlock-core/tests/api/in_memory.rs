@@ -121,7 +121,7 @@ async fn a_held_key_is_contended_until_it_is_released() {
 #[tokio::test(start_paused = true)]
 async fn a_lease_without_renewal_is_lost_at_the_end_of_its_validity() {
     let redlock = Redlock::in_memory();
-    let guard = redlock.lock("k").await.unwrap();
+    let guard = redlock.lock("k").renew(false).await.unwrap();
     let start = Instant::now();
     let validity = guard.remaining();
 
@@ -137,7 +137,7 @@ async fn a_lease_that_ran_out_stays_lost_if_its_guard_is_dropped_before_any_time
     let redlock = Redlock::in_memory();
     let ttl = Duration::from_millis(150);
     for hand_off in [false, true] {
-        let guard = redlock.lock("k").ttl(ttl).await.unwrap();
+        let guard = redlock.lock("k").renew(false).ttl(ttl).await.unwrap();
         let lease = guard.lease().clone();
 
         // Blocks the runtime.

@@ -251,7 +251,7 @@ async fn keys_expire_too_soon_if_the_clock_of_a_server_is_set_forward() {
     let other = cluster.redlock();
     let checker = Checker::new();
 
-    let guard = one.lock("k").await.unwrap();
+    let guard = one.lock("k").renew(false).await.unwrap();
     let _hold = checker.enter("k", &guard);
     checker.assert_exclusive();
 
@@ -269,7 +269,7 @@ async fn the_checker_ends_a_hold_with_its_lease_or_when_it_is_dropped() {
     let other = cluster.redlock();
     let checker = Checker::new();
 
-    let slow = one.lock("k").await.unwrap();
+    let slow = one.lock("k").renew(false).await.unwrap();
     let _slow = checker.enter("k", &slow);
     slow.lost().await;
     let guard = other.lock("k").wait(LONG).await.unwrap();

@@ -149,7 +149,7 @@ async fn a_shorter_extension_applies_immediately_even_if_its_future_is_dropped()
     let fleet = Fleet::start(3).await;
     let redlock = on(&fleet).await;
 
-    let guard = redlock.lock("k").await.unwrap();
+    let guard = redlock.lock("k").renew(false).await.unwrap();
     everywhere(&fleet).await;
     fleet.iter().for_each(RedisServer::pause);
     assert!(guard.extend(SHORT).now_or_never().is_none());
@@ -249,7 +249,7 @@ async fn an_expired_guard_does_not_release_the_next_lock() {
     let other = redlock(&fleet.urls(), "other");
     let redlock = on(&fleet).await;
 
-    let stale = redlock.lock("k").ttl(SHORT).await.unwrap();
+    let stale = redlock.lock("k").renew(false).ttl(SHORT).await.unwrap();
     let successor = other.lock("k").wait(HANG).await.unwrap();
     // On one server the old key may have expired later. Two of three servers are enough.
     assert!(stale.is_lost());

@@ -343,7 +343,7 @@ fn a_guard_dropped_after_its_runtime_leaves_a_key_that_expires() {
 
     let guard = inner.block_on(async {
         let redlock = connected(&urls).await;
-        redlock.lock("k").ttl(Duration::from_secs(12)).await.unwrap()
+        redlock.lock("k").renew(false).ttl(Duration::from_secs(12)).await.unwrap()
     });
     inner.shutdown_timeout(HANG);
 

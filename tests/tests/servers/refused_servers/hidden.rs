@@ -118,7 +118,7 @@ async fn the_first_error_has_all_settings_for_an_evicting_cluster_behind_a_proxy
         }
     });
 
-    for (prefix, advised) in [("", "{locks}:"), ("app:", "{app}:"), ("{app}:", "{app}:")] {
+    for (prefix, advised) in [("\"\"", "{locks}:"), ("app:", "{app}:"), ("{app}:", "{app}:")] {
         let mut variables = variables(&serverless.url(), prefix);
         let error = follow_advice(&mut variables).await;
         assert_eq!(variables["REDLOCK_KEY_PREFIX"], advised, "{error}");
