@@ -29,7 +29,8 @@ async fn main() {
     let mut args = args().skip(1);
     let name = args.next().unwrap();
     let urls: Vec<String> = args.collect();
-    let config = Config::servers(urls.iter().map(String::as_str)).ttl(TTL).max_ttl(TTL);
+    let config =
+        Config::servers(urls.iter().map(String::as_str)).key_prefix("").ttl(TTL).max_ttl(TTL);
     let redlock = Redlock::new(config.build().unwrap());
     let (stop, stopped) = watch::channel(false);
     thread::spawn(move || {
