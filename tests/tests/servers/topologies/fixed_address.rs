@@ -99,7 +99,7 @@ fn on_pool(url: String) -> Server {
 }
 
 async fn held(redlock: &Redlock) -> Guard {
-    redlock.lock("seat").renew(true).wait(HANG).await.unwrap()
+    redlock.lock("seat").wait(HANG).await.unwrap()
 }
 
 async fn grants_no_second_lock(server_at: fn(String) -> Server) {
