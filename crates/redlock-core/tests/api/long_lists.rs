@@ -48,13 +48,19 @@ async fn other_keys_are_locked_while_a_long_list_is_acquired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_keys_are_locked_while_a_long_list_is_extended_for_its_hold() {
+async fn other_keys_are_locked_while_a_long_list_is_extended_and_released_for_its_hold() {
     let (_cluster, [redlock, _]) = distant_server().await;
     let writer = list(&redlock, LONG / 33).write().min_hold(60 * SECOND);
 
     let guards = beside_other_requests(&redlock, writer.into_future()).await;
 
-    assert!(guards.unwrap().remaining() > 9 * SECOND);
+    let guards = guards.unwrap();
+    assert!(guards.remaining() > 9 * SECOND);
+
+    let released = beside_other_requests(&redlock, guards.release()).await;
+
+    redlock.try_lock("other").await.expect("room for another key").release().await;
+    assert!(released.iter().all(|released| *released == Released::Deferred));
 }
 
 #[tokio::test(start_paused = true)]
