@@ -88,7 +88,7 @@ async fn an_empty_set_of_locks_is_never_lost() {
 #[tokio::test(start_paused = true)]
 async fn an_extension_that_is_confirmed_after_the_end_of_the_lease_fails() {
     let (cluster, [redlock, _]) = service(3).await;
-    let guard = redlock.lock("order").await.unwrap();
+    let guard = redlock.lock("order").renew(false).await.unwrap();
     cluster.servers().for_each(|server| server.delay(SECOND / 100));
     sleep(guard.remaining() - SECOND / 100).await;
     assert_eq!(guard.extend(10 * SECOND).await.unwrap_err().kind(), ErrorKind::Lost);

@@ -43,9 +43,10 @@ async fn keys_are_renewed_until_the_last_one_of_a_request_is_acquired() {
     let minute = Duration::from_secs(60);
 
     let held = redlock.lock("b").await.unwrap();
-    let both = tokio::spawn(redlock.lock_all(["a", "b"]).wait(minute).into_future());
+    let both = tokio::spawn(redlock.lock_all(["a", "b"]).renew(false).wait(minute).into_future());
     let read = redlock.lock("catalog").read().await.unwrap();
-    let write = tokio::spawn(redlock.lock("catalog").write().wait(minute).into_future());
+    let write =
+        tokio::spawn(redlock.lock("catalog").renew(false).write().wait(minute).into_future());
     sleep(minute / 2).await;
     held.release().await;
     read.release().await;
@@ -191,7 +192,7 @@ async fn a_renewed_lease_outlives_its_ttl_and_ends_at_max_hold() {
 async fn a_waiter_gets_the_key_when_the_lease_of_its_holder_ends() {
     let redlock = Redlock::in_memory();
 
-    let stuck = redlock.lock("k").ttl(Duration::from_secs(1)).await.unwrap();
+    let stuck = redlock.lock("k").renew(false).ttl(Duration::from_secs(1)).await.unwrap();
     let next = redlock.lock("k").wait(Duration::from_secs(5)).await.unwrap();
     assert!(stuck.is_lost());
     assert!(!next.is_lost());
@@ -327,7 +328,7 @@ async fn held_and_waiting_list_the_keys_of_this_process() {
     let redlock = Redlock::in_memory();
     let first = redlock.lock("a").name("jobs").label("web-1").await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    let second = redlock.lock("b").await.unwrap();
+    let second = redlock.lock("b").renew(false).await.unwrap();
     let waits = tokio::spawn(IntoFuture::into_future(redlock.lock("b").wait(TTL)));
     let leaves = tokio::spawn(IntoFuture::into_future(redlock.lock("b").wait(TTL)));
     tokio::task::yield_now().await;

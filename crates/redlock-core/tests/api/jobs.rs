@@ -175,7 +175,7 @@ async fn after_a_shutdown_a_key_still_ends_at_its_own_limit() {
     let (_cluster, [stops, other]) = service(3).await;
     let lock = |key| stops.lock(key);
 
-    let _not_renewed = stops.lock("ttl").await.unwrap();
+    let _not_renewed = stops.lock("ttl").renew(false).await.unwrap();
     let _limited = lock("max_hold").max_hold(30 * SECOND).await.unwrap();
     let lease = lock("dropped").await.map(|guard| (guard.lease().clone(), guard)).unwrap();
     stops.shutdown(5 * SECOND).await;
