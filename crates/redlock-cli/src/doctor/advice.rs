@@ -24,10 +24,8 @@ pub(super) fn advice_on_group_names(config: &Config) -> Option<&'static str> {
     });
     let has_several = config.groups().count() > 1;
     (has_several && has_unnamed).then_some(
-        "Warning: a group has no name, so a change of its addresses can stop locks or give them two holders, even \
-         with a fleet name. Just adding a name can do the same. While all servers run, follow \"Naming groups\" \
-         in the guide `resharding` of redlock-core, and keep `previous` (REDLOCK_PREVIOUS) for your longest \
-         min_hold.\n",
+        "Warning: a group has no name, so a change of its addresses can stop locks or give them two holders. To add \
+         the name safely, follow \"Naming groups\" in the guide `resharding` of redlock-core.\n",
     )
 }
 
@@ -37,8 +35,8 @@ pub(super) fn advice_on_distance(round_trip: Duration, config: &Config) -> Optio
     // Leave a margin, because some answers take longer than the measured round trip.
     (2 * round_trip > deadline).then(|| {
         format!(
-            "A round trip takes {} ms, and the server has {} ms to answer. Set a longer --server-deadline. In your \
-             services, raise the deadline too, or remove the setting: their default adapts to the round-trip time.",
+            "A round trip takes {} ms, and the server has {} ms to answer. Set a longer --server-deadline, and \
+             remove a short `server_deadline` from your services.",
             round_trip.as_millis(),
             deadline.as_millis()
         )
@@ -112,7 +110,7 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
         }
         CauseKind::Database => {
             "Correct or remove the database number in the server's URL, so that it is the same as in your \
-             services. `redis-cli CONFIG GET databases` shows how many the server has."
+             services."
         }
         CauseKind::ProtectedMode => "Set a password on the server, and add it to its URL.",
         CauseKind::Permission => {
@@ -153,11 +151,8 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
              cancel it with SETSLOT STABLE, because locks that have moved would be lost."
         }
         CauseKind::OtherSettings => {
-            "Use the same servers and settings as the other processes that use this server. If you share no locks \
-             with them, use another key prefix. If they have all been stopped, raise your epoch. But if you have \
-             named, added or removed groups, keys move, so follow the guide `resharding` of redlock-core instead. \
-             Change the prefix of a service that is in use only by the steps of \"Changing the servers\" in the \
-             guide `servers`, or its locks can get two holders and its retries are handled again."
+            "Use the same servers and settings as the other processes that use this server. To change them safely, \
+             follow \"Changing the servers\" in the guide `servers` of redlock-core."
         }
         CauseKind::OldEpoch => {
             "Use both the servers and the epoch of your services. If they have moved to another server, changing \
@@ -165,12 +160,11 @@ const fn advice_on(cause: CauseKind) -> Option<&'static str> {
         }
         CauseKind::Resharding => {
             "Set `previous` (REDLOCK_PREVIOUS) as in your services. If it is set already, compare the other \
-             settings too. If the move began with mistaken settings, follow the guide `resharding` of redlock-core."
+             settings too."
         }
         CauseKind::QuotedPrefix => {
-            "Keep the quotes in the prefix until you can stop all processes together. The error shows how to keep \
-             them. Before you drop them, follow \"When the locks move\" in the guide `redis_records` of \
-             tower-redlock if you keep idempotency records in Redis."
+            "Keep the quotes in the prefix, as the error shows. To drop them safely, follow \"Changing the servers\" \
+             in the guide `servers` of redlock-core."
         }
         _ => return None,
     })

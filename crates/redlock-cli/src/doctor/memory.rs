@@ -42,16 +42,11 @@ pub(super) fn warning(memory: MemoryFacts) -> Option<String> {
     let percent = memory.percent?;
     let effect = match memory {
         MemoryFacts { evicts: false, .. } => {
-            "At the limit, the server grants no locks. Raise `maxmemory`. If you have to move the locks instead, \
-             follow \"Changing the servers\" in the guide `servers` of redlock-core, because idempotency records do \
-             not move with them."
+            "At the limit, the server grants no locks. Raise `maxmemory`."
         }
         MemoryFacts { evicts_all_keys: true, .. } => {
-            "After its first eviction, and whenever it evicts the keys of this library, it grants \
-             no locks for --max-ttl. Scheduled jobs then skip their runs. Set `maxmemory-policy \
-             volatile-lru`, which never evicts those keys. Follow \"Changing the policy\" in the guide \
-             `eviction` of redlock-core, because a cache without TTLs would make the server refuse \
-             all new writes."
+            "Under its `allkeys-*` policy, each eviction can stop locks for --max-ttl. To replace the policy safely, \
+             follow \"Changing the policy\" in the guide `eviction` of redlock-core."
         }
         MemoryFacts { keeps_entries: true, .. } => return None,
         _ => {
@@ -87,17 +82,14 @@ pub(super) fn advice_on_eviction(facts: &ServerFacts) -> Option<String> {
     if has_evicted && facts.memory.is_some_and(|memory| memory.evicted_keys == Some(0)) {
         return Some(
             "It may have evicted locks before its last restart or CONFIG RESETSTAT, which erase \
-             the count of evicted keys. A connected service or job ends the quarantine. With \
-             `maxmemory-policy noeviction`, a durable server needs no quarantine after later \
-             restarts, but refuses all new writes when it is full."
+             the count of evicted keys. A connected service or job ends the quarantine."
                 .into(),
         );
     }
     has_evicted.then(|| {
         "It has evicted keys, which may have included locks. A connected service or job ends the quarantine, and locks \
-         are protected against evictions afterwards. If the quarantine begins again, replace an \
-         `allkeys-*` policy by `volatile-lru`. Follow \"Changing the policy\" in the guide `eviction` of \
-         redlock-core, because a cache without TTLs would make the server refuse all new writes."
+         are protected against evictions afterwards. If the quarantine begins again, replace an `allkeys-*` policy, \
+         by the steps of \"Changing the policy\" in the guide `eviction` of redlock-core."
             .into()
     })
 }

@@ -55,11 +55,12 @@ async fn doctor_leads_to_a_move_if_the_servers_refuse_added_names() {
 
     let report = eventually(HANG, "the refusal", async || {
         let report = ended(with_servers(&fleet, &["--servers", &named, "doctor"])).await;
-        if report.stdout.contains("raise your epoch") { Ok(report) } else { Err(report.stdout) }
+        let is_refused = report.stdout.contains("Use the same servers");
+        if is_refused { Ok(report) } else { Err(report.stdout) }
     })
     .await;
 
-    assert!(report.stdout.contains("follow the guide `resharding`"), "{report:?}");
+    assert!(report.stdout.contains("follow \"Changing the servers\""), "{report:?}");
 }
 
 /// Runs jobs that leave long holds.
