@@ -21,14 +21,19 @@ const MAX_LISTED: usize = 8;
 /// How long to search for other prefixes if no process has used the prefix of this command.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 
-/// How long to search for other prefixes if this command has no prefix, and another process has
-/// also used the servers without a prefix.
+/// How long to search for other prefixes if this command and other processes have the empty one.
+/// The keys of all those prefixes then look like the command's own.
 const SHORT_SEARCH_TIME: Duration = Duration::from_millis(200);
+
+const UNKNOWN: &str =
+    "Servers learn no prefixes in the plain mode, and forget them when they lose their data";
 
 /// The key prefix of this command, and what the servers know of it.
 #[derive(Debug)]
 pub(crate) struct Prefix {
     own: Vec<u8>,
+    /// Whether `own` is empty only because the settings choose no prefix.
+    is_missing: bool,
     /// Whether any process has used this prefix. `None` if no server has answered, and in the plain
     /// mode, in which servers do not learn prefixes.
     pub(crate) is_used: Option<bool>,
@@ -49,10 +54,22 @@ impl Prefix {
             Some(true) if prefix.own.is_empty() => SHORT_SEARCH_TIME,
             _ => return prefix,
         };
+        prefix.search(servers, config, limit).await;
+        prefix
+    }
+
+    /// Asks the servers for all prefixes, because the settings have none.
+    pub(crate) async fn look_up_missing(config: &Config) -> Self {
+        let (mut prefix, servers) = Self::without_others(config).await;
+        prefix.is_missing = true;
+        prefix.search(servers, config, SEARCH_TIME).await;
+        prefix
+    }
+
+    async fn search(&mut self, servers: Vec<KeyReader>, config: &Config, limit: Duration) {
         let found =
             join_all(servers.into_iter().map(|server| server.prefixes(config, limit))).await;
-        prefix.others = found.into_iter().flatten().filter(|one| *one != prefix.own).collect();
-        prefix
+        self.others = found.into_iter().flatten().filter(|one| *one != self.own).collect();
     }
 
     /// Returns whether the servers answer that no process has used the prefix. This scans no keys.
@@ -71,6 +88,7 @@ impl Prefix {
         let is_used = known.into_iter().flatten().max();
         let prefix = Self {
             own: config.key_prefix().into(),
+            is_missing: false,
             is_used,
             others: BTreeSet::new(),
             expects_new_servers: false,
@@ -109,23 +127,41 @@ impl Prefix {
         name(&self.own)
     }
 
-    /// Prints a notice on standard error if the servers don't know this prefix, or if the search
-    /// has found other prefixes. The notice lists those other prefixes.
+    /// Prints a notice on standard error if the prefix is missing, or if the servers don't know it.
+    /// The notice lists the prefixes that they know.
     pub(crate) fn print_notice(&self) {
-        let user = if self.own.is_empty() { "runs without one" } else { "uses it" };
-        let unused = format!(", but the servers know of no process that {user}");
-        let found = match (self.is_used == Some(false), &*list(&self.others)) {
-            (false, "") => return,
-            (false, others) => format!(". Other processes have used {others}"),
-            (true, "") if self.expects_new_servers => return,
-            (true, "") => format!(
-                "{unused}. They don't know the prefixes of processes with --safety plain, and they \
-                 forget all prefixes when they lose their data"
-            ),
-            (true, others) => format!("{unused}. Other processes have used {others}"),
+        if self.is_missing {
+            return self.print_all();
+        }
+        if self.is_used != Some(false) {
+            return;
+        }
+        let others = match &*list(&self.others) {
+            "" if self.expects_new_servers => return,
+            "" => UNKNOWN.into(),
+            others => format!("Other processes have used {others}"),
         };
-        let article = if self.own.is_empty() { "" } else { "the " };
-        print_message(&format!("this command has {article}{}{found}", self.name()));
+        let (article, user) =
+            if self.own.is_empty() { ("", "runs without one") } else { ("the ", "uses it") };
+        print_message(&format!(
+            "this command has {article}{}, but the servers know of no process that {user}. {others}",
+            self.name()
+        ));
+    }
+
+    fn print_all(&self) {
+        let mut all = self.others.clone();
+        if self.is_used == Some(true) {
+            all.insert(self.own.clone());
+        }
+        let found = match &*list(&all) {
+            "" => format!("No prefix in use was found. {UNKNOWN}"),
+            all => format!("Key prefixes in use: {all}. Set that of your service"),
+        };
+        print_message(&format!(
+            "the settings choose no key prefix, so the report is about locks with {}. {found}",
+            self.name()
+        ));
     }
 }
 

@@ -19,7 +19,7 @@ const GROUPS: [&str; 3] = ["north", "south", "west"];
 pub(crate) struct Folder(TempDir);
 
 impl Folder {
-    fn new(text: &str) -> Self {
+    pub(crate) fn new(text: &str) -> Self {
         let folder = Self(tempdir().unwrap());
         folder.write("locks.toml", text);
         folder

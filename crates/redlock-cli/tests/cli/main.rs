@@ -19,6 +19,7 @@ mod logins;
 mod long_holds;
 mod lost_data;
 mod memory;
+mod missing_prefix;
 mod moves;
 mod passwords;
 mod prefixes;

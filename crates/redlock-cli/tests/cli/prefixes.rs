@@ -86,7 +86,7 @@ async fn a_command_with_a_wrong_prefix_does_not_silence_the_notice() {
     let _service = service(&fleet[0].url(), "depot:").await;
     let release = ["release", "job", "--force", "--yes"];
 
-    for (prefix, command) in [("depot", &release[..]), ("", &release), ("", &["provision"])] {
+    for (prefix, command) in [("depot", &release[..]), ("", &release)] {
         let redlock =
             |command: &[&str]| with_servers(&fleet, &[command, &["--key-prefix", prefix]].concat());
         answered(|| redlock(command)).await;
@@ -108,16 +108,10 @@ async fn the_output_has_only_the_answer_if_another_application_shares_the_server
     let _held = jobs.lock("report").wait(HANG).await.unwrap();
 
     for command in [&["ls"][..], &["inspect", "report"]] {
-        let told = eventually(HANG, "the other prefix", async || {
-            let told = answered(|| with_servers(&fleet, command)).await;
-            assert!(told.stdout.starts_with("report"), "{told:?}");
-            if told.stderr.is_empty() { Err(told.stdout) } else { Ok(told.stderr) }
-        })
-        .await;
-        assert_eq!(
-            told,
-            "redlock: this command has no key prefix. Other processes have used \"depot:\"\n"
-        );
+        let told = answered(|| with_servers(&fleet, command)).await;
+
+        assert!(told.stdout.starts_with("report"), "{told:?}");
+        assert_eq!(told.stderr, "");
     }
 }
 

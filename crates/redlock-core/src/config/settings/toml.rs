@@ -39,6 +39,7 @@ impl Config {
 pub struct ConfigFile {
     builder: ConfigBuilder,
     config: Config,
+    has_key_prefix: bool,
 }
 
 impl ConfigFile {
@@ -48,6 +49,15 @@ impl ConfigFile {
     ///
     /// The errors of [`Config::from_file`].
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        Self::read_or(path, None)
+    }
+
+    /// Like [`read`](Self::read), but a file without a key prefix gets `default_prefix`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Config::from_file`].
+    pub fn read_or(path: &Path, default_prefix: Option<&str>) -> Result<Self, ConfigError> {
         let shown = path.display().to_string();
         let content = read_file(path).map_err(|fix| ConfigError::new("file", "(not read)", fix))?;
         let text = String::from_utf8(content)
@@ -58,9 +68,11 @@ impl ConfigFile {
             ConfigError::new("file", format_args!("{shown}, line {line}"), fix)
         };
         let document = DeTable::parse(&text).map_err(|error| malformed(&error))?;
-        let file = read(Deserializer::from(document.clone())).and_then(|builder| {
+        let file = read(Deserializer::from(document.clone())).and_then(|mut builder| {
+            let has_key_prefix = builder.key_prefix.is_some();
+            builder.key_prefix = builder.key_prefix.or_else(|| default_prefix.map(Into::into));
             let config = builder.clone().build().map_err(Refusal::Setting)?;
-            Ok(Self { builder, config })
+            Ok(Self { builder, config, has_key_prefix })
         });
         file.map_err(|refusal| match refusal {
             Refusal::Format(error) => malformed(&error),
@@ -72,6 +84,12 @@ impl ConfigFile {
                 }
             }
         })
+    }
+
+    /// Returns whether the file chooses a key prefix, which may be the empty one.
+    #[must_use]
+    pub const fn has_key_prefix(&self) -> bool {
+        self.has_key_prefix
     }
 
     /// Returns the configuration with a server deadline: `written`, or else that of the file, or
