@@ -86,11 +86,7 @@ async fn servers_of_the_compose_file_grant_locks_after_its_provision_step() {
         let mut redlock = Command::from(clean_command(env!("CARGO_BIN_EXE_redlock")));
         let environment = provision["environment"].as_object().unwrap();
         redlock.envs(environment.iter().map(|(name, value)| (name, value.as_str().unwrap())));
-        redlock
-            .args(["--server-deadline", "2s"])
-            .args(arguments)
-            .env("REDLOCK_KEY_PREFIX", "\"\"")
-            .env("REDLOCK_SERVERS", &urls);
+        redlock.args(["--server-deadline", "2s"]).args(arguments).env("REDLOCK_SERVERS", &urls);
         // Each run gives the servers only 2 seconds for the first connection.
         eventually(HANG, "the command to succeed", async || {
             let output = redlock.output().await.unwrap();

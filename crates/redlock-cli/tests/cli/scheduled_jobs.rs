@@ -234,6 +234,10 @@ fn schedulers_start_the_job_within_two_fifths_of_min_hold() {
 
 #[test]
 fn the_readme_has_the_crontab_that_is_tested() {
-    let lines = CRONTAB.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>();
-    assert!(README.contains(&lines.join("\n")), "{lines:?}");
+    let mut variables = CRONTAB.lines().filter(|line| line.starts_with("REDLOCK_"));
+    assert!(variables.clone().any(|line| line.starts_with("REDLOCK_KEY_PREFIX=")));
+    assert!(variables.all(|line| README.contains(&format!("\n{line}\n"))));
+
+    let (_, command) = cron_line();
+    assert!(README.contains(&format!("\n0 3 * * * {command}\n")), "{command}");
 }
