@@ -227,8 +227,9 @@ async fn the_file_can_be_a_pipe() {
 async fn a_new_file_moves_the_keys_from_one_server_to_three() {
     let old = Fleet::start(1).await;
     let new = Fleet::start(3).await;
-    let folder = Folder::of(&old, "max_ttl = '10s'");
-    let lists = format!("servers = {:?}\nprevious = [{:?}]", new.urls(), old.urls());
+    let folder = Folder::of(&old, "key_prefix = ''\nmax_ttl = '10s'");
+    let lists =
+        format!("key_prefix = ''\nservers = {:?}\nprevious = [{:?}]", new.urls(), old.urls());
     folder
         .write("new.toml", &format!("{lists}\nepoch = 1\nmax_ttl = '10s'\nserver_deadline = '4s'"));
     assert_eq!(answered(|| folder.configured("provision")).await.code, Some(0));
