@@ -242,51 +242,16 @@ fn on_lock_server(config: &Config) -> Result<(RedisRecords, String), Failure> {
 
 #[cfg(feature = "sql")]
 async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
-    let url = match url.split_once('?').unwrap_or((url, "")) {
-        // Open SQLite with `mode=rw`, because a mistyped path would otherwise become a new file.
-        (path, query) if path.starts_with("sqlite:") => {
-            let is_kept = |one: &&str| !one.is_empty() && *one != "mode=rwc";
-            let mut query: Vec<_> = query.split('&').filter(is_kept).collect();
-            if !query.iter().any(|one| one.starts_with("mode=")) {
-                query.push("mode=rw");
-            }
-            format!("{path}?{}", query.join("&"))
+    let url = match url.split_once('?') {
+        // Drop the service's `mode=rwc`, because a mistyped path would become a new file.
+        Some((path, query)) if path.starts_with("sqlite:") => {
+            let kept: Vec<_> = query.split('&').filter(|one| *one != "mode=rwc").collect();
+            format!("{path}?{}", kept.join("&"))
         }
         _ => url.into(),
     };
-    let connect = async {
-        SqlRecords::connect(&url).await.map_err(|error| {
-            if url.starts_with("sqlite:") {
-                error.to_string()
-            } else {
-                without_the_url(&error, &url)
-            }
-        })
-    };
-    Ok(Backend::Sql(in_time(database, STORE_WAIT, connect).await?.keep_expired()))
-}
-
-/// Explains why connecting to PostgreSQL failed, without repeating the original message. The server
-/// and the driver quote the user, the database or a parameter in their messages, and in a mistyped
-/// URL each of those may contain the password.
-#[cfg(feature = "sql")]
-fn without_the_url(error: &sqlx::Error, url: &str) -> String {
-    match error {
-        sqlx::Error::Database(refusal) => match refusal.code().as_deref().unwrap_or_default() {
-            "28000" | "28P01" => {
-                "the server has refused the user, the password or this client's address".into()
-            }
-            "3D000" => "the database does not exist".into(),
-            code => format!(
-                "the server has refused the connection with the code {code}; its log has the reason"
-            ),
-        },
-        _ if url.parse::<sqlx::postgres::PgConnectOptions>().is_err() => {
-            "the URL is invalid: write it as postgres://USER:PASSWORD@HOST:PORT/DATABASE?NAME=VALUE"
-                .into()
-        }
-        other => other.to_string(),
-    }
+    let records = in_time(database, STORE_WAIT, SqlRecords::connect(&url)).await?;
+    Ok(Backend::Sql(records.keep_expired()))
 }
 
 #[cfg(not(feature = "sql"))]
