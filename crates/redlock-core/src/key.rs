@@ -27,6 +27,15 @@ fn hash_of(bytes: &[u8]) -> u64 {
     HASHER.hash_one(bytes)
 }
 
+/// The bit of a key whose name is locked unchanged.
+const PLAIN: u64 = 0b01;
+
+/// The bit of a key whose name is locked by its SHA-256.
+const HASHED: u64 = 0b10;
+
+/// The bits of [`Key::name_hash`] that say in which forms the name is locked.
+pub(crate) const FORMS: u64 = PLAIN | HASHED;
+
 /// The key of a lock. It is cheap to clone.
 ///
 /// Keys are compared byte by byte: `order:42` and `Order:42` are two locks.
@@ -44,8 +53,9 @@ pub struct Key {
     bytes: Arc<[u8]>,
     /// The hash of `bytes`, cached because each lock needs it several times.
     hash: u64,
-    /// The hash of the name that the caller passed in. It equals `hash`, unless
-    /// [`hashed`](Self::hashed) has replaced that name with its SHA-256.
+    /// The hash of the name that the caller passed in, which [`hashed`](Self::hashed) may have
+    /// replaced with its SHA-256. Its lowest bits are overwritten with the forms in which the name
+    /// is locked: [`PLAIN`], [`HASHED`] or both.
     name_hash: u64,
 }
 
@@ -108,16 +118,32 @@ impl Key {
     #[must_use]
     pub fn hashed(bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref();
-        let is_plain = (1..=Self::PLAIN_LEN).contains(&bytes.len())
-            && bytes.iter().all(u8::is_ascii_graphic)
-            && !bytes.starts_with(Self::HASH_MARK.as_bytes())
-            && !is_reserved(bytes);
-        if is_plain {
+        if Self::stays_plain(bytes) {
             return Self::unchecked(bytes);
         }
         let digits = encode_string(&Sha256::digest(bytes));
         let key = Self::unchecked([Self::HASH_MARK, &digits].concat());
-        Self { name_hash: hash_of(bytes), ..key }
+        Self { name_hash: (hash_of(bytes) & !FORMS) | HASHED, ..key }
+    }
+
+    fn stays_plain(bytes: &[u8]) -> bool {
+        (1..=Self::PLAIN_LEN).contains(&bytes.len())
+            && bytes.iter().all(u8::is_ascii_graphic)
+            && !bytes.starts_with(Self::HASH_MARK.as_bytes())
+            && !is_reserved(bytes)
+    }
+
+    /// Returns this key and its [hashed](Self::hashed) form, for a caller that locks both. Neither
+    /// causes the warning about a name that is locked in two forms. Returns `None` if this key is
+    /// the result of `hashed`, or if `hashed` would not change it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_both_forms(&self) -> Option<[Self; 2]> {
+        if self.name_hash & FORMS == HASHED || Self::stays_plain(&self.bytes) {
+            return None;
+        }
+        let name_hash = self.name_hash | FORMS;
+        Some([self.clone(), Self::hashed(&self.bytes)].map(|key| Self { name_hash, ..key }))
     }
 
     /// Returns the bytes, without the configured prefix.
@@ -129,7 +155,7 @@ impl Key {
     fn unchecked(bytes: impl AsRef<[u8]>) -> Self {
         let bytes = bytes.as_ref();
         let hash = hash_of(bytes);
-        Self { bytes: bytes.into(), hash, name_hash: hash }
+        Self { bytes: bytes.into(), hash, name_hash: (hash & !FORMS) | PLAIN }
     }
 
     /// Returns a hash of the key. Its seed is random in each process, so other processes can't
@@ -139,15 +165,10 @@ impl Key {
     }
 
     /// Returns the hash of the name that the caller passed in. `Key::new(name)` and
-    /// `Key::hashed(name)` give the same value, which lets the library notice that one name is
-    /// locked in both ways.
+    /// `Key::hashed(name)` differ at most in the bits of [`FORMS`], which lets the library notice
+    /// that one name is locked in both ways.
     pub(crate) const fn name_hash(&self) -> u64 {
         self.name_hash
-    }
-
-    /// Whether [`hashed`](Self::hashed) has replaced the input with its SHA-256.
-    pub(crate) const fn is_hashed(&self) -> bool {
-        self.name_hash != self.hash
     }
 
     /// The name under which the library itself stores data on a server. No lock can have such a

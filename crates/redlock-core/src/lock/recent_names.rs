@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::key::Key;
+use crate::key::{FORMS, Key};
 use crate::tasks::reporter;
 
 /// The number of entries in the table, which take 32 KiB together. Each name is hashed to one
@@ -10,14 +10,11 @@ use crate::tasks::reporter;
 /// the two locks are close in time, which is also when the mistake does harm.
 const ENTRIES: usize = 4096;
 
-/// The bit of an entry that says that the key is the hash of its name.
-const HASHED: u64 = 0b01;
-
 /// The bit of an entry that says that the lock is that of a reader or a writer.
-const READ_WRITE: u64 = 0b10;
+const READ_WRITE: u64 = 0b100;
 
 /// The bits of an entry that describe the way in which the name was locked.
-const WAYS: u64 = HASHED | READ_WRITE;
+const WAYS: u64 = FORMS | READ_WRITE;
 
 /// The kinds of locks. Each kind uses its own keys on the servers, so locks of different kinds
 /// never exclude each other.
@@ -30,10 +27,10 @@ pub(crate) enum LockKind {
 
 /// The names that were requested recently, and in which way.
 pub(crate) struct RecentNames {
-    /// Each entry is the hash of a name. Its lowest two bits, [`WAYS`], are overwritten with the
+    /// Each entry is the hash of a name. Its lowest bits, [`WAYS`], are overwritten with the
     /// way in which the name was locked.
     entries: Box<[AtomicU64]>,
-    /// The warnings that were logged already. Each of the two bits of [`WAYS`] stands for one
+    /// The warnings that were logged already. [`FORMS`] and [`READ_WRITE`] each stand for one
     /// warning.
     warned: AtomicU64,
 }
@@ -54,13 +51,15 @@ impl RecentNames {
             // another hash, and are compared only with each other.
             LockKind::Permit => (!key.name_hash(), 0),
         };
-        let hashed = if key.is_hashed() { HASHED } else { 0 };
-        let entry = (hash & !WAYS) | way | hashed;
-        let previous = self.entries[hash as usize % ENTRIES].swap(entry, Ordering::Relaxed);
+        let entry = (hash & !WAYS) | way | (key.name_hash() & FORMS);
+        let place = (hash >> WAYS.count_ones()) as usize % ENTRIES;
+        let previous = self.entries[place].swap(entry, Ordering::Relaxed);
         // If the two entries differ only in the bits of `WAYS`, the same name was locked in two
-        // different ways.
+        // different ways. They still exclude each other if they have a form in common.
         if let differences @ 1..=WAYS = previous ^ entry {
-            self.warn(differences, lock_name);
+            let shares_a_form = previous & entry & FORMS != 0;
+            let conflicts = if shares_a_form { differences & READ_WRITE } else { differences };
+            self.warn(conflicts, lock_name);
         }
     }
 
@@ -68,7 +67,7 @@ impl RecentNames {
     fn warn(&self, differences: u64, lock_name: &'static str) {
         let new = differences & !self.warned.fetch_or(differences, Ordering::Relaxed);
         let name = (!lock_name.is_empty()).then_some(lock_name);
-        if new & HASHED != 0 {
+        if new & FORMS != 0 {
             reporter::warn!(
                 name,
                 "one name is locked in two ways that do not exclude each other: hashed, as by a \

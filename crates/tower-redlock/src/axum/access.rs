@@ -25,8 +25,6 @@ pub struct Exclusive;
 /// blocks neither readers nor writers.
 ///
 /// ```
-/// use std::time::Duration;
-///
 /// use axum::{Router, body::Body, extract::Path, routing::get};
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
@@ -45,7 +43,7 @@ pub struct Exclusive;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
-/// let locks = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
+/// let locks = RedlockLayer::scope_only(redlock.clone());
 /// let app: Router = Router::new()
 ///     .route("/catalogs/{id}", get(show).put(replace).route_layer(locks));
 /// let show = || Request::get("/catalogs/7").body(Body::empty());
@@ -78,7 +76,7 @@ pub struct Read;
 /// writers take. [`Locked::lease`](crate::Locked::lease) returns the lease of the writers' lock,
 /// because its fencing token grows from one writer to the next. The layer stops the handler if any
 /// of these locks is lost. With [`Lost::Continue`](crate::layer::Lost::Continue), the handler keeps
-/// running, and that lease does not show the loss of the other locks.
+/// running, and only [`Locked::ensure`](crate::Locked::ensure) shows the loss of the other locks.
 #[doc(alias = "rwlock")]
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -99,8 +97,6 @@ pub struct Write;
 /// second before each call.
 ///
 /// ```
-/// use std::time::Duration;
-///
 /// use axum::{Router, body::Body, extract::Path, routing::post};
 /// use http::{Request, StatusCode};
 /// use tower::ServiceExt;
@@ -118,7 +114,7 @@ pub struct Write;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = Redlock::in_memory();
-/// let locks = RedlockLayer::scope_only(redlock.clone()).finish_within(Duration::from_secs(60))?;
+/// let locks = RedlockLayer::scope_only(redlock.clone());
 /// let app: Router = Router::new()
 ///     .route("/charges/{provider}", post(charge).route_layer(locks));
 /// let charge = || Request::post("/charges/acme").body(Body::empty());

@@ -49,7 +49,7 @@ impl LockScope {
     }
 
     /// Like [`ensure`](Self::ensure), but leaves out the layers that have released their locks.
-    pub(crate) fn ensure_unreleased(&self, remaining: Duration) -> Result<(), Rejection> {
+    pub(super) fn ensure_unreleased(&self, remaining: Duration) -> Result<(), Rejection> {
         let mut has_lock = false;
         for scope in self.and_outer() {
             let held = scope.held();

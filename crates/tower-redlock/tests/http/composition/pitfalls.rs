@@ -106,7 +106,7 @@ async fn booked(route: MethodRouter<Database>, locks: RedlockLayer) -> usize {
 async fn a_row_loses_updates_unless_it_is_loaded_after_its_lock() {
     let read_again = async |row: Extension<Row>, _: LockedId| row.database.load().await.spend();
     for (case, route, expected) in [
-        ("inside of Locked", post(async |row: Locked<Row>| row.spend()), 1),
+        ("inside of Locked", post(async |row: Locked<Row>| row.spend()), 20),
         ("before Locked", post(async |row: Row, _: LockedId| row.spend()), 1),
         ("by authentication", post(async |row: Locked<Extension<Row>>| row.spend()), 1),
         ("after Locked", post(async |_: LockedId, row: Row| row.spend()), 20),
@@ -117,27 +117,34 @@ async fn a_row_loses_updates_unless_it_is_loaded_after_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_response_stream_is_locked_only_with_hold_body() {
-    let route = post(async |State(database): State<Database>, id: LockedId| {
+async fn a_response_stream_is_locked_only_with_its_argument_or_with_hold_body() {
+    let streams = |database: Database, id: Option<LockedId>| {
         Body::from_stream(stream::once(async move {
             database.load().await.spend();
             drop(id);
             Ok::<_, Infallible>("spent")
         }))
-    });
-    assert!(booked(route.clone(), locks()).await < 20);
-    assert_eq!(booked(route, locks().hold(Hold::Body).max_hold(WAIT).unwrap()).await, 20);
+    };
+    let moved = post(async move |State(database), id: LockedId| streams(database, Some(id)));
+    let left = post(async move |State(database), _: LockedId| streams(database, None));
+
+    assert_eq!(booked(moved, locks()).await, 20);
+    assert!(booked(left.clone(), locks()).await < 20);
+    assert_eq!(booked(left, locks().hold(Hold::Body).max_hold(WAIT).unwrap()).await, 20);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_outlives_its_request_is_locked_only_by_a_guard() {
-    let with_locked = post(async |State(database): State<Database>, id: LockedId| {
+async fn a_task_that_outlives_its_request_is_locked_only_by_its_argument_or_a_guard() {
+    let spawns = |database: Database, id: Option<LockedId>| {
         tokio::spawn(async move {
             database.load().await.spend();
             drop(id);
         });
-    });
-    assert!(booked(with_locked, locks()).await < 20);
+    };
+    let moved = post(async move |State(database), id: LockedId| spawns(database, Some(id)));
+    let left = post(async move |State(database), _: LockedId| spawns(database, None));
+    assert_eq!(booked(moved, locks()).await, 20);
+    assert!(booked(left, locks()).await < 20);
 
     let redlock = Redlock::in_memory();
     let with_guard = post(move |State(database): State<Database>, Path(id): Path<Id>| async move {

@@ -1,6 +1,7 @@
 //! Locks that a handler takes by its arguments.
 
 mod axum_arguments;
+mod guards;
+mod loaded_rows;
 mod outcomes;
-mod stale_warning;
 mod wrappers;

@@ -1,18 +1,18 @@
-//! One name that is locked in two ways: the warnings, and the steps that lead back to one way.
+//! One name that is locked in two ways, and the warnings about that.
 
 use axum::routing::post;
 use axum::{Router, extract::Path};
 use http::{Request, StatusCode, request::Parts};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use redlock_core::{Key, Redlock};
-use redlock_tests::{Fleet, HANG, Log, assert_printed, own_process};
+use redlock_tests::{Log, assert_printed, own_process};
 use tonic::Status;
 use tower_redlock::extract::{Permits, Read, Write};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 use tracing::Level;
 
-use crate::support::{Gate, redlock_on, send};
+use crate::support::send;
 
 /// The fixes that the three warnings name.
 const FIXES: [&str; 3] = ["`Key::hashed(…)`", "`Locked<_, Write>`", "scope_only(…).tenant(…)"];
@@ -44,18 +44,17 @@ async fn withdraw(scope: LockScope, request: tonic::Request<String>) -> Result<(
     Ok(())
 }
 
-async fn lock_both(scope: &LockScope, name: &str) -> Result<(), Rejection> {
-    let old = Key::new(name).unwrap_or_else(|_| Key::hashed(name));
-    scope.lock_all([old, Key::hashed(name)]).await?;
-    Ok(())
-}
-
 /// A service with one route for each way to lock an account.
 fn service(redlock: &Redlock) -> Router {
     let account = key::path_params(|id: String| format!("account:{id}"));
     let grpc = async |scope, Path(id)| withdraw(scope, tonic::Request::new(id)).await.unwrap();
+    let handle = redlock.clone();
+    let job = async move |Path(id): Path<String>| {
+        handle.lock(format!("account:{id}")).await.unwrap().release().await;
+    };
     Router::new()
         .route("/unhashed/{id}", post(unhashed))
+        .route("/job/{id}", post(job))
         .route("/transfer/{id}", post(transfer))
         .route("/grpc/{id}", post(grpc))
         .route("/locked/{id}", post(async |_: Locked<Path<AccountId>>| ()))
@@ -97,18 +96,19 @@ fn the_manual_has_the_hashed_keys_that_are_tested() {
 async fn routes_that_lock_a_name_in_two_ways_log_each_cause_once_in_either_order() {
     own_process!();
     for (a, b, id, expected) in [
-        ("layer", "unhashed", "Blue Room", [1, 0, 0]),
-        ("locked", "unhashed", "Zürich", [1, 0, 0]),
+        ("layer", "job", "Blue Room", [1, 0, 0]),
+        ("locked", "job", "Zürich", [1, 0, 0]),
         ("locked", "write", "Atrium", [0, 1, 0]),
         ("locked", "read", "Atrium", [0, 1, 0]),
         ("layer", "write", "Blue Room", [0, 1, 0]),
-        ("unhashed", "write", "Blue Room", [1, 1, 0]),
+        ("unhashed", "write", "Blue Room", [0, 1, 0]),
+        ("job", "write", "Blue Room", [1, 1, 0]),
     ] {
         for ways in [&[a, b][..], &[b, a], &[a, b, a, b], &[a, "permit", b]] {
             assert_eq!(warnings_of(ways, id).await, expected, "{ways:?} {id}");
         }
     }
-    assert_eq!(warnings_of(&["unhashed", "locked", "read"], "Zürich").await, [1, 1, 0]);
+    assert_eq!(warnings_of(&["job", "locked", "read"], "Zürich").await, [1, 1, 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -118,6 +118,8 @@ async fn routes_that_lock_a_name_in_one_way_log_nothing() {
         &["layer", "locked", "transfer", "grpc", "permit", "layer"][..],
         &["read", "write", "permit", "read"],
         &["unhashed", "permit", "unhashed"],
+        &["layer", "unhashed", "locked", "unhashed", "transfer"],
+        &["job", "unhashed", "job"],
     ] {
         assert_eq!(warnings_of(ways, "Blue Room").await, [0; 3], "{ways:?}");
     }
@@ -161,43 +163,6 @@ async fn different_names_and_different_handles_may_lock_in_different_ways() {
     }
 
     assert_eq!(warnings(&log), [0; 3]);
-}
-
-#[tokio::test]
-async fn a_handler_that_locks_both_keys_excludes_the_code_before_and_after_it() {
-    own_process!();
-    let fleet = Fleet::start(1).await;
-    let other = redlock_on(&fleet);
-
-    for (id, expected) in [("Atrium", 0), ("Blue Room", 1), ("Zürich", 1)] {
-        let log = Log::listen(Level::WARN);
-        let gate = Gate::default();
-        let pass = gate.handler();
-        let both = async move |scope: LockScope| {
-            lock_both(&scope, &format!("account:{id}")).await.map_err(|_| StatusCode::LOCKED)?;
-            pass().await;
-            Ok::<_, StatusCode>(())
-        };
-        let lock = RedlockLayer::scope_only(redlock_on(&fleet));
-        let app = Router::new().route("/both/{id}", post(both)).layer(lock);
-
-        let compete = async {
-            gate.entered().await;
-            assert_eq!(warnings(&log), [expected, 0, 0], "{id}");
-            for way in ["unhashed", "layer", "locked"] {
-                assert_eq!(status(&service(&other), way, id).await, 423, "{way} {id}");
-            }
-            gate.open();
-        };
-
-        assert_eq!(tokio::join!(status(&app, "both", id), compete).0, 200);
-
-        let name = format!("account:{id}");
-        for key in [Key::new(&name).unwrap(), Key::hashed(&name)] {
-            let refused = other.lock(key).wait(HANG).run(|_| status(&app, "both", id));
-            assert_eq!(refused.await.unwrap(), 423, "{id}");
-        }
-    }
 }
 
 /// A layer and its tenant.

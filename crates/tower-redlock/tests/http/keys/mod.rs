@@ -1,5 +1,6 @@
 //! The keys that a request locks, and who may share them.
 
+mod hashed_names;
 mod key_functions;
 mod key_limit;
 mod long_lists;
