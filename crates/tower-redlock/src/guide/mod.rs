@@ -166,21 +166,14 @@ pub mod grpc {}
 /// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
-/// [bodies]: crate::guide::placement#slow-request-bodies
 /// [disconnects]: crate::guide::placement#disconnects
 /// [idempotency]: crate::idempotency
 /// [more]: crate::guide::more_keys
-/// [other programs]: crate::guide::more_keys#other-programs-on-the-same-servers
-/// [permits]: crate::guide::more_keys#permits-for-all-tenants-together
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session
-/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
-/// [several]: crate::guide::more_keys#several-keys
 /// [sharing]: crate::guide::more_keys#sharing-a-key
 /// [tenant]: crate::guide::more_keys#add-the-tenant
-/// [user]: crate::guide::more_keys#lock-the-signed-in-user
-/// [without a write]: crate::guide::more_keys#loading-without-a-write
 #[doc = include_str!("keys.md")]
 ///
 /// ## In the API
@@ -192,7 +185,6 @@ pub mod keys {}
 /// [callers]: crate::guide::without_caller#tenants-and-stored-responses
 /// [keys]: crate::guide::keys
 /// [kinds]: redlock_core::guide::sharing
-/// [lock-then-load]: crate::guide::keys#lock-then-load
 /// [prefix]: redlock_core::guide::one_server
 /// [quarantine]: redlock_core::guide::default_mode
 /// [transactions]: crate::guide::placement#transactions

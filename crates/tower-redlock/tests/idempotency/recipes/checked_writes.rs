@@ -17,12 +17,11 @@ use tower::ServiceExt;
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::extract::{Exclusive, LockAccess, Write};
 use tower_redlock::layer::Disconnect;
-use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer};
+use tower_redlock::{LockResource, Locked, RedlockLayer};
 
 use crate::support::send;
 
 const GUIDE: &str = include_str!("../../../src/guide/keys.md");
-const MORE_KEYS: &str = include_str!("../../../src/guide/more_keys.md");
 
 /// A time limit that only a jump of the clock reaches.
 const LIMIT: Duration = HANG.saturating_mul(2);
@@ -45,8 +44,7 @@ const SCHEMA: &str = "
 enum Check {
     Nothing,
     Version,
-    ForUpdate,
-    ForUpdateInTransaction,
+    VersionInTransaction,
     Fence,
     FenceOnlyInWrite,
 }
@@ -62,12 +60,7 @@ impl Check {
             Self::FenceOnlyInWrite => {
                 select("UPDATE accounts SET spent = $1, fence = $3 WHERE id = $2 AND fence <= $3")
             }
-            Self::Version => printed(GUIDE),
-            Self::ForUpdate | Self::ForUpdateInTransaction => {
-                let load = MORE_KEYS.split('`').find(|code| code.starts_with("SELECT ")).unwrap();
-                let [_, write] = printed(GUIDE);
-                [load.into(), write]
-            }
+            Self::Version | Self::VersionInTransaction => printed(GUIDE),
             Self::Fence => {
                 let page = include_str!("../../../../redlock-core/src/guide/default_mode.md");
                 let [load, write] = printed(&page.replace("balance", "spent"));
@@ -82,7 +75,8 @@ impl Check {
 
 fn printed(page: &str) -> [String; 2] {
     let lines = page.lines().map(|line| line.trim_matches([' ', '"', ',', ';']).to_owned());
-    lines.filter(|line| line.starts_with("UPDATE ")).collect::<Vec<_>>().try_into().unwrap()
+    let is_statement = |line: &String| line.starts_with("UPDATE ") || line.ends_with(" FOR UPDATE");
+    lines.filter(is_statement).collect::<Vec<_>>().try_into().unwrap()
 }
 
 /// The work of all handlers. Whichever name they lock, they change the account 7.
@@ -99,7 +93,7 @@ impl Spending {
     async fn run(self, token: i64) -> StatusCode {
         let [load, write] = self.check.statements().map(AssertSqlSafe);
         let mut transaction = match self.check {
-            Check::ForUpdateInTransaction => Some(self.writes_to.begin().await.unwrap()),
+            Check::VersionInTransaction => Some(self.writes_to.begin().await.unwrap()),
             _ => None,
         };
         let load = query(load).bind(7_i64).bind(token);
@@ -141,11 +135,6 @@ async fn spend<A: LockAccess>(work: State<Spending>, name: Locked<Path<Name>, A>
     work.0.run(name.fencing_token().map_or(0, i64::from)).await
 }
 
-async fn unhashed(work: State<Spending>, scope: LockScope, name: Path<String>) -> StatusCode {
-    scope.lock(name.0).await.unwrap();
-    work.0.run(0).await
-}
-
 /// An instance of the service, with a route for each situation.
 fn instance(redlock: Redlock, work: Spending) -> Router {
     let lock = RedlockLayer::scope_only(redlock).wait(HANG);
@@ -155,7 +144,6 @@ fn instance(redlock: Redlock, work: Spending) -> Router {
     Router::new()
         .route("/usual/{name}", route())
         .route("/writer/{name}", post(spend::<Write>))
-        .route("/unhashed/{name}", post(unhashed))
         .route("/timeout/{name}", route().layer(timeout))
         .layer(within(LONG_TTL))
         .route("/tenant/{name}", route().layer(lock.clone().tenant(|_: &Parts| "acme")))
@@ -226,8 +214,7 @@ async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
         (Check::Nothing, 1),
         (Check::FenceOnlyInWrite, 1),
         (Check::Version, 2),
-        (Check::ForUpdate, 2),
-        (Check::ForUpdateInTransaction, 2),
+        (Check::VersionInTransaction, 2),
         (Check::Fence, 2),
     ] {
         for (path, status) in
@@ -271,15 +258,10 @@ async fn a_checked_write_keeps_the_slow_commit_of_a_stopped_handler() {
 async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
     let bank = Bank::start().await;
     let fleet = Fleet::start(1).await;
-    for paths in [
-        ["/usual/ab", "/usual/AB"],
-        ["/usual/ab", "/tenant/ab"],
-        ["/usual/a%20b", "/unhashed/a%20b"],
-        ["/usual/ab", "/writer/ab"],
-    ] {
-        for (check, unbooked) in
-            [(Check::Nothing, 200), (Check::Version, 409), (Check::ForUpdate, 409)]
-        {
+    for paths in
+        [["/usual/ab", "/usual/AB"], ["/usual/ab", "/tenant/ab"], ["/usual/ab", "/writer/ab"]]
+    {
+        for (check, unbooked) in [(Check::Nothing, 200), (Check::Version, 409)] {
             let statuses = twenty_requests(&fleet, bank.work(check, 2), paths).await;
             assert_eq!(statuses, [[200; 10], [unbooked; 10]].concat(), "{check:?} {paths:?}");
             assert_eq!(bank.take_booked().await, 10, "{check:?} {paths:?}");
@@ -288,22 +270,13 @@ async fn a_version_refuses_the_writes_that_two_keys_for_one_row_would_lose() {
 }
 
 #[tokio::test]
-async fn a_version_refuses_no_write_under_one_key() {
-    let bank = Bank::start().await;
-    let fleet = Fleet::start(1).await;
-    let work = bank.work(Check::Version, 1);
-    assert_eq!(twenty_requests(&fleet, work, ["/usual/ab"; 2]).await, [200; 20]);
-    assert_eq!(bank.take_booked().await, 20);
-}
-
-#[tokio::test]
 async fn a_load_for_update_books_every_request_and_leaves_the_version_to_the_write() {
     let bank = Bank::start().await;
     let fleet = Fleet::start(1).await;
 
     for (check, paths) in [
-        (Check::ForUpdate, ["/usual/ab"; 2]),
-        (Check::ForUpdateInTransaction, ["/usual/ab", "/usual/AB"]),
+        (Check::Version, ["/usual/ab"; 2]),
+        (Check::VersionInTransaction, ["/usual/ab", "/usual/AB"]),
     ] {
         assert_eq!(twenty_requests(&fleet, bank.work(check, 1), paths).await, [200; 20]);
         assert_eq!(bank.take_booked().await, 20, "{check:?}");
@@ -312,16 +285,14 @@ async fn a_load_for_update_books_every_request_and_leaves_the_version_to_the_wri
 }
 
 #[tokio::test]
-async fn a_load_that_raises_the_version_fails_on_a_replica() {
+async fn a_load_for_update_fails_on_a_replica() {
     let bank = Bank::start().await;
     let fleet = Fleet::start(1).await;
     let standby = bank.server.start_standby();
     let replica = connect(&standby).await;
 
     query("SELECT pg_wal_replay_pause()").execute(&replica).await.unwrap();
-    for (check, status, booked) in
-        [(Check::Nothing, 200, 1), (Check::Version, 503, 0), (Check::ForUpdate, 503, 0)]
-    {
+    for (check, status, booked) in [(Check::Nothing, 200, 1), (Check::Version, 503, 0)] {
         let work = Spending { loads_from: replica.clone(), ..bank.work(check, 1) };
         assert_eq!(twenty_requests(&fleet, work, ["/usual/ab"; 2]).await, [status; 20]);
         assert_eq!(bank.take_booked().await, booked, "{check:?}");

@@ -1,7 +1,7 @@
 //! The recipes of the manual, as they are printed, with the faults that they will meet.
 
 mod accepted;
-#[cfg(feature = "sqlite")]
+#[cfg(feature = "postgres")]
 mod account;
 mod charging_once;
 #[cfg(feature = "postgres")]

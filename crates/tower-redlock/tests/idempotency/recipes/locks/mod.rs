@@ -65,21 +65,15 @@ async fn assert_survives(app: &Router, path: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() -> Result<(), LockError>
-{
+async fn the_layer_for_the_locks_of_handlers_frees_a_key_after_each_fault() {
     let redlock = Redlock::in_memory();
-    // The recipe begins.
-    let locks = RedlockLayer::scope_only(redlock)
-        .wait(Duration::from_millis(50))
-        .finish_within(Duration::from_secs(60))?; // outlast a disconnect, but stop a handler that hangs
-    // The recipe ends.
+    let locks = RedlockLayer::scope_only(redlock);
     let order = async |scope: LockScope, headers: HeaderMap| {
         scope.lock("item:1").await?;
         Ok::<_, Rejection>(faulty(headers).await)
     };
 
     assert_survives(&Router::new().route("/", post(order)).layer(locks), "/").await;
-    Ok(())
 }
 
 include!("app.rs");
@@ -206,8 +200,8 @@ async fn the_layer_of_the_tutorial_locks_only_a_parameter_that_is_named_account(
 // The recipe begins.
 fn five_at_a_time(redlock: Redlock) -> Result<RedlockLayer, LockError> {
     let layer = RedlockLayer::new(redlock, |_: &Parts| "provider:acme").permits(5)?;
-    // A call keeps its permit if its client leaves, but loses it if it hangs.
-    layer.finish_within(Duration::from_secs(60))
+    // A call that hangs loses its permit.
+    layer.max_hold(Duration::from_secs(60))
 }
 // The recipe ends.
 
