@@ -88,7 +88,7 @@ mod tests {
         let cluster = Cluster::new(1);
         let redlock = cluster.redlock();
         let server = cluster.server(0);
-        let guard = redlock.lock("order").await.unwrap();
+        let guard = redlock.lock("order").renew(false).await.unwrap();
         server.restart_empty();
         sleep(SECOND).await;
         server.delay(5 * MILLISECOND);
@@ -156,7 +156,7 @@ mod tests {
         let cluster = Cluster::new(1);
         let redlock = cluster.redlock();
         let server = cluster.server(0);
-        let guard = redlock.lock("order").min_hold(SECOND).await.unwrap();
+        let guard = redlock.lock("order").renew(false).min_hold(SECOND).await.unwrap();
         server.restart_empty();
         sleep(SECOND - 10 * MILLISECOND).await;
         server.delay(10 * MILLISECOND);

@@ -422,7 +422,7 @@ async fn a_loss_that_this_process_caused_is_reported_with_its_cure() {
     drop(guard);
     assert!(logged("spawn_blocking"));
 
-    let guard = redlock.lock("k").ttl(ttl).await.unwrap();
+    let guard = redlock.lock("k").renew(false).ttl(ttl).await.unwrap();
     thread::sleep(2 * ttl);
     let error = guard.ensure(Duration::ZERO).unwrap_err().to_string();
     assert!(error.ends_with("its validity ran out"), "{error}");
