@@ -46,7 +46,7 @@ async fn umlauts_and_quotes_stay_readable() {
 
     send(accounts(), Request::post("/%22M%C3%BCller's%22")).await;
 
-    assert_eq!(log.lines("`\"Müller's\"`").len(), 1, "{}", log.text());
+    assert_eq!(log.lines(r#"`\"Müller\'s\"`"#).len(), 1, "{}", log.text());
 }
 
 #[tokio::test]
