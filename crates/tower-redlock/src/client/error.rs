@@ -4,13 +4,16 @@ use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
-use http::HeaderValue;
+use http::{HeaderValue, StatusCode};
 use redlock_core::LockError;
 
 use crate::BoxError;
 
 /// The error of a request that got no final response. Earlier attempts may have got responses that
 /// called for a retry, such as a 503. Its source is the error of the last attempt.
+///
+/// A 401, 403 or 404 that is not a stored response becomes this error too, if an earlier attempt
+/// with an `Idempotency-Key` may have done the work.
 ///
 /// The service may have handled the request, unless [`tries`](Self::tries) is 0. To find out, send
 /// it again with the same [`idempotency_key`](Self::idempotency_key).
@@ -80,3 +83,20 @@ impl fmt::Display for TimedOut {
 }
 
 impl Error for TimedOut {}
+
+/// A retry got this status, which says nothing about the try before it.
+#[derive(Debug)]
+pub(super) struct OutcomeHidden(pub(super) StatusCode);
+
+impl fmt::Display for OutcomeHidden {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "a retry was refused with {}, but an earlier try may have done the work: send the \
+             request again only with the same idempotency key",
+            self.0
+        )
+    }
+}
+
+impl Error for OutcomeHidden {}

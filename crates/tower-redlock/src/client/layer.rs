@@ -130,8 +130,8 @@ impl<S> Layer<S> for RetryLayer {
 /// A client that retries requests. [`RetryLayer`] creates it.
 ///
 /// Requests have the body type of the inner client. That type must implement `From<Bytes>`, as
-/// `http_body_util::Full<Bytes>`, `reqwest::Body` and `axum::body::Body` do. A request that can be
-/// retried is sent without trailers.
+/// `http_body_util::Full<Bytes>`, `reqwest::Body` and `axum::body::Body` do, and the bodies of gRPC
+/// requests do not. A request that can be retried is sent without trailers.
 ///
 /// This service is always ready. Waiting until the inner client is ready counts as part of each
 /// attempt.

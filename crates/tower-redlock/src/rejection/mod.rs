@@ -47,6 +47,10 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// }
 /// ```
 ///
+/// A lock that is refused [after work](Self::after_work) has no `retry_after_ms`. It has
+/// `"retry_repeats_work": true`, unless the rejection comes from a layer or a
+/// [`LockScope`](crate::LockScope) whose request an `IdempotencyLayer` records.
+///
 /// A gRPC request gets a gRPC status instead; see [the table](crate::guide::grpc).
 ///
 /// The `Debug` output and the error's `source` can contain the addresses of servers, so they are
@@ -64,7 +68,8 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// [`IdempotencyLayer`](crate::idempotency::IdempotencyLayer). The scope remembers that the
 /// request's first lock was refused, so the layer does not store the error, and a retry runs the
 /// handler again. Your type builds the response, so it should send
-/// [`retry_after`](Self::retry_after) as the `Retry-After` header.
+/// [`retry_after`](Self::retry_after) as the `Retry-After` header. Clients take a 423 without that
+/// header as a sign that work may be done.
 ///
 /// ```
 /// use axum::response::{IntoResponse, Response};
@@ -326,6 +331,12 @@ impl Rejection {
     /// Returns whether the rejection says that the handler has done no work.
     pub(crate) fn is_before_work(&self) -> bool {
         self.nothing_done
+    }
+
+    /// Returns whether a lock was refused after work that no `IdempotencyLayer` is known to record.
+    /// A rejection that a handler has made from a `LockError` knows of no layer.
+    fn retry_repeats_work(&self) -> bool {
+        self.kind.is_refused_lock() && !self.nothing_done && self.responder.work().is_none()
     }
 
     /// Attaches the request's [`Work`], so that `after_work` reaches the `IdempotencyLayer`. A

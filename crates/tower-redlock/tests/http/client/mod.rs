@@ -2,8 +2,10 @@
 
 mod bodies;
 mod connections;
+mod hidden_outcomes;
 mod locks;
 mod log;
+mod repeated_work;
 mod rules;
 
 use std::fmt::Debug;
