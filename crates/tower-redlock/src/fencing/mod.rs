@@ -70,15 +70,19 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The layer checks a request when it arrives. It can't stop a handler that passed the check and
-//! was then paused. To cover that case, let the database check the token in the transaction that
-//! writes; see [`redlock_core::fencing`]. Such a handler needs no layer. It reads the [`token`]
-//! from the headers, and responds with [`Rejection::stale_token`] if the database refuses the
-//! write.
+//! The layer checks a request when it arrives, and when its body ends. It can't stop a handler that
+//! writes the body piece by piece, or that passed both checks and was then paused. Nor does it see
+//! the end of a body of another type than axum's, such as that of tonic.
+//! To cover these cases, let the database check the token in the transaction that writes; see
+//! [`redlock_core::fencing`]. Such a handler needs no layer. It reads the [`token`] from the
+//! headers, and responds with [`Rejection::stale_token`] if the database refuses the write.
 //!
 //! Authenticate the calling services, because a client that sends a very large token locks out all
 //! other clients.
 
+#[cfg(feature = "axum")]
+mod body;
+mod check;
 mod layer;
 mod store;
 

@@ -94,14 +94,15 @@ pub enum RejectionKind {
     ///   two arguments of a handler. [`Locked`](crate::Locked) describes how to allow that.
     Misconfigured,
     /// `stale-token` (412). The sender's lock has passed to another holder, which has already used
-    /// a larger fencing token for this resource. The request was not handled. The sender must
-    /// acquire the lock again.
+    /// a larger fencing token for this resource. The request was not handled, or its body was cut
+    /// off before its end. The sender must acquire the lock again.
     StaleToken,
     /// `bad-fencing-token` (428 or 400). The `Fencing-Token` header is missing (428) or invalid
     /// (400). The sender must hold a lock, and send the fencing token of that lock in this header.
     BadToken,
     /// `fences-unavailable` (503). The store of fencing tokens is unavailable, so the token can't
-    /// be checked. The request was not handled.
+    /// be checked. The request was not handled. With the status 500, the store has failed at the end
+    /// of the body, so the handler had begun.
     FencesUnavailable,
     /// `bad-idempotency-key` (400). The request must have an `Idempotency-Key` of 1 to 255 visible
     /// ASCII characters, as [`key`](crate::idempotency::key) describes. If the service expects the

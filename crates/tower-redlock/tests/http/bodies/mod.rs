@@ -1,5 +1,6 @@
 //! The bodies of requests and responses.
 
+mod fenced;
 mod request_bodies;
 mod response_bodies;
 mod silent_bodies;
