@@ -41,7 +41,8 @@ impl PendingRecord {
     /// The body is stored if its length is known and at most
     /// [`max_response_body`](super::IdempotencyLayer::max_response_body). Otherwise the response is
     /// stored without its body, and duplicates get a 410, or its status if they are HTTP webhooks.
-    /// A stored body loses its trailers, except for a gRPC status.
+    /// A [placeholder](crate::idempotency#what-is-stored) is not replayed either. A stored body
+    /// loses its trailers, except for a gRPC status.
     ///
     /// The response is stored as the handler passes it here. So if layers between the
     /// `IdempotencyLayer` and the handler change the response, replays do not have those changes.

@@ -4,6 +4,8 @@ mod after_work;
 mod expiry;
 mod framing;
 mod grpc_frames;
+mod placeholders;
+mod refusals;
 mod refused_locks;
 mod rewritten_errors;
 mod stored_bodies;

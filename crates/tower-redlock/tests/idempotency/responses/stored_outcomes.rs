@@ -466,37 +466,6 @@ async fn after_an_error_of_the_inner_service_the_outcome_is_unknown() {
 }
 
 #[tokio::test]
-async fn the_answer_of_an_instance_without_the_route_is_not_stored() {
-    let store = Store::default();
-    let created = async || StatusCode::CREATED;
-    let json = async || (StatusCode::NOT_FOUND, "{}");
-    let other = Router::new().route("/payments", post(created));
-    let routers = [
-        other.clone(),
-        other.clone().fallback(json),
-        Router::new().nest("/v1", other.clone().fallback(json)),
-    ];
-
-    for (number, old) in routers.into_iter().enumerate() {
-        let refund = || {
-            let path = if number == 2 { "/v1/refunds" } else { "/refunds" };
-            Request::post(path).header("idempotency-key", number)
-        };
-
-        let answer = send(&old.layer(once(&store)), refund(), "").await;
-        assert_eq!(answer.status(), StatusCode::NOT_FOUND);
-
-        let new = Router::new().route("/refunds", post(created));
-        let new = new.clone().nest("/v1", new).layer(once(&store));
-        for replayed in [false, true] {
-            let answer = send(&new, refund(), "").await;
-            assert_eq!(answer.status(), StatusCode::CREATED);
-            assert_eq!(is_replayed(&answer), replayed);
-        }
-    }
-}
-
-#[tokio::test]
 async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
     let missing = async || StatusCode::NOT_FOUND;
     let passed_on = async || StatusCode::METHOD_NOT_ALLOWED;
@@ -518,7 +487,6 @@ async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
         }
     }
 
-    // Around a router, the layer can't see whether a route matches.
     for replayed in [false, true] {
         let answer = plain.clone().oneshot(keyed("k").body(Body::empty()).unwrap()).await.unwrap();
         assert_eq!(answer.headers().contains_key(REPLAYED), replayed);

@@ -202,3 +202,58 @@ async fn a_saved_response_that_is_too_large_is_sent_and_its_duplicates_are_410()
     assert_eq!(text(send(&app, keyed("k"), "").await).await, "paid");
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::GONE);
 }
+
+/// A body that tells its end, but not its size.
+#[cfg(feature = "sqlite")]
+struct Unsized {
+    has_ended: bool,
+}
+
+#[cfg(feature = "sqlite")]
+impl http_body::Body for Unsized {
+    type Data = bytes::Bytes;
+    type Error = std::convert::Infallible;
+
+    fn poll_frame(
+        self: std::pin::Pin<&mut Self>,
+        _: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Option<Result<http_body::Frame<Self::Data>, Self::Error>>> {
+        std::task::Poll::Ready(None)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended
+    }
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn a_body_without_a_size_is_saved_only_if_it_has_ended() {
+    for (has_ended, retry) in [(true, 200), (false, 410)] {
+        let pool = sqlite_in_memory().await;
+        let layer = prepare(&pool).await;
+        let pay = async move |record: PendingRecord| {
+            charge!(pool, record, axum::body::Body::new(Unsized { has_ended })).unwrap()
+        };
+        let app = Router::new().route("/", any(pay)).layer(layer);
+
+        send(&app, keyed("k"), "").await;
+
+        assert_eq!(send(&app, keyed("k"), "").await.status(), retry);
+    }
+}
+
+#[cfg(feature = "sqlite")]
+#[tokio::test]
+async fn a_placeholder_is_saved_without_its_body() {
+    let pool = sqlite_in_memory().await;
+    let layer = prepare(&pool).await;
+    let pay = async move |record: PendingRecord| {
+        charge!(pool, record, axum::Extension("declined")).unwrap()
+    };
+    let app = Router::new().route("/", any(pay)).layer(layer);
+
+    send(&app, keyed("k"), "").await;
+
+    assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::GONE);
+}

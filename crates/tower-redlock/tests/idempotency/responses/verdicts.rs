@@ -218,8 +218,6 @@ async fn an_excluded_response_removes_an_attempt_without_work() {
     for policy in [Refuse, PassToHandler] {
         let steps = ["", "ask", "argument"];
         first(policy).excluding().check(&steps, &["201", "402", "503"], Removed).await;
-        Case { guesses_caller: true, ..first(policy) }.check(&steps, &["401"], Stored).await;
-        Case { is_nested: true, ..first(policy) }.check(&steps, &["404"], Removed).await;
     }
 }
 
@@ -233,9 +231,11 @@ async fn record_if_does_not_erase_begun_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_404_without_a_route_does_not_erase_begun_work() {
-    for case in [first(Refuse), first(PassToHandler), RETRY] {
-        Case { is_nested: true, ..case }.check(&["begin finish"], &["404"], Kept).await;
+async fn a_401_and_a_404_are_stored_like_each_other_refusal() {
+    let steps = ["", "argument", "begin finish"];
+    for policy in [Refuse, PassToHandler, Rerun] {
+        Case { guesses_caller: true, ..first(policy) }.check(&steps, &["401"], Stored).await;
+        Case { is_nested: true, ..first(policy) }.check(&steps, &["404"], Stored).await;
     }
 }
 
@@ -249,7 +249,7 @@ async fn a_success_is_stored() {
 #[tokio::test(start_paused = true)]
 async fn a_refusal_that_the_handler_has_decided_on_is_stored() {
     for case in [first(Refuse), first(PassToHandler), first(Rerun), RETRY] {
-        case.check(&["ask", "begin finish"], &REFUSALS, Stored).await;
+        case.check(&["begin finish", "ask begin finish"], &REFUSALS, Stored).await;
     }
 }
 
@@ -263,8 +263,8 @@ async fn each_error_is_stored_while_no_work_was_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_that_knows_nothing_of_the_earlier_attempt_does_not_end_it() {
-    RETRY.check(&["argument", ""], &REFUSALS, Kept).await;
+async fn a_refusal_without_finish_does_not_end_an_interrupted_request() {
+    RETRY.check(&["argument", "", "ask"], &REFUSALS, Kept).await;
 }
 
 #[tokio::test(start_paused = true)]
