@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
@@ -91,7 +92,7 @@ async fn a_shutdown_after_a_charge_is_final() {
         Rejection::from(closed.try_lock("ledger").await.unwrap_err()).after_work()
     };
     let closed = Redlock::in_memory();
-    closed.close(std::time::Duration::ZERO).await;
+    closed.shutdown(Duration::ZERO).await;
 
     let answer = shop.call(Method::POST, any(pay).layer(Extension(closed))).await;
 
