@@ -1,12 +1,13 @@
 //! A `MemoryRecords` at its limits.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::routing::any;
-use tower_redlock::idempotency::{MemoryRecords, Unfinished};
+use redlock_core::Redlock;
+use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords, Unfinished};
 
+use crate::test_store::Expiring;
 use crate::{Work, is_replayed, keyed, once, send};
 
 const POLICIES: [Unfinished; 3] =
@@ -76,9 +77,9 @@ async fn a_running_request_stores_its_response_although_the_store_has_filled_up(
 #[tokio::test]
 async fn expired_records_leave_their_room_to_new_requests() {
     for policy in POLICIES {
-        let records = Arc::new(MemoryRecords::new().max_records(1));
-        let layer = once(&records).on_unfinished(policy).keep_for(Duration::ZERO);
-        let app = Work::ungated().app(layer);
+        let records = Expiring(MemoryRecords::new().max_records(1));
+        let layer = IdempotencyLayer::new(Redlock::in_memory(), records).on_unfinished(policy);
+        let app = Work::ungated().app(layer.shared_between_callers());
 
         for key in ["a", "b", "c"] {
             assert_eq!(pay(&app, key).await, (201, false), "{policy:?}, {key}");
