@@ -226,7 +226,6 @@ async fn a_plain_url_with_a_parameter_that_asks_for_tls_is_refused_before_any_co
         ("redis", "?isSecure=true"),
         ("redis", "?ca=/ca.pem"),
         ("redis", "?cert=/a.pem&key=/b.pem"),
-        ("redis", "?KEY=/b.pem"),
         ("redis+cluster", "?cacert=/ca.pem"),
         ("redis", "?hunter2tls=hunter2"),
         ("redis", "?scheme=tls"),
@@ -303,6 +302,7 @@ async fn a_url_that_locks_refuse_is_refused_with_their_advice() {
     for url in [
         format!("{tcp}1?timeout=5&secret=hunter2"),
         format!("{tcp}?DB=3"),
+        format!("{tcp}?KEY=/b.pem"),
         format!("{tcp}?database=3"),
         format!("{tcp}4/"),
         format!("{tcp}5#insecure"),
