@@ -56,7 +56,7 @@ const DEFAULT_PORT: u16 = 6379;
 /// | URL | connection |
 /// |---|---|
 /// | `redis://[[user][:password]@]host[:port][/database]` | TCP |
-/// | `rediss://…` | TLS, with a verified certificate |
+/// | `rediss://…` | TLS, with a verified certificate; it needs a [provider](crate::guide::servers#the-tls-provider) |
 /// | `redis+unix:///path/to/socket[?db=…&user=…&pass=…]`, `unix://…` | a Unix domain socket |
 /// | `redis+sentinel://[[user][:password]@]s1,s2:26379,s3/mymaster[/database]` | TCP to the primary, via [Sentinels] |
 /// | `rediss+sentinel://…` | TLS to the primary and to the Sentinels |
