@@ -183,13 +183,14 @@ fn the_end_of_a_lock_is_noticed_after_the_end_of_its_runtime() {
         let first = runtime(1);
         let next = runtime(1);
 
-        let _held = first.block_on(redlock.lock("order").wait(HANG).into_future()).unwrap();
+        let _held =
+            first.block_on(redlock.lock("order").renew(false).wait(HANG).into_future()).unwrap();
         drop(first);
         let locked = next.block_on(async {
             if waits {
-                redlock.lock("order").wait(HANG).await
+                redlock.lock("order").renew(false).wait(HANG).await
             } else {
-                let tried = async || redlock.try_lock("order").await;
+                let tried = async || redlock.try_lock("order").renew(false).await;
                 Ok(eventually(HANG, "the end of the first lock", tried).await)
             }
         });

@@ -149,7 +149,7 @@ async fn a_monitor_counts_commands_from_the_network_but_not_from_scripts() {
     all_answer(&redlock).await;
     let monitor = Monitor::start(&fleet).await;
 
-    redlock.lock("order").await.unwrap().release().await;
+    redlock.lock("order").renew(false).await.unwrap().release().await;
     redlock.shutdown(HANG).await;
     fleet[0].run(&["EVAL", "return redis.call('GET', 'order')", "0"]).await;
     let commands = monitor.commands(&fleet).await;

@@ -1,4 +1,6 @@
 //! The number of connections.
+//!
+//! The locks are not renewed, because the standby would add its own connections and commands.
 
 use futures_util::future::join_all;
 use redlock_core::locks::Released;
@@ -20,7 +22,9 @@ async fn pool_size_is_the_number_of_connections_per_server() {
         let redlock = build(settings(&fleet).pool_size(pool_size));
         for round in 0..3 {
             let guards =
-                join_all((0..64).map(|order| redlock.lock(format!("order:{order}")).into_future()));
+                join_all((0..64).map(|order| {
+                    redlock.lock(format!("order:{order}")).renew(false).into_future()
+                }));
             let guards = guards.await.into_iter().collect::<Result<Vec<_>, _>>().unwrap();
             // While a server connects, it has a few connections more.
             eventually(HANG, "every vote", async || fleet.total_keys().await == 3 * 64).await;
@@ -51,6 +55,6 @@ async fn no_connection_is_opened_before_the_first_lock() {
     for server in &fleet {
         assert_eq!(connections(server).await, 0);
     }
-    redlock.lock("order").await.unwrap().release().await;
+    redlock.lock("order").renew(false).await.unwrap().release().await;
     eventually(HANG, "a connection", async || connections(&fleet[2]).await > 0).await;
 }

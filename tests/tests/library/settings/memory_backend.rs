@@ -143,5 +143,8 @@ async fn the_memory_backend_behaves_like_redis() {
     let (in_memory, on_redis) = tokio::join!(ends(&memory), ends(&redis));
     assert_eq!(in_memory, on_redis);
     assert_eq!(several(&memory).await, several(&redis).await);
-    fleet.eventually_empty(HANG).await;
+
+    // The shutdown keeps the key of the last guard.
+    let is_only_kept_key = async || fleet.keys().await.values().flatten().all(|key| key == "a");
+    eventually(HANG, "the release of all other keys", is_only_kept_key).await;
 }

@@ -1,4 +1,6 @@
 //! Commands for a server are sent in batches. The result of one key does not affect the others.
+//!
+//! The locks are not renewed, because the standby would add its own connections and commands.
 
 use futures_util::future::join_all;
 use redlock_core::config::Safety;
@@ -31,7 +33,8 @@ fn by_script(fleet: &Fleet) -> Vec<FakeServer> {
 
 /// Locks many keys on every server.
 async fn lock_many(redlock: &Redlock, fleet: &Fleet) -> Vec<Guard> {
-    let locking = (0..LOCKS).map(|number| redlock.try_lock(format!("app:{number}")).into_future());
+    let locking = (0..LOCKS)
+        .map(|number| redlock.try_lock(format!("app:{number}")).renew(false).into_future());
     let guards: Result<Vec<_>, LockError> = join_all(locking).await.into_iter().collect();
     let all = LOCKS * fleet.len();
     eventually(HANG, "every vote", async || fleet.total_keys().await == all).await;
@@ -79,7 +82,7 @@ async fn several_free_keys_are_locked_by_two_calls_to_each_server() {
 
     fleet.reset_stats().await;
     let keys = (0..5).map(|number| format!("app:{number}"));
-    let _guards = redlock.lock_all(keys).wait(HANG).await.unwrap();
+    let _guards = redlock.lock_all(keys).renew(false).wait(HANG).await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == 15).await;
     let commands = fleet.commands().await;
 
@@ -162,7 +165,7 @@ async fn a_release_ends_even_if_a_server_forgets_the_script_every_time() {
     let fakes: Vec<_> = fleet.iter().map(forgetful).collect();
     let redlock = redlock(fakes.iter().map(FakeServer::url), Safety::Plain).await;
 
-    let guard = redlock.lock("order").await.unwrap();
+    let guard = redlock.lock("order").renew(false).await.unwrap();
 
     assert_eq!(timeout(HANG, guard.release()).await.unwrap(), Released::Indeterminate);
 }

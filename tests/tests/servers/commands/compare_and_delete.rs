@@ -1,4 +1,6 @@
 //! Releases use the compare-and-delete command of a server if it has one, and the script otherwise.
+//!
+//! The locks are not renewed, because the standby would add its own connections and commands.
 
 use redlock_core::Redlock;
 use redlock_core::locks::{Released, Token};
@@ -75,7 +77,7 @@ async fn redlock(servers: impl IntoIterator<Item = String>) -> Redlock {
 /// The commands that each server receives during the release of a lock.
 async fn commands_of_a_release(fleet: &Fleet, fakes: &[FakeServer]) -> Vec<Vec<String>> {
     let redlock = redlock(fakes.iter().map(FakeServer::url)).await;
-    let guard = redlock.lock("order").await.unwrap();
+    let guard = redlock.lock("order").renew(false).await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == fleet.len()).await;
     let before: Vec<_> = fakes.iter().map(|fake| fake.commands().len()).collect();
     assert_eq!(guard.release().await, Released::Released);
@@ -171,12 +173,12 @@ async fn a_native_release_with_a_wrong_token_keeps_the_lock_and_reports_its_hold
         let fakes = offers.on(&fleet);
         let here = redlock(fakes.iter().map(FakeServer::url)).await;
         let there = redlock(fleet.urls()).await;
-        let guard = there.lock("order").label("there").await.unwrap();
+        let guard = there.lock("order").renew(false).label("there").await.unwrap();
         eventually(HANG, "every vote", async || fleet.total_keys().await == 3).await;
 
         let other: Token = "other:00112233445566778899aabbccddeeff".parse().unwrap();
         assert_eq!(here.unlock("order", &other).await.unwrap(), Released::AlreadyExpired);
-        let error = here.try_lock("order").await.unwrap_err();
+        let error = here.try_lock("order").renew(false).await.unwrap_err();
         assert_eq!(error.holder(), Some("there"), "{error}");
         assert_eq!(fleet.total_keys().await, 3);
         // The owner of the token can release the lock with any command.
@@ -193,8 +195,8 @@ async fn background_releases_and_cancelled_acquisitions_use_the_native_command()
 
     let before: Vec<_> = fakes.iter().map(|fake| fake.commands().len()).collect();
     for _ in 0..20 {
-        drop(redlock.try_lock("order").await.unwrap());
-        let cancelled = redlock.lock("order").into_future();
+        drop(redlock.try_lock("order").renew(false).await.unwrap());
+        let cancelled = redlock.lock("order").renew(false).into_future();
         assert!(futures_util::FutureExt::now_or_never(cancelled).is_none());
     }
 

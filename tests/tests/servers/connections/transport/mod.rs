@@ -67,7 +67,7 @@ async fn cannot_lock(redlock: &Redlock, words: &[&str]) {
 /// Checks that the same process can lock after a file was changed.
 async fn can_lock(redlock: &Redlock) {
     all_answer(redlock).await;
-    redlock.lock("order").wait(HANG).await.unwrap().release().await;
+    redlock.lock("order").renew(false).wait(HANG).await.unwrap().release().await;
 }
 
 /// A connection takes several round trips, and may take as long as `server_deadline`.
