@@ -60,31 +60,30 @@
 
 /// [cargo-update]: crate::guide::existing_application#cargo-fails-to-select-a-version
 /// [changing-the-caller]: crate::guide::without_caller#changing-the-caller
-/// [crash-test]: crate::guide#in-the-repository
 /// [ensure]: crate::guide::keys#check-the-lock-before-a-write
-/// [limit]: crate::guide::placement#a-limit-on-a-route-with-idempotency-keys
 /// [existing]: crate::guide::existing_application
-/// [form]: crate::guide::existing_application#a-form-with-a-session
+/// [guests]: crate::guide::without_caller#guests
 /// [interrupted-requests]: crate::guide::interrupted_requests
 /// [kept-forever]: crate::guide::redis_records#records-that-are-kept-forever
+/// [limit]: crate::guide::placement#a-limit-on-a-route-with-idempotency-keys
 /// [logs]: crate::guide::monitoring#logs
 /// [lost-records]: crate::guide::redis_records#failovers
+/// [old-clients]: crate::guide::existing_application#old-clients-send-no-key
 /// [only-successes]: crate::guide::existing_application#only-successes-are-stored
 /// [orders]: crate::guide#in-the-repository
 /// [own-keys]: crate::guide::existing_application#replacing-your-own-keys
 /// [persistence]: redlock_core::guide::servers#persistence
 /// [redis-records]: crate::guide::redis_records
 /// [reference]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
-/// [save-in]: crate::guide::interrupted_requests#write-the-record-together-with-the-work
 /// [service]: crate::guide::payment_service
 /// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [stored-errors]: crate::guide::existing_application#errors-are-stored
 /// [tenants]: crate::guide::without_caller#tenants-and-stored-responses
 /// [testing]: crate::guide::testing
+/// [tls]: redlock_core::guide::servers#the-tls-provider
+/// [transactions]: crate::guide::placement#transactions
 /// [tutorial]: crate::guide#in-the-repository
 /// [webhooks]: crate::guide::webhooks
-/// [when-the-locks-move]: crate::guide::redis_records#when-the-locks-move
-/// [without-caller]: crate::guide::without_caller#adding-a-caller-later
 #[doc = include_str!("charging_once.md")]
 ///
 /// ## In the API
@@ -119,25 +118,21 @@ pub mod payment_service {}
 pub mod client {}
 
 /// [add]: crate::guide::charging_once#add-it-to-your-handler
-/// [alerts]: crate::guide::monitoring#what-to-alert-on
-/// [cheaper]: redlock_core::guide::default_mode#making-the-quarantine-cheaper
 /// [downtime]: redlock_core::guide::servers#downtime
 /// [end]: crate::guide::placement#the-end-of-the-process
 /// [lock-then-load]: crate::guide::keys#lock-then-load
-/// [needs]: crate::guide::redis_records#what-the-server-needs
-/// [order]: crate::guide::placement#the-order-of-layers
-/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [orders]: crate::guide#in-the-repository
-/// [quarantine]: redlock_core::guide::default_mode
+/// [retry]: crate::guide::charging_once#what-a-retry-gets
 /// [save-in]: crate::guide::interrupted_requests#write-the-record-together-with-the-work
 /// [sessions]: crate::guide::recipes#one-request-per-session
+/// [settle]: crate::guide::interrupted_requests#what-to-do-about-a-409
 /// [task-local]: crate::guide::placement#task-local-context
 /// [transactions]: crate::guide::placement#transactions
-/// [store]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("existing_application.md")]
 pub mod existing_application {}
 
 /// [bodies]: crate::guide::placement#slow-request-bodies
+/// [disconnects]: crate::guide::placement#disconnects
 /// [example]: crate::guide#in-the-repository
 /// [gaps]: crate::guide::keys#what-the-lock-does-not-cover
 /// [interrupted]: crate::guide::interrupted_requests
@@ -167,7 +162,7 @@ pub mod grpc {}
 pub mod monitoring {}
 
 /// [disconnects]: crate::guide::placement#disconnects
-/// [idempotency]: crate::idempotency
+/// [idempotency]: crate::guide::charging_once
 /// [more]: crate::guide::more_keys
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
 /// [scheduled jobs]: redlock_core::guide::scheduled_jobs
@@ -199,14 +194,11 @@ pub mod keys {}
 pub mod more_keys {}
 
 /// [410]: crate::guide::client#with-reqwest-or-hyper
-/// [limit]: crate::guide::placement#a-limit-on-a-route-with-idempotency-keys
 /// [logs]: crate::guide::monitoring#logs
 /// [monitoring]: crate::guide::monitoring#metrics
 /// [webhooks]: crate::guide::webhooks
 /// [without caller]: crate::guide::without_caller#adding-a-caller-later
 /// [service]: crate::guide::payment_service
-/// [add]: crate::guide::charging_once#add-it-to-your-handler
-/// [stores]: crate::guide::charging_once#choose-a-store
 #[doc = include_str!("interrupted_requests.md")]
 ///
 /// ## In the API
@@ -216,10 +208,9 @@ pub mod more_keys {}
 /// [`Recovery`](crate::idempotency::Recovery).
 pub mod interrupted_requests {}
 
-/// [without caller]: crate::guide::without_caller#adding-a-caller-later
-/// [transactions]: crate::guide::placement#transactions
-/// [store]: crate::guide::charging_once#choose-a-store
 /// [growing]: redlock_core::guide::resharding#from-one-server-to-three
+/// [transactions]: crate::guide::placement#transactions
+/// [without caller]: crate::guide::without_caller#adding-a-caller-later
 #[doc = include_str!("webhooks.md")]
 ///
 /// ## In the API
