@@ -25,14 +25,14 @@ fn redlock(fleet: &Fleet) -> Redlock {
 
 /// A request that is already in the wait queue.
 fn waiter(redlock: &Redlock, wait: Duration) -> Waiter {
-    let mut waiter = redlock.lock("order").wait(wait).into_future();
+    let mut waiter = redlock.lock("order").renew(false).wait(wait).into_future();
     assert!(waiter.as_mut().now_or_never().is_none(), "the request does not wait");
     waiter
 }
 
 /// Acquires a lock that the slowest server has voted for as well.
 async fn lock_everywhere(redlock: &Redlock, fleet: &Fleet) -> Guard {
-    let guard = redlock.lock("order").await.unwrap();
+    let guard = redlock.lock("order").renew(false).await.unwrap();
     eventually(HANG, "every vote", async || fleet.total_keys().await == fleet.len()).await;
     guard
 }

@@ -11,7 +11,7 @@ use redlock_tests::{Fleet, HANG, LONG_TTL, eventually};
 use super::{SHORT, provisioned, redlock, settings};
 
 async fn token(redlock: &Redlock, key: &str) -> u64 {
-    let guard = redlock.lock(key).wait(HANG).await.unwrap();
+    let guard = redlock.lock(key).renew(false).wait(HANG).await.unwrap();
     let token = guard.fencing_token().expect("guarded locks have one").get();
     guard.release().await;
     token

@@ -28,7 +28,7 @@ async fn process(fleet: &Fleet) -> Redlock {
 async fn all_permits(redlock: &Redlock, permits: u32) -> Vec<Guard> {
     let mut guards = Vec::new();
     for _ in 0..permits {
-        guards.push(redlock.try_lock("provider").permits(permits).await.unwrap());
+        guards.push(redlock.try_lock("provider").renew(false).permits(permits).await.unwrap());
     }
     guards
 }
@@ -94,7 +94,7 @@ async fn requests_send_no_command_while_their_process_holds_all_permits() {
     fleet.reset_stats().await;
 
     for _ in 0..20 {
-        let denied = redlock.try_lock("provider").permits(3).await.unwrap_err();
+        let denied = redlock.try_lock("provider").renew(false).permits(3).await.unwrap_err();
         assert!(denied.is_contended(), "{denied}");
     }
     let commands = fleet.commands().await;
