@@ -187,15 +187,15 @@ async fn open_connections_log_in_again_before_the_server_closes_them() {
     let mut at_first = Vec::new();
     for server in fleet.iter() {
         let mut admin = server.connection().await;
-        // Each handle has one for locks and one for notifications. The one that renews a lock has a
-        // third. Those that only compare the server's addresses end without a second login.
+        // Each handle has one for locks, one for notifications and one for the standby.
+        // Those that only compare the server's addresses end without a second login.
         let mut first_users = BTreeMap::new();
         let all = eventually(HANG, "all connections", async || {
             let users = users(&mut admin).await;
             let lasting = users.iter().filter(|&(id, user)| {
                 first_users.entry(id.clone()).or_insert_with(|| user.clone()) != user
             });
-            (lasting.count() == 5 && users.len() == 5).then_some(users)
+            (lasting.count() == 6 && users.len() == 6).then_some(users)
         });
         at_first.push((all.await, admin));
     }

@@ -29,7 +29,7 @@ async fn redlock(fleet: &Fleet, safety: Safety) -> Redlock {
 
 /// A request that is already in the wait queue.
 fn waiter(redlock: &Redlock) -> Waiter {
-    queued(redlock.lock("order").wait(HANG).into_future())
+    queued(redlock.lock("order").renew(false).wait(HANG).into_future())
 }
 
 fn queued(mut waiter: Waiter) -> Waiter {
@@ -39,7 +39,7 @@ fn queued(mut waiter: Waiter) -> Waiter {
 
 /// Acquires a lock that every server has voted for.
 async fn lock_everywhere(redlock: &Redlock, fleet: &Fleet) -> Guard {
-    let guard = redlock.lock("order").await.unwrap();
+    let guard = redlock.lock("order").renew(false).await.unwrap();
     held_everywhere(&guard, fleet).await;
     guard
 }
