@@ -394,7 +394,8 @@ impl<T: RecordStore> Recovery<T> {
     /// The future may be dropped at any time. The lock is released then.
     pub async fn lock(&self, id: &RecordId) -> Result<Option<LockedAttempt<T>>, BoxError> {
         let lock = self.lock.lock_request(vec![id.lock_key()], Access::Exclusive, None);
-        let guard = match lock.wait(Duration::ZERO).await {
+        // The layer may have renewal turned off, but its TTL is meant for a handler.
+        let guard = match lock.wait(Duration::ZERO).renew(true).await {
             Ok(guards) => guards.into_iter().next(),
             Err(error) if error.is_contended() => return Ok(None),
             Err(error) => return Err(error.into()),

@@ -47,9 +47,9 @@ use crate::work::{Mark, OwnLockAskedAt, Work};
 /// }
 /// ```
 ///
-/// A lock that is refused [after work](Self::after_work) has no `retry_after_ms`. It has
-/// `"retry_repeats_work": true`, unless the rejection comes from a layer or a
-/// [`LockScope`](crate::LockScope) whose request an `IdempotencyLayer` records.
+/// A lock that is refused [after work](Self::after_work), or lost after the handler has begun, has
+/// no `retry_after_ms`. It has `"retry_repeats_work": true`, unless the rejection comes from an
+/// `IdempotencyLayer`, or from a layer or a [`LockScope`](crate::LockScope) inside of one.
 ///
 /// A gRPC request gets a gRPC status instead; see [the table](crate::guide::grpc).
 ///
@@ -333,10 +333,11 @@ impl Rejection {
         self.nothing_done
     }
 
-    /// Returns whether a lock was refused after work that no `IdempotencyLayer` is known to record.
-    /// A rejection that a handler has made from a `LockError` knows of no layer.
+    /// Returns whether a lock was refused or lost after work that no `IdempotencyLayer` is known to
+    /// record. A rejection that a handler has made from a `LockError` knows of no layer.
     fn retry_repeats_work(&self) -> bool {
-        self.kind.is_refused_lock() && !self.nothing_done && self.responder.work().is_none()
+        let is_about_lock = self.kind.is_refused_lock() || self.kind == RejectionKind::Lost;
+        is_about_lock && !self.nothing_done && self.responder.work().is_none()
     }
 
     /// Attaches the request's [`Work`], so that `after_work` reaches the `IdempotencyLayer`. A

@@ -8,6 +8,7 @@ mod early_ends;
 mod failed_writes;
 mod interrupted_requests;
 mod lock_release;
+mod lost_locks;
 #[cfg(all(feature = "bb8-redis", feature = "postgres", feature = "sqlite"))]
 mod operator_steps;
 mod outages;
