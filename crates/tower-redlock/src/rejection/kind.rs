@@ -101,8 +101,8 @@ pub enum RejectionKind {
     /// (400). The sender must hold a lock, and send the fencing token of that lock in this header.
     BadToken,
     /// `fences-unavailable` (503). The store of fencing tokens is unavailable, so the token can't
-    /// be checked. The request was not handled. With the status 500, the store has failed at the end
-    /// of the body, so the handler had begun.
+    /// be checked. The request was not handled. With the status 500, the store has failed at the
+    /// end of the body, so the handler had begun.
     FencesUnavailable,
     /// `bad-idempotency-key` (400). The request must have an `Idempotency-Key` of 1 to 255 visible
     /// ASCII characters, as [`key`](crate::idempotency::key) describes. If the service expects the
