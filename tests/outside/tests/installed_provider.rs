@@ -12,7 +12,8 @@ fn locks_work_over_tls_with_an_installed_crypto_provider() {
     // This is the line from the guide to the servers.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let redis = Redis::start();
-    let config = Config::servers([redis.tls()]).key_prefix("")
+    let config = Config::servers([redis.tls()])
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(Duration::from_secs(30))
         .server_deadline(Duration::from_secs(14));

@@ -10,7 +10,8 @@ use tower_redlock::idempotency::{Persistence, RedisRecords};
 
 fn redlock(server: Server) -> Redlock {
     // A busy machine needs seconds for a TLS handshake of a debug build.
-    let config = Config::servers([server]).key_prefix("")
+    let config = Config::servers([server])
+        .key_prefix("")
         .safety(Safety::Plain)
         .ttl(Duration::from_secs(30))
         .server_deadline(Duration::from_secs(14));

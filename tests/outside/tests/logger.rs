@@ -28,7 +28,8 @@ fn a_tls_handshake_does_not_call_the_logger() {
     log::set_logger(&TARGETS).unwrap();
     log::set_max_level(LevelFilter::Trace);
     let redis = Redis::start();
-    let config = Config::servers([redis.tls()]).key_prefix("").safety(Safety::Plain).build().unwrap();
+    let config =
+        Config::servers([redis.tls()]).key_prefix("").safety(Safety::Plain).build().unwrap();
 
     block_on(async {
         let redlock = Redlock::new(config);

@@ -14,7 +14,11 @@ fn an_application_locks_on_its_pool() {
     block_on(async {
         let manager = RedisConnectionManager::new(redis.url()).unwrap();
         let pool = Pool::builder().build(manager).await.unwrap();
-        let config = Config::servers([Server::from(pool)]).key_prefix("").safety(Safety::Plain).build().unwrap();
+        let config = Config::servers([Server::from(pool)])
+            .key_prefix("")
+            .safety(Safety::Plain)
+            .build()
+            .unwrap();
         let redlock = Redlock::new(config);
         let _layer = RedlockLayer::new(redlock.clone(), key::path());
         let guard = redlock.lock("order").await.unwrap();
