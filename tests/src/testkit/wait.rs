@@ -69,7 +69,9 @@ pub async fn eventually<P: ProbeResult>(
 /// Calls [`Redlock::provision`] until it succeeds, and returns its result. A single call needs an
 /// answer of every server, and on a busy machine the first connection to one may take too long.
 pub async fn provision(redlock: &Redlock) -> Provisioned {
-    eventually(HANG, "the servers to be provisioned", async || redlock.provision().await).await
+    // `tests/outside` includes this file, and does not enable the feature `test-util`.
+    let provision = async || redlock.provision_for_cli().await;
+    eventually(HANG, "the servers to be provisioned", provision).await
 }
 
 /// Waits until every server of the group answers. Otherwise a later test step could miss a server
