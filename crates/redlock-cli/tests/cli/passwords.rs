@@ -10,6 +10,7 @@ use tokio::process::{Child, Command};
 const README: &str = include_str!("../../../../deploy/README.md");
 const SHIPPED: &str = include_str!("../../../../deploy/redis/users.acl");
 const OF_COMPOSE: &str = include_str!("../../../../deploy/docker/users.acl");
+const GUIDE: &str = include_str!("../../../redlock-core/src/guide/servers.md");
 
 /// Starts a server on a socket in `folder`. The test kit would not read the users from a file.
 fn start(folder: &Path, users: &str) -> Child {
@@ -74,6 +75,11 @@ async fn the_commands_of_the_readme_give_each_user_a_password_that_works() {
         assert_eq!(ping(folder.path(), name, password).await, "PONG\n");
     }
     assert_ne!(user(&users, "operator").0, user(&users, "locker").0);
+}
+
+#[test]
+fn the_line_in_the_guide_has_the_placeholder_of_the_shipped_file() {
+    assert_eq!(user(GUIDE, "locker").0, user(SHIPPED, "locker").0);
 }
 
 /// Other tests run on the file of Compose.
