@@ -65,7 +65,8 @@ pub use crate::protocol::ring::RingScheme;
 /// use std::time::Duration;
 /// use redlock_core::Config;
 ///
-/// let config = Config::servers(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]).key_prefix("shop:")
+/// let config = Config::servers(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"])
+///     .key_prefix("shop:")
 ///     .ttl(Duration::from_secs(5))
 ///     .build()?;
 /// assert_eq!(config.ttl(), Duration::from_secs(5));
@@ -110,7 +111,7 @@ pub use crate::protocol::ring::RingScheme;
 /// # name certificates.
 /// # A server that Sentinels name has their list and its name in place of `host` and `port`:
 /// # servers = [{ primary = "mymaster", sentinels = ["redis://s1:26379", "redis://s2:26379", "redis://s3:26379"] }]
-/// # A Redis Cluster is one URL with its seeds:
+/// # A Redis Cluster is one URL with its seeds, and needs a prefix with a hash tag, such as "{shop-locks}:":
 /// # servers = ["rediss+cluster://locker:change-me@node-1,node-2"]
 /// # Groups of servers replace `servers`. Name them, so that their addresses can change.
 /// # cluster = [{ name = "eu", servers = ["redis://eu-1"] }, { name = "us", servers = ["redis://us-1"] }]

@@ -113,10 +113,11 @@ impl LockError {
     /// Returns whether the error is [`Unavailable`](ErrorKind::Unavailable) because another program
     /// keeps data of another type, such as a list, under the key.
     ///
-    /// Retries fail until that data is gone or [`key_prefix`](crate::config::ConfigBuilder::key_prefix) is
-    /// set. Other keys are not affected. If the other program keeps a string under the key, the
-    /// error is [`Contended`](ErrorKind::Contended) instead, because that program may use the
-    /// string as a lock.
+    /// Retries fail until that data is gone, so choose a
+    /// [`key_prefix`](crate::config::ConfigBuilder::key_prefix) that no other program uses. Other
+    /// keys are not affected. If the other program keeps a string under the key, the error is
+    /// [`Contended`](ErrorKind::Contended) instead, because that program may use the string as a
+    /// lock.
     #[must_use]
     pub fn is_occupied(&self) -> bool {
         self.is_unavailable() && are_occupied(&self.0.servers)

@@ -34,7 +34,7 @@ pub enum RingScheme {
     /// The placement of [lyokato/redlock](https://github.com/lyokato/redlock), bit for bit, so that
     /// Elixir services and this library can share locks.
     ///
-    /// To share locks, pass the whole key and set no
+    /// To share locks, pass the whole key and set the empty
     /// [`key_prefix`](crate::config::ConfigBuilder::key_prefix), because the Elixir library hashes the
     /// whole key, while this ring leaves the prefix out.
     ///

@@ -97,7 +97,8 @@ impl Redlock {
     ///
     /// let old = [Group::named("eu", ["redis://eu-1"])];
     /// let new = [Group::named("eu", ["redis://eu-1"]), Group::named("us", ["redis://us-1"])];
-    /// let redlock = Redlock::connect(Config::cluster(new).key_prefix("shop:").previous(old).epoch(1).build()?).await?;
+    /// let config = Config::cluster(new).key_prefix("shop:").previous(old).epoch(1).build()?;
+    /// let redlock = Redlock::connect(config).await?;
     /// redlock.finish_resharding().await?;
     /// # Ok(()) }
     /// ```

@@ -6,7 +6,7 @@ use crc::{CRC_16_XMODEM, Crc};
 
 use crate::config::server::{CheckedServer, Endpoint, Server};
 
-/// The key prefix of a configuration that has only clusters and sets none.
+/// The key prefix of a configuration that has only clusters, and chooses the empty one.
 pub(in crate::config) const DEFAULT_PREFIX: &str = "{locks}:";
 
 /// The number of slots of every cluster.

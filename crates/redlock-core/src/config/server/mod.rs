@@ -128,8 +128,8 @@ const DEFAULT_PORT: u16 = 6379;
 /// use redlock_core::Config;
 ///
 /// let cluster = Server::from("rediss+cluster://node-1,node-2:7000").username("locker").auth("secret");
-/// let config = Config::servers([cluster]).key_prefix("shop:").build()?;
-/// assert_eq!(config.key_prefix(), b"{locks}:");
+/// let config = Config::servers([cluster]).key_prefix("{shop}:").build()?;
+/// assert_eq!(config.key_prefix(), b"{shop}:");
 /// # Ok::<(), redlock_core::config::ConfigError>(())
 /// ```
 ///
