@@ -30,8 +30,8 @@ use crate::rejection::Rejection;
 use crate::store_call::in_time;
 
 /// The `started_at` that marks an attempt as an alias: the end of the year 9999. Stores list the
-/// oldest attempts first, so aliases come last. Versions of this crate that do not know aliases
-/// take an alias for a very recent attempt, so their recovery skips it.
+/// oldest attempts first, so aliases come last. Stored aliases have this value, and version 0.2.23
+/// recognizes an alias by it.
 const ALIAS_START: u64 = 253_402_300_799;
 
 #[derive(Clone, Copy, Debug)]
