@@ -85,7 +85,11 @@ pub enum CauseKind {
     /// [`previous`](crate::config::ConfigBuilder::previous) setting.
     Resharding,
     /// The key prefix was written in quotes, and other processes keep these quotes as a part of the
-    /// prefix. They therefore lock different keys from this process.
+    /// prefix. They therefore lock different keys from this process. To share their locks, keep the
+    /// quotes, as in `'"shop:"'`. The message also says how to drop them for good.
+    ///
+    /// The check misses such processes in the plain mode, if the Redis user may not read their keys,
+    /// or if they first use the server after this process has connected.
     QuotedPrefix,
 
     /// Any other reason. A later version may give it its own kind.
