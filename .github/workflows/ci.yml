@@ -40,7 +40,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # `.ci/run test` and `.ci/full` build the released versions
+          fetch-depth: 0 # `.ci/run test` builds the last release
       - name: Install Rust
         run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt --no-self-update
       - uses: Swatinem/rust-cache@v2
