@@ -42,7 +42,7 @@ pub(super) async fn abandoned(owner: &ScopeOwner, limit: Option<LimitAfterDiscon
     Box::pin(not_kept_alive_after(limit, owner.scope())).await;
 }
 
-async fn not_kept_alive_after(limit: Duration, scope: LockScope) {
+async fn not_kept_alive_after(limit: Duration, scope: &LockScope) {
     let keep_alive = scope.keep_alive();
     // `wait` resolves only for a closed tracker, which still hands out tokens.
     keep_alive.close();
@@ -55,7 +55,8 @@ async fn not_kept_alive_after(limit: Duration, scope: LockScope) {
     }
 }
 
-/// Logs that an abandoned handler is dropped, unless it goes on in the task of an inner layer.
+/// Logs that an abandoned handler was dropped, unless it goes on in the task of an inner layer. Until
+/// that drop, an inner layer also shares the locks if it polls its handler in place.
 pub(super) fn warn_of_drop(owner: &ScopeOwner, method: &Method) {
     if owner.is_shared() {
         return;

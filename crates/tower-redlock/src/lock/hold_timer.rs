@@ -10,7 +10,7 @@ use super::timer::sleep;
 
 /// Warns when the request has held its locks for an unusually long time, and again whenever that
 /// time has doubled.
-pub(super) async fn watch_hold(scope: LockScope) -> Infallible {
+pub(super) async fn watch_hold(scope: &LockScope) -> Infallible {
     let mut pause = MIN_SLOW_HOLDER_AGE;
     loop {
         sleep(pause).await;

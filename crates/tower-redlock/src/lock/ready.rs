@@ -25,8 +25,7 @@ pub(super) fn until_ready<'a>(
             // Most services are ready at once, so the timers are boxed when they are needed.
             rejection = async { Box::pin(end_of_wait(owner)).await } => return Err(rejection),
         }
-        let scope = owner.scope();
-        let mut held = scope.held();
+        let mut held = owner.scope().held();
         // Even with `Lost::Continue`, a handler never begins without its lock.
         if let Some(reason) = held.lost() {
             return Err(lost(reason));
@@ -43,10 +42,10 @@ async fn end_of_wait(owner: &ScopeOwner) -> Rejection {
     tokio::select! {
         biased;
         reason = owner.lost() => lost(reason),
-        () = server_stops(&scope) => Rejection::closing(),
+        () = server_stops(scope) => Rejection::closing(),
         _ = scope.settings().state.registry.shutdown.closing.wait() => Rejection::closing(),
-        () = client_has_left(&scope) => Rejection::closing(),
-        () = limit(&scope) => lost(LostReason::MaxHold),
+        () = client_has_left(scope) => Rejection::closing(),
+        () = limit(scope) => lost(LostReason::MaxHold),
     }
 }
 

@@ -12,7 +12,7 @@ use http::StatusCode;
 use redlock_core::Redlock;
 use redlock_core::testing::Cluster;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{Locked, RedlockLayer, key};
 
@@ -105,6 +105,28 @@ async fn an_argument_in_a_task_is_bound_by_max_hold() {
     sleep(LONG * 2).await;
 
     assert!(account.ensure(WRITE).is_err());
+    assert!(!is_held(&redlock, "account:7").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_argument_in_a_task_outlasts_a_stopped_handler_and_delays_no_shutdown() {
+    let redlock = Redlock::in_memory();
+    let (sender, mut accounts) = unbounded_channel();
+    let handler = async move |account: Account| {
+        sender.send(account).ok().unwrap();
+        std::future::pending::<()>().await;
+    };
+    let layer = locks(&redlock);
+    let app = Router::new().route("/{id}", post(handler)).layer(layer.clone());
+
+    timeout(MOMENT, send(app, with_key("/7", "1"))).await.unwrap_err();
+    let account = accounts.recv().await.unwrap();
+    timeout(LONG, layer.detached().finished()).await.expect("the handler is stopped");
+
+    sleep(LONG).await;
+    assert!(account.ensure(WRITE).is_ok());
+    drop(account);
+    sleep(MOMENT).await;
     assert!(!is_held(&redlock, "account:7").await);
 }
 

@@ -131,3 +131,15 @@ async fn only_the_layer_that_drops_a_handler_warns_and_at_most_once_a_minute() {
     }
     assert_eq!(log.lines("lost"), [""; 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_inner_layer_that_does_not_detach_hides_no_warning() {
+    own_process!();
+    let log = Log::listen(Level::WARN);
+    let gate = Gate::default();
+
+    abandon(any(gate.handler()).layer((limited(), unlocked())), Method::GET).await;
+    gate.dropped().await;
+
+    assert_eq!(log.lines("without a lock was stopped").len(), 1);
+}

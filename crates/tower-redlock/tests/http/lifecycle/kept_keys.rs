@@ -1,11 +1,14 @@
 //! A handler that is stopped halfway keeps its keys for one TTL, for its last statement.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::panic::resume_unwind;
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::{Body, Bytes, to_bytes};
 use axum::routing::{MethodRouter, post};
+use futures_util::stream;
 use http::request::Parts;
 use http::{Request, StatusCode};
 use redlock_core::Redlock;
@@ -13,7 +16,7 @@ use redlock_core::testing::Cluster;
 use redlock_tests::{Fleet, HANG};
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
-use tower_redlock::layer::Disconnect;
+use tower_redlock::layer::{Disconnect, Hold};
 use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::is_held;
@@ -100,6 +103,19 @@ async fn a_handler_that_loses_one_lock_keeps_the_other_and_leaves_the_new_holder
 
     successor.release().await;
     assert_kept(&cluster, &["to"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_body_that_reaches_its_limit_keeps_its_key() {
+    let cluster = Cluster::new(1);
+    let export = async || Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
+    let layer = lock(&cluster.redlock(), "export").hold(Hold::Body).max_hold(5 * SECOND).unwrap();
+    let app = Router::new().route("/", post(export).layer(layer));
+
+    let response = send(app, Request::post("/")).await;
+    to_bytes(response.into_body(), 100).await.unwrap_err();
+
+    assert_kept(&cluster, &["export"]).await;
 }
 
 #[tokio::test(start_paused = true)]
