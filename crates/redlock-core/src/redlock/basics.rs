@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::fork::ProcessContext;
 use super::{Redlock, nodes};
-use crate::config::Config;
+use crate::config::{Config, LEAVING_TIME};
 use crate::error::LockError;
 use crate::key::{IntoKey, Key};
 use crate::lease::Lease;
@@ -130,7 +130,8 @@ impl Redlock {
     /// Creates a lock service and waits until a majority of every group votes.
     ///
     /// If a majority is in [quarantine](crate::config::Safety::Guarded), this method waits for the end of
-    /// the quarantine, which takes up to one [`max_ttl`](crate::config::ConfigBuilder::max_ttl).
+    /// the quarantine, which takes up to one [`max_ttl`](crate::config::ConfigBuilder::max_ttl), and 3
+    /// seconds more after a failover.
     ///
     /// ```no_run
     /// # async fn start() -> Result<(), Box<dyn std::error::Error>> {
@@ -153,7 +154,8 @@ impl Redlock {
     pub async fn connect(config: Config) -> Result<Self, LockError> {
         let redlock = Self::new(config);
         let mut deadline = Instant::now() + redlock.config().timing.startup_deadline();
-        let after_quarantine = deadline + redlock.config().quarantine();
+        // The quarantine of a promoted replica is longer, also behind a plain address.
+        let after_quarantine = deadline + redlock.config().quarantine() + LEAVING_TIME;
         loop {
             let Err(error) = redlock.ready().await else { return Ok(redlock) };
             if error.is_quarantined() {

@@ -132,6 +132,23 @@ async fn a_failover_behind_the_fixed_address_of_a_pool_gives_no_second_holder() 
     grants_no_second_lock(on_pool).await;
 }
 
+#[tokio::test]
+async fn connect_waits_for_the_whole_quarantine_of_a_promoted_server() {
+    let scene = Scene::start().await;
+    let config = with_ttl(scene.address.url(), 2 * SECOND).build().unwrap();
+    scene.fail_over().await;
+
+    let connected = eventually(HANG, "an answer of the server", async || {
+        match Redlock::connect(config.clone()).await {
+            Err(error) if !error.is_quarantined() => Err(error),
+            decided => Ok(decided),
+        }
+    })
+    .await;
+
+    assert!(connected.is_ok(), "{connected:?}");
+}
+
 /// The rival stays with the previous primary, on which the holder's key expires.
 #[tokio::test]
 async fn a_holder_loses_a_lock_that_ends_within_the_pause_of_a_crowded_primary() {
