@@ -19,7 +19,7 @@ pub(crate) fn is_postgres(url: &str) -> bool {
     url.starts_with("postgres")
 }
 
-/// Connects to a database and creates or updates its tables. Creates a missing SQLite file.
+/// Connects to a database and creates or updates its tables.
 pub(crate) async fn open(url: &str) -> Result<AnyPool, sqlx::Error> {
     install_default_drivers();
     let options = AnyPoolOptions::new().acquire_timeout(ACQUIRE_TIMEOUT);
@@ -48,14 +48,7 @@ pub(crate) async fn open(url: &str) -> Result<AnyPool, sqlx::Error> {
         let options = options.max_connections(4).after_connect(|connection, _| {
             Box::pin(async move { connection.execute(SET_UP_SQLITE).await.map(drop) })
         });
-        let create = if url.contains("mode=") {
-            ""
-        } else if url.contains('?') {
-            "&mode=rwc"
-        } else {
-            "?mode=rwc"
-        };
-        options.connect(&format!("{url}{create}")).await?
+        options.connect(url).await?
     };
     migrate(&pool).await?;
     Ok(pool)

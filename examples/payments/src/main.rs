@@ -61,8 +61,9 @@ use crate::store::Store;
 const VARIABLES: &str = "\
 Environment variables (examples/payments/README.md lists all of them):
   PAYMENTS_ADDR      Address to listen on [default: 127.0.0.1:3000]
-  DATABASE_URL       SQLite or PostgreSQL URL [default: sqlite://payments.db]
+  DATABASE_URL       SQLite or PostgreSQL URL [default: sqlite://payments.db?mode=rwc]
   REDLOCK_SERVERS    Redis servers for the locks [default: locks in memory]
+  REDLOCK_KEY_PREFIX Prefix of the keys on those servers [required with them]
   PAYMENTS_PROVIDER  http:// URL of the payment provider [default: a simulated provider]";
 
 /// An example service that charges each payment once. Open its address in a browser to try it.
@@ -146,7 +147,8 @@ async fn serve_payments(own_servers: Option<Vec<RedisServer>>) -> Result<(), Box
         let database = without_password(&settings.database);
         format!(
             "can't open the database `{database}`: {error}. Set DATABASE_URL to the database that has \
-             the payments so far, or in a new service to one that can be written, such as `sqlite://payments.db`"
+             the payments so far, or in a new service to one that can be written, such as \
+             `sqlite://payments.db?mode=rwc`"
         )
     })?;
     let (redlock, locks) = connect_locks(own_servers, settings.lock_servers)?;

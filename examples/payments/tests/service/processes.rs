@@ -253,6 +253,7 @@ fn an_invalid_setting_is_reported_with_an_example_and_without_passwords() {
         ("DATABASE_URL", "mysql://pay:s3cret@db/pay", "sqlite://payments.db"),
         ("DATABASE_URL", "postgres://pay:s3/cr@s3cret@db.example:port/pay", "sqlite://payments.db"),
         ("DATABASE_URL", "sqlite:///no/such/directory.db", "can be written"),
+        ("DATABASE_URL", "sqlite://missing.db", "has the payments so far"),
         ("REDLOCK_SERVERS", "redis://:s3cret@a,redis://:s3cret@b", "name 1 or 3"),
         ("REDLOCK_SERVER", "redis://a", "REDLOCK_SERVERS"),
     ] {

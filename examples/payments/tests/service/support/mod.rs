@@ -30,7 +30,9 @@ pub struct Database {
 impl Database {
     pub fn sqlite() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let url = format!("sqlite://{}", directory.path().join("payments.db").display());
+        let file = directory.path().join("payments.db");
+        std::fs::File::create(&file).unwrap();
+        let url = format!("sqlite://{}", file.display());
         Self { _directory: Some(directory), ..Self::at(url) }
     }
 

@@ -58,8 +58,7 @@ async fn authenticate(mut request: Request, next: Next) -> Result<Response, Stat
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().log_internal_errors(false).init();
     let redlock = Redlock::new(Config::from_env()?.build()?);
-    // In production, use an absolute path on a disk that outlives your deployments. A missing
-    // file is created empty without a warning, so earlier payments are charged again if retried.
+    // In production, use an absolute path on a disk that outlives your deployments.
     let records = SqlRecords::connect("sqlite://payments.db").await?;
     records.create_table().await?;
 
