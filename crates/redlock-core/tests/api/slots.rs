@@ -36,8 +36,8 @@ async fn requests_keep_their_order_while_a_permit_stays_locked_after_its_guard_i
         let (_cluster, [redlock, _]) = service(3).await;
         let permit = || redlock.lock("export").permits(2).wait(60 * SECOND);
         let held = [
-            permit().min_hold(10 * SECOND).await.unwrap(),
-            permit().min_hold(10 * SECOND).await.unwrap(),
+            permit().min_hold(10 * SECOND).renew(false).await.unwrap(),
+            permit().min_hold(10 * SECOND).renew(false).await.unwrap(),
         ];
         let mut waiting = Vec::new();
 

@@ -147,14 +147,15 @@ async fn a_service_that_is_not_a_local_demo_has_no_route_that_books_a_request_tw
 
     provider.answer(201);
     for (variable, value) in [
-        ("REDLOCK_KEY_PREFIX", "\"\""),
         ("REDLOCK_SERVERS", &*fleet.urls().join(",")),
         ("PAYMENTS_PROVIDER", &provider.url),
         ("PAYMENTS_HOSTS", "pay.example"),
         ("PAYMENTS_HOSTS", "*"),
         ("PAYMENTS_ADDR", "0.0.0.0:0"),
     ] {
-        let service = Service::start(command(&database).env(variable, value));
+        let mut command = command(&database);
+        let service =
+            Service::start(command.env("REDLOCK_KEY_PREFIX", "\"\"").env(variable, value));
 
         assert_eq!(service.get("/demo").await.body["local_demo"], false, "{variable}");
 

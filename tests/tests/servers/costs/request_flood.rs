@@ -25,7 +25,7 @@ async fn a_flood_of_requests_for_one_key_is_refused_without_load_on_the_servers(
     let config = Config::servers(fleet.urls()).key_prefix("").ttl(LONG_TTL).max_ttl(LONG_TTL);
     let redlock = Redlock::new(config.server_deadline(Duration::from_secs(15)).build().unwrap());
     provision(&redlock).await;
-    let held = redlock.lock("order").await.unwrap();
+    let held = redlock.lock("order").renew(false).await.unwrap();
     let mut waiters: Vec<_> =
         (0..WAITERS).map(|_| redlock.lock("order").wait(LONG_TTL).into_future()).collect();
 

@@ -8,8 +8,15 @@ use tower_redlock::idempotency::{IdempotencyLayer, SqlRecords};
 use crate::support::{redlock_on, text};
 use crate::{Work, keyed, send};
 
+/// The printed statements that move the records of the schema `acme` to `public`.
+fn printed_merge() -> String {
+    let page = include_str!("../../../src/idempotency/store/sql/mod.rs");
+    let mut blocks = page.split("```").filter_map(|block| block.strip_prefix("sql"));
+    blocks.find(|block| block.contains("acme.idempotency_records")).unwrap().replace("///", "")
+}
+
 #[tokio::test]
-async fn retries_run_again_with_a_table_in_each_schema_and_not_with_one_shared_table() {
+async fn retries_run_again_with_a_table_in_each_schema_and_not_after_the_tables_are_merged() {
     let fleet = Fleet::start(1).await;
     let server = Postgres::start();
     // With one connection, the store always gets the path that the test has set last.
@@ -33,12 +40,15 @@ async fn retries_run_again_with_a_table_in_each_schema_and_not_with_one_shared_t
 
     assert_eq!(receipt("acme", "repeated").await, "1");
     assert_eq!(receipt("globex", "repeated").await, "2");
+    assert_eq!(receipt("globex", "earlier").await, "3");
 
     run(format!("SET search_path = public; {create_table}")).await;
     for schema in ["acme", "globex"] {
-        run(format!("DROP TABLE {schema}.idempotency_records")).await;
+        run(printed_merge().replace("acme", schema)).await;
     }
-
-    assert_eq!(receipt("acme", "later").await, "3");
-    assert_eq!(receipt("globex", "later").await, "3");
+    for schema in ["acme", "globex"] {
+        assert_eq!(receipt(schema, "repeated").await, "1");
+        assert_eq!(receipt(schema, "earlier").await, "3");
+        assert_eq!(receipt(schema, "later").await, "4");
+    }
 }
