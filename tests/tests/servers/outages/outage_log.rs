@@ -164,7 +164,7 @@ async fn a_failed_server_check_logs_one_warning_per_server() {
 }
 
 #[tokio::test]
-async fn errors_after_close_are_not_reported_as_an_outage() {
+async fn errors_after_a_shutdown_are_not_reported_as_an_outage() {
     own_process!();
     let log = Log::listen(Level::INFO);
     let fleet = Fleet::start(3).await;
@@ -174,10 +174,11 @@ async fn errors_after_close_are_not_reported_as_an_outage() {
     for number in 0..16 {
         held.push(redlock.lock(format!("order:{number}")).await.unwrap());
     }
+    let token = &held[0].token().clone();
+    drop(held);
     // A busy machine may have lost a connection.
     let before = log.text();
     redlock.shutdown(HANG).await;
-    let token = held[0].token();
     let errors = [
         redlock.try_lock("order").await.unwrap_err(),
         redlock.inspect("order").await.unwrap_err(),

@@ -93,7 +93,7 @@ async fn a_killed_primary_allows_no_second_lock_and_its_replica_grants_the_next_
     let holder = provisioned(&sentinels).await;
     let rival = redlock(sentinels.url());
     all_answer(&rival).await;
-    let guard = holder.lock("order").wait(HANG).await.unwrap();
+    let guard = holder.lock("order").renew(false).wait(HANG).await.unwrap();
     let primary = sentinels.primary().await;
 
     primary.kill();
@@ -116,7 +116,9 @@ async fn a_former_primary_that_never_became_a_replica_grants_no_lock_that_it_lac
     let former = sentinels.primary().await;
     former.pause();
     let next = redlock(sentinels.url());
-    let guard = eventually(HANG, "the next primary", async || next.try_lock("order").await).await;
+    let guard =
+        eventually(HANG, "the next primary", async || next.try_lock("order").renew(false).await)
+            .await;
     former.resume();
     sentinels.fail_over_now().await;
     assert_eq!(sentinels.primary().await.port(), former.port());

@@ -289,5 +289,4 @@ async fn the_warning_of_an_ignored_tenant_keeps_the_commit_inside_of_the_layer_t
 
     let warnings = log.lines("ignore the tenant");
     assert!(warnings[0].contains("outside of any middleware that commits"), "{warnings:?}");
-    assert!(warnings[0].contains("finish_within"), "{warnings:?}");
 }

@@ -262,7 +262,7 @@ fn stacks(server: SocketAddr) -> Vec<(&'static str, Router, bool)> {
         ("read body", backend().layer(ReadBodyLayer::new(MAX, HANG)), false),
         ("retry", retrying(), false),
         ("idempotency", backend().layer(once()), true),
-        ("idempotency twice", backend().layer(once()).layer(once()), true),
+        ("idempotency twice", backend().layer(once()).layer(once().service("outer")), true),
         ("idempotency and relay", relay(server, None).layer(once()), true),
         ("idempotency and retry", retrying().layer(once()), true),
     ]
