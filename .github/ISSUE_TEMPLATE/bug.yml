@@ -12,7 +12,7 @@ body:
     id: version
     attributes:
       label: Crate and version
-      placeholder: tower-redlock 0.2.23
+      placeholder: tower-redlock 0.3.0
     validations:
       required: true
 

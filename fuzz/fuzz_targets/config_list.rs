@@ -7,9 +7,11 @@ use redlock_core::Config;
 use redlock_core::config::ConfigBuilder;
 
 fuzz_target!(|text: &str| {
-    let servers = Config::from_vars([("REDLOCK_SERVERS", text), ("REDLOCK_KEY_PREFIX", "\"\"")]).and_then(ConfigBuilder::build);
+    let servers = Config::from_vars([("REDLOCK_SERVERS", text), ("REDLOCK_KEY_PREFIX", "\"\"")])
+        .and_then(ConfigBuilder::build);
     let lines = text.lines().filter_map(|line| line.split_once('='));
-    let variables = [("REDLOCK_SERVERS", "redis://a"), ("REDLOCK_KEY_PREFIX", "app:")].into_iter().chain(lines);
+    let variables =
+        [("REDLOCK_SERVERS", "redis://a"), ("REDLOCK_KEY_PREFIX", "app:")].into_iter().chain(lines);
     let variables = Config::from_vars(variables).and_then(ConfigBuilder::build);
     let from_file = serde_json::from_str::<Config>(text).map_err(|error| error.to_string());
     let [servers, variables] =

@@ -40,7 +40,7 @@ async fn ls_lists_the_locks_of_a_majority_and_only_reads() {
 
     let redlock = holder(&fleet).await;
     let locks = redlock.lock_all(["job", "order:1", "order:2"]).ttl(LONG_TTL).wait(HANG);
-    let locks = locks.await.unwrap();
+    let locks = locks.renew(false).await.unwrap();
     eventually(HANG, "all votes", async || fleet.total_keys().await == 9).await;
     let token = fleet[0].get("app:job").await.unwrap();
     for server in &fleet {

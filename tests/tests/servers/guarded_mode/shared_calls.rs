@@ -20,7 +20,7 @@ async fn with_entries(server: &RedisServer, url: &str) -> Redlock {
     provision(&redlock).await;
     keep_entries([server], &redlock).await;
     // The server learns the script.
-    redlock.lock("app:first").wait(HANG).await.unwrap().release().await;
+    redlock.lock("app:first").renew(false).wait(HANG).await.unwrap().release().await;
     redlock
 }
 

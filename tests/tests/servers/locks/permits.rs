@@ -77,7 +77,7 @@ async fn the_last_free_permit_is_found_by_one_look_at_all_of_them() {
     held.pop().unwrap().release().await;
     eventually(HANG, "every answer", async || fleet.total_keys().await == 7 * 3).await;
     fleet.reset_stats().await;
-    let _guard = redlock.try_lock("provider").permits(8).await.unwrap();
+    let _guard = redlock.try_lock("provider").permits(8).renew(false).await.unwrap();
     let commands = fleet.commands().await;
 
     // At most one permit of another process is tried.

@@ -27,7 +27,7 @@ async fn a_lock_is_granted_although_tcp_has_to_repeat_its_packets() {
 
     proxies.iter().for_each(Proxy::hold_open_connections);
     let before = accepted();
-    let mut locking = pin!(redlock.try_lock("order").into_future());
+    let mut locking = pin!(redlock.try_lock("order").renew(false).into_future());
     let locked = in_step_with(&fleet, async {
         assert!(timeout(Duration::from_millis(250), &mut locking).await.is_err());
         proxies.iter().for_each(Proxy::release);
