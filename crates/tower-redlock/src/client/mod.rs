@@ -27,7 +27,7 @@
 //! let client = ServiceBuilder::new().layer(RetryLayer::new()).service(service);
 //!
 //! // Another process holds the lock for five seconds. The first attempt gets a 423.
-//! let _held = redlock.lock("account:7").ttl(Duration::from_secs(5)).await?;
+//! let _held = redlock.lock("account:7").ttl(Duration::from_secs(5)).renew(false).await?;
 //! let response = client.oneshot(Request::post("/accounts/7").body(Body::empty())?).await?;
 //! assert_eq!(response.status(), StatusCode::OK);
 //! assert!(response.extensions().get::<Tries>().is_some_and(|tries| tries.get() > 1));
