@@ -6,6 +6,7 @@ mod ledger;
 mod payments;
 mod request;
 pub(crate) mod service;
+mod stops;
 
 pub(crate) use callers::Callers;
 pub use callers::Charges;

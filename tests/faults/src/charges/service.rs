@@ -6,7 +6,8 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
-use axum::routing::{get, post};
+use axum::middleware::from_fn_with_state;
+use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
@@ -19,6 +20,7 @@ use tower_redlock::{LockScope, RedlockLayer};
 
 use super::ledger::Ledger;
 use super::payments::Shop;
+use super::stops::{self, Stops};
 use crate::Switch;
 use crate::processes::{Job, READY};
 use crate::report::Tally;
@@ -33,6 +35,7 @@ struct App {
     ledger: Ledger,
     /// The accounts of the running handlers.
     running: Arc<Mutex<Vec<String>>>,
+    stops: Stops,
     ttl: Duration,
 }
 
@@ -42,20 +45,26 @@ pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receive
     // Handlers panic on purpose.
     std::panic::set_hook(Box::new(|_| ()));
     let ledger = Ledger::open(&job.folder).await.expect("the ledger can be opened");
-    let app = App { ledger: ledger.clone(), running: Arc::default(), ttl: job.options.ttl };
+    let ttl = job.options.ttl;
+    let stops = Stops::new(ttl);
+    let app = App { ledger: ledger.clone(), running: Arc::default(), stops: stops.clone(), ttl };
     let locked = RedlockLayer::new(redlock.clone(), lock_key)
         .wait(Duration::from_secs(5))
         .on_disconnect(Disconnect::Detach);
     let detached = locked.detached();
     let charge = match job.options.lock {
-        Switch::On => post(charge).layer(locked),
+        Switch::On => {
+            let watched = post(charge).layer(from_fn_with_state(stops.clone(), stops::inside));
+            MethodRouter::<App>::layer(watched, locked)
+        }
         Switch::Off => post(charge),
     };
-    let (shop, pay) = Shop::open(redlock, job).await;
+    let (shop, pay) = Shop::open(redlock, job, &stops).await;
     let router = Router::new()
         .route("/charges", charge)
         .route("/payments", pay)
         .route("/running/{account}", get(running))
+        .layer(from_fn_with_state(stops.clone(), stops::outside))
         .layer(CatchPanicLayer::new())
         .with_state(app);
     let listener = TcpListener::bind(("127.0.0.1", job.port)).await.expect("the port is free");
@@ -67,7 +76,9 @@ pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receive
     served.expect("the service runs");
     detached.finished().await;
     ledger.close().await;
-    shop.close().await
+    let recovered = shop.close().await;
+    stops.wait_for_kept_keys().await;
+    recovered
 }
 
 fn lock_key(parts: &Parts) -> Result<String, Answer> {
@@ -79,9 +90,10 @@ fn header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// The number of handlers that run for an account.
+/// The number of handlers that run for an account. One that was stopped counts while it keeps its key.
 async fn running(State(app): State<App>, Path(account): Path<String>) -> String {
-    app.running.lock().iter().filter(|running| **running == account).count().to_string()
+    let running = app.running.lock().iter().filter(|running| **running == account).count();
+    (running + usize::from(app.stops.keep_keys())).to_string()
 }
 
 /// Counts a handler while it runs.
