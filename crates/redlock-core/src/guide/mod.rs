@@ -53,7 +53,6 @@ pub mod default_mode {}
 /// [leader]: crate::guide::leader_election#blocking-work
 /// [quarantine]: crate::guide::default_mode
 /// [stalls]: crate::guide::servers#a-server-that-stalls
-/// [capacity]: crate::guide::servers#waiting-out-the-pause
 #[doc = include_str!("timing.md")]
 ///
 /// ## In the API
