@@ -161,11 +161,8 @@ pub mod grpc {}
 /// [metrics](redlock_core::status#metrics) of `redlock-core`.
 pub mod monitoring {}
 
-/// [disconnects]: crate::guide::placement#disconnects
-/// [idempotency]: crate::guide::charging_once
 /// [more]: crate::guide::more_keys
 /// [refused lock]: crate::guide::interrupted_requests#refused-locks
-/// [scheduled jobs]: redlock_core::guide::scheduled_jobs
 /// [sessions]: crate::guide::recipes#one-request-per-session
 /// [sharing]: crate::guide::more_keys#sharing-a-key
 /// [tenant]: crate::guide::more_keys#add-the-tenant
@@ -181,7 +178,6 @@ pub mod keys {}
 /// [keys]: crate::guide::keys
 /// [kinds]: redlock_core::guide::sharing
 /// [prefix]: redlock_core::guide::one_server
-/// [quarantine]: redlock_core::guide::default_mode
 /// [transactions]: crate::guide::placement#transactions
 /// [changing]: crate::guide::keys#changing-a-key
 #[doc = include_str!("more_keys.md")]
@@ -266,7 +262,6 @@ pub mod placement {}
 pub mod recipes {}
 
 /// [capacity]: crate::guide#in-the-repository
-/// [interrupted]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 /// [urls]: redlock_core::guide::one_server#which-url-to-use
 /// [cut off]: redlock_core::guide::failovers#a-primary-that-is-cut-off
 /// [min replicas]: redlock_core::guide::failovers#where-nothing-protects
