@@ -8,11 +8,12 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -162,7 +163,8 @@ impl AddressProbe {
     /// Returns the check for a connection that has just reached the server with this run id.
     pub(crate) fn check(self: &Arc<Self>, run_id: Arc<str>) -> AddressCheck {
         let watching = Arc::clone(self).watch(run_id, Instant::now());
-        AddressCheck { probe: Arc::clone(self), watching: Ok(Box::pin(watching)) }
+        let watching = FuturesUnordered::from_iter([watching.boxed()]);
+        AddressCheck { probe: Arc::clone(self), watching: Ok(watching) }
     }
 
     /// Sends each probe that no other connection has sent. Returns the reason to end the connection
@@ -239,8 +241,9 @@ impl fmt::Debug for AddressProbe {
 /// The part of one connection in the probes of its address.
 pub(crate) struct AddressCheck {
     probe: Arc<AddressProbe>,
-    /// The future that sends the probes. It is replaced by `Err` once the primary has moved.
-    watching: Result<Pin<Box<dyn Future<Output = Cause> + Send>>, Cause>,
+    /// The future that sends the probes. It is replaced by `Err` once the primary has moved. The
+    /// set polls it only when it was woken, which spares each batch the poll of a timer and a channel.
+    watching: Result<FuturesUnordered<BoxFuture<'static, Cause>>, Cause>,
 }
 
 impl AddressCheck {
@@ -256,7 +259,7 @@ impl AddressCheck {
         is_waiting: bool,
     ) -> Result<(), Cause> {
         let watching = self.watching.as_mut().map_err(|moved| moved.clone())?;
-        if is_waiting && let Poll::Ready(moved) = watching.as_mut().poll(cx) {
+        if is_waiting && let Poll::Ready(Some(moved)) = watching.poll_next_unpin(cx) {
             self.watching = Err(moved.clone());
             return Err(moved);
         }
