@@ -143,7 +143,7 @@ async fn handshake(
 
     let connector = TlsConnector::from(Arc::clone(&config));
     match connector.connect(name.clone(), connection).await {
-        Err(error) if tls.shares_sessions() && is_refusal(&error) => {}
+        Err(error) if is_refusal(&error) => {}
         result => return result.map(Box::new),
     }
 

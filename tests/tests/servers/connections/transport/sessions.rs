@@ -1,11 +1,13 @@
 //! The resumption of TLS sessions, and servers that refuse it.
 
+use std::fs;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use redlock_core::config::Server;
 use redlock_core::{Config, Redlock};
 use redlock_tests::{HANG, LONG_TTL, Proxy, RedisServer, eventually, provision};
+use tempfile::NamedTempFile;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -35,6 +37,17 @@ async fn with_session(deadline: Duration) -> (Redlock, Proxy, RedisServer) {
     let server = options.start().await;
     let proxy = Proxy::in_front_of(&server).await;
     let redlock = redlock_with(deadline, [Server::from(proxy.url()).tls_ca(server.ca_pem())]);
+    can_lock(&redlock).await;
+    (redlock, proxy, server)
+}
+
+/// The same with the authority in a file, which each connection reads again.
+async fn with_session_and_file(authority: &NamedTempFile) -> (Redlock, Proxy, RedisServer) {
+    let options = RedisServer::options().tls_only().config("tls-protocols", "TLSv1.2");
+    let server = options.start().await;
+    let proxy = Proxy::in_front_of(&server).await;
+    fs::write(authority, server.ca_pem()).unwrap();
+    let redlock = redlock_with(PATIENT, [Server::from(proxy.url()).tls_ca_file(authority.path())]);
     can_lock(&redlock).await;
     (redlock, proxy, server)
 }
@@ -178,4 +191,29 @@ async fn a_refused_connection_and_a_timeout_keep_the_session() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_unchanged_authority_file_keeps_the_session() {
+    let authority = NamedTempFile::new().unwrap();
+    let (redlock, proxy, _server) = with_session_and_file(&authority).await;
+    let (silent, port) = listener().await;
+
+    proxy.lead_new_connections_to_ports(&[port]);
+    proxy.cut().await;
+    let (mut connection, _) = while_locking(&redlock, silent.accept()).await.unwrap();
+
+    assert!(offers_session(&mut connection).await);
+}
+
+#[tokio::test]
+async fn a_session_does_not_outlive_the_trust_in_its_server() {
+    let authority = NamedTempFile::new().unwrap();
+    let (redlock, proxy, _server) = with_session_and_file(&authority).await;
+    let stranger = RedisServer::options().tls_only().start().await;
+
+    fs::write(&authority, stranger.ca_pem()).unwrap();
+    proxy.cut().await;
+
+    cannot_lock(&redlock, &["signed by an unknown authority"]).await;
 }
