@@ -123,7 +123,7 @@ async fn options_replace_the_variables_of_the_services() {
     let run = ["run", "--wait", WAIT, "--min-hold", "1h", "job", "--", "true"];
 
     assert_eq!(key(&run).await, ["app:job"]);
-    assert_eq!(key(&[&["--key-prefix", ""], &run[..]].concat()).await, ["app:job", "job"]);
+    assert_eq!(key(&[&["--key-prefix", "b:"], &run[..]].concat()).await, ["app:job", "b:job"]);
 
     let mut misspelled = redlock(&fleet, &["doctor"]);
     misspelled.env("REDLOCK_KEYPREFIX", "app:");

@@ -5,7 +5,7 @@ use redlock_tests::{Fleet, HANG, eventually, guarded_config, provision};
 use tokio::process::Command;
 
 use super::config_file::Folder;
-use super::{answered, ended, redlock, with_servers};
+use super::{WAIT, answered, ended, redlock, with_servers};
 
 const JOB: [&str; 5] = ["run", "job", "--", "echo", "ran"];
 
@@ -79,4 +79,40 @@ async fn doctor_runs_without_a_prefix_and_names_those_in_use() {
     let refused = ended(folder.configured("ls")).await;
     assert_eq!(refused.code, Some(64), "{refused:?}");
     assert!(refused.stderr.contains("key_prefix"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn an_empty_option_does_not_override_the_prefix_of_the_variable() {
+    let fleet = Fleet::start(1).await;
+    for arguments in [&JOB[..], &["ls"], &["provision"], &["doctor"]] {
+        for empty in ["", "\"\""] {
+            let mut command = redlock(&fleet, &[&["--key-prefix", empty][..], arguments].concat());
+            command.env("REDLOCK_KEY_PREFIX", "app:");
+
+            let refused = ended(command).await;
+
+            assert_eq!(refused.code, Some(64), "{refused:?}");
+            assert_eq!(refused.stdout, "");
+            assert!(refused.stderr.contains(r#"REDLOCK_KEY_PREFIX is "app:""#), "{refused:?}");
+            assert!(refused.stderr.contains("remove the option"), "{refused:?}");
+        }
+    }
+    assert_eq!(fleet.total_keys().await, 0);
+}
+
+#[tokio::test]
+async fn an_empty_option_runs_the_job_if_the_variable_has_no_prefix() {
+    let fleet = Fleet::start(1).await;
+    for variable in ["", " ", "\"\"", "''"] {
+        let job = || {
+            let arguments = ["--key-prefix", "", "run", "--wait", WAIT, "job", "--", "echo", "ran"];
+            let mut command = redlock(&fleet, &arguments);
+            command.env("REDLOCK_KEY_PREFIX", variable);
+            command
+        };
+
+        let run = answered(job).await;
+
+        assert_eq!(run.stdout, "ran\n", "{variable:?}: {run:?}");
+    }
 }
