@@ -250,8 +250,26 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
         }
         _ => url.into(),
     };
-    let records = in_time(database, STORE_WAIT, SqlRecords::connect(&url)).await?;
+    let connect = async { SqlRecords::connect(&url).await.map_err(|error| for_reader(error.into(), &url)) };
+    let records = in_time(database, STORE_WAIT, connect).await?;
     Ok(Backend::Sql(records.keep_expired()))
+}
+
+/// Replaces the error about a missing SQLite file, which tells a new service to create the file.
+#[cfg(feature = "sql")]
+fn for_reader(error: Box<dyn Error + Send + Sync>, url: &str) -> Box<dyn Error + Send + Sync> {
+    use std::io;
+    use std::path::absolute;
+
+    let Some(rest) = url.strip_prefix("sqlite:") else { return error };
+    let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+    if cause.map(io::Error::kind) != Some(io::ErrorKind::NotFound) {
+        return error;
+    }
+    let path = rest.split_once('?').map_or(rest, |(path, _)| path);
+    let path = path.trim_start_matches("//").trim_start_matches("file:");
+    let file = absolute(path).unwrap_or_else(|_| path.into());
+    format!("the file {} does not exist", file.display()).into()
 }
 
 #[cfg(not(feature = "sql"))]

@@ -35,6 +35,7 @@ async fn a_missing_file_is_not_created_and_the_error_has_its_absolute_path() {
         let error = SqlRecords::connect(url).await.unwrap_err().to_string();
 
         assert!(error.contains(&format!("{} does not exist", file.display())), "{url}: {error}");
+        assert!(error.contains("`touch`"), "{url}: {error}");
         assert!(!file.exists(), "{url}");
     }
 }

@@ -1,6 +1,7 @@
 //! The file that the URL of a SQLite database names.
 
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf, absolute};
 
 use percent_encoding::percent_decode_str;
@@ -56,13 +57,14 @@ fn create_for_owner(path: &Path) -> Result<(), sqlx::Error> {
     Err(sqlx::Error::Configuration(fix.into()))
 }
 
+/// The cause has the kind `NotFound`, by which `redlock records` gives a reader other advice.
 fn missing(path: &Path) -> sqlx::Error {
     let fix = format!(
         "the SQLite file {} does not exist: name the file that has the records, or for a new \
          service create this one with `touch` and `chmod 600`",
         shown(path)
     );
-    sqlx::Error::Configuration(fix.into())
+    sqlx::Error::Configuration(io::Error::new(io::ErrorKind::NotFound, fix).into())
 }
 
 fn shown(path: &Path) -> String {
