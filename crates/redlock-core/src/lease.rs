@@ -175,7 +175,10 @@ impl Lease {
             LeaseState::Lost(reason) => Err(self.0.lost_error(reason)),
             LeaseState::Released => Err(LockError::released()),
             LeaseState::Held | LeaseState::Jeopardy => match self.remaining() {
-                left if left < remaining => Err(LockError::too_little(left, remaining)),
+                left if left < remaining => {
+                    let ttl = self.0.validity.lock().ttl();
+                    Err(LockError::too_little(left, remaining, ttl))
+                }
                 _ => Ok(()),
             },
         }

@@ -363,8 +363,13 @@ impl LockError {
         Self::new(ErrorKind::Lost, "the lock was released").of_held_lock()
     }
 
-    pub(crate) fn too_little(left: Duration, needed: Duration) -> Self {
-        let reason = format!("only {left:.1?} of the lease are left, and {needed:.1?} are needed");
+    pub(crate) fn too_little(left: Duration, needed: Duration, ttl: Duration) -> Self {
+        let fact = format!("only {left:.1?} of the lease are left, and {needed:.1?} are needed");
+        let reason = if needed < ttl {
+            fact
+        } else {
+            format!("{fact}, which a TTL of {ttl:.1?} never leaves: set a longer `ttl`")
+        };
         Self::new(ErrorKind::Expired, reason).of_held_lock()
     }
 

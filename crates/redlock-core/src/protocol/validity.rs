@@ -305,6 +305,10 @@ impl Validity {
         self.state == State::Released && now < self.valid_until
     }
 
+    pub(crate) fn ttl(&self) -> Duration {
+        self.terms.ttl
+    }
+
     pub(crate) fn is_renewed(&self) -> bool {
         self.terms.renew_after.is_some()
     }

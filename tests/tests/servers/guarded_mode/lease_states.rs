@@ -98,6 +98,10 @@ async fn ensure_reports_the_remaining_and_the_required_time() {
 
     assert_eq!(error.kind(), ErrorKind::Expired);
     assert!(error.to_string().contains("and 6000.0s are needed"), "{error}");
+    assert!(error.to_string().contains("set a longer `ttl`"), "{error}");
+
+    let within_ttl = guard.ensure(LONG_TTL.saturating_sub(Duration::from_millis(1))).unwrap_err();
+    assert!(!within_ttl.to_string().contains("`ttl`"), "{within_ttl}");
 }
 
 /// The process is suspended between two polls for longer than the lease lasts, so no timer and no
