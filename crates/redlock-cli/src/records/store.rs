@@ -250,7 +250,8 @@ async fn open_sql(url: &str, database: &str) -> Result<Backend, Failure> {
         }
         _ => url.into(),
     };
-    let connect = async { SqlRecords::connect(&url).await.map_err(|error| for_reader(error.into(), &url)) };
+    let connect =
+        async { SqlRecords::connect(&url).await.map_err(|error| for_reader(error.into(), &url)) };
     let records = in_time(database, STORE_WAIT, connect).await?;
     Ok(Backend::Sql(records.keep_expired()))
 }

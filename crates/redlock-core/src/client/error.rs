@@ -113,10 +113,7 @@ impl Cause {
                 "; set `key_prefix` as in the other processes that share these locks, \
                  and change the ACL only if it refuses that prefix too",
             ),
-            "NOPERM" => (
-                Kind::Permission,
-                "; grant this permission to the user, see the ACL rules in the guide to servers",
-            ),
+            "NOPERM" => (Kind::Permission, "; grant this permission to the user"),
             "NOAUTH" => (Kind::MissingLogin, ""),
             "WRONGPASS" => (Kind::WrongLogin, ""),
             "DENIED" => (Kind::ProtectedMode, ""),

@@ -22,7 +22,7 @@ impl Settings {
         let advice = if self.max_hold.is_some() {
             "give the calls that it makes a timeout"
         } else {
-            "limit its run time with `.finish_within(limit)?` on the layer"
+            "limit its run time with `.max_hold(limit)?` on the layer"
         };
         warn_if_due!(
             self.state.last_slow_holder,

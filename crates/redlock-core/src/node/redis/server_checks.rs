@@ -82,7 +82,7 @@ impl ServerInfo {
         let policy = self.field("maxmemory_policy").filter(|policy| *policy != "noeviction")?;
         Some(format!(
             "it evicts keys when it is full (maxmemory-policy {policy}), including locks; set maxmemory-policy \
-             noeviction, although a full server then refuses all new writes"
+             noeviction only by the steps of \"Changing the policy\" in the guide `eviction` of redlock-core"
         ))
     }
 

@@ -87,8 +87,8 @@ async fn the_warning_of_a_long_hold_advises_a_limit_only_if_the_layer_has_none()
     let layer = || lock(&Redlock::in_memory());
 
     for (layer, advice) in [
-        (layer(), "finish_within"),
-        (layer().on_disconnect(Disconnect::Detach), "finish_within"),
+        (layer(), "max_hold"),
+        (layer().on_disconnect(Disconnect::Detach), "max_hold"),
         (layer().finish_within(60 * SECOND).unwrap(), "a timeout"),
         (layer().max_hold(60 * SECOND).unwrap(), "a timeout"),
     ] {
@@ -101,7 +101,7 @@ async fn the_warning_of_a_long_hold_advises_a_limit_only_if_the_layer_has_none()
 
         let warning = log.lines("unusually long").remove(before);
         assert!(warning.contains(advice), "{warning}");
-        assert_eq!(warning.contains("finish_within"), advice == "finish_within", "{warning}");
+        assert_eq!(warning.contains("max_hold"), advice == "max_hold", "{warning}");
     }
 }
 
