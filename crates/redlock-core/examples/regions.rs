@@ -1,7 +1,7 @@
 //! Locks over one Redis in each of three regions, with TLS, a private certificate authority and an
 //! ACL user.
 //!
-//! `LOCKER_PASSWORD=… LOCKER_CA=ca.pem cargo run -p redlock-core --example regions`
+//! `LOCKER_PASSWORD=… LOCKER_CA=ca.pem cargo run -p redlock-core --features tls-aws-lc --example regions`
 
 use std::env;
 use std::error::Error;

@@ -54,8 +54,9 @@ pub(super) fn failed_check(
     let policy = info.field("maxmemory_policy").unwrap_or("unknown");
     Some(format!(
         "it may evict locks when it is full (maxmemory-policy {policy}), and {unnoticed}; set maxmemory-policy \
-         noeviction, although a full server then refuses all new writes, or set REDLOCK_CHECKS_EVICTION=warn \
-         (ConfigBuilder::check; in a file: checks.eviction) to accept that an evicted lock can get a second holder"
+         noeviction by the steps of \"Changing the policy\" in the guide `eviction` of redlock-core, or set \
+         REDLOCK_CHECKS_EVICTION=warn (ConfigBuilder::check; in a file: checks.eviction) to accept that an evicted \
+         lock can get a second holder"
     ))
 }
 
