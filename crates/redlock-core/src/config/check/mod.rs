@@ -83,7 +83,8 @@ impl ConfigBuilder {
             Source::Environment => (
                 KEY_PREFIX_VARIABLE,
                 "(empty or not set)",
-                "two quote characters as the value (in a shell: '\"\"')",
+                // In words, because `main` prints each quote of an error with a backslash.
+                "two quote characters as the value (in a shell: two double quotes inside of single quotes)",
             ),
             _ => ("key_prefix", "(not set)", "\"\""),
         };
