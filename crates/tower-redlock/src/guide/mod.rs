@@ -270,6 +270,7 @@ pub mod recipes {}
 /// [eviction]: redlock_core::guide::eviction
 /// [quarantine]: redlock_core::guide::default_mode
 /// [store]: crate::guide::charging_once#choose-a-store
+/// [interrupted]: crate::guide::interrupted_requests#let-the-retry-finish-the-request
 #[doc = include_str!("redis_records.md")]
 pub mod redis_records {}
 
