@@ -87,3 +87,24 @@ fn the_lock_layer_can_be_built_without_default_features() {
     let layer = RedlockLayer::new(Redlock::in_memory(), tower_redlock::key::path());
     assert!(format!("{layer:?}").contains("RedlockLayer"), "{layer:?}");
 }
+
+/// The compiler prefers a method of `Redlock` to that of a trait, so this test would not compile
+/// if an application could call one of the two. Both can free the keys of living guards.
+#[test]
+fn an_application_can_call_neither_close_nor_provision() {
+    trait Absent {
+        fn close(&self) -> &'static str {
+            "absent"
+        }
+
+        fn provision(&self) -> &'static str {
+            "absent"
+        }
+    }
+    impl Absent for Redlock {}
+
+    let redlock = redlock(Server::from("redis://127.0.0.1:1"));
+
+    assert_eq!(redlock.close(), "absent");
+    assert_eq!(redlock.provision(), "absent");
+}
