@@ -1,4 +1,4 @@
-//! Records that the versions 0.2.3 to 0.2.23 stored, each in Redis and in SQLite.
+//! Records that the versions since 0.2.3 have stored, each in Redis and in SQLite.
 //!
 //! Each request of the samples is `POST /pay` with the body `amount=5`, from the member `ann`
 //! unless it is that of a guest.
@@ -25,6 +25,7 @@ const ANN: Header = ("x-member", "ann");
 const BOB: Header = ("x-member", "bob");
 const GUEST: Header = ("x-member", "guest");
 const API_KEY: Header = ("authorization", "Bearer sk_ann");
+const LOWER_CASE: Header = ("authorization", "bearer sk_ann");
 const COOKIE: Header = ("cookie", "sid=ann");
 const JWT: Header = (
     "authorization",
@@ -46,7 +47,7 @@ enum Answer {
 }
 use Answer::{Handled, Refused, Replayed};
 
-/// The response that the samples of 0.2.3 and 0.2.23 have for a key.
+/// The response that the samples of 0.2.3, and those since 0.2.23, have for a key.
 fn receipt(key: &str) -> Answer {
     Replayed(201, format!("grüße {key}"))
 }
@@ -193,6 +194,39 @@ async fn check_0_2_23<T: RecordStore + Clone>(store: T) {
     assert_eq!(pay(&named, "named-api-key-finished", &[BOB, API_KEY]).await, Handled(None));
 }
 
+/// Under `previously_without_caller`, version 0.3.0 stored stand-ins, aliases and copies for its own
+/// requests. It also `continued` requests that had been interrupted without a caller.
+async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
+    let named = named(&store);
+    let adding = named.clone().previously_without_caller();
+    let finishing = adding.clone().on_unfinished(Unfinished::PassToHandler);
+    assert_eq!(attempts(&named).await.len(), 4);
+
+    for (kind, credentials) in
+        [("api-key", API_KEY), ("cookie", COOKIE), ("jwt", JWT), ("spelled", LOWER_CASE)]
+    {
+        let continued = format!("continued-{kind}");
+        let finished = format!("adding-{kind}-finished");
+        let interrupted = format!("adding-{kind}-interrupted");
+
+        assert_eq!(pay(&adding, &continued, &[ANN, credentials]).await, receipt(&continued));
+        for reader in [&adding, &named] {
+            assert_eq!(pay(reader, &finished, &[ANN, credentials]).await, receipt(&finished));
+            assert_eq!(pay(reader, &interrupted, &[ANN, credentials]).await, Refused(409));
+        }
+        // Neither the copy nor the stand-in applies to another member with the same earlier id.
+        assert_eq!(pay(&adding, &finished, &[BOB, credentials]).await, Handled(None));
+        assert_eq!(pay(&adding, &interrupted, &[BOB, credentials]).await, Handled(None));
+        let retry = pay(&finishing, &interrupted, &[ANN, credentials]).await;
+        assert!(matches!(retry, Handled(Some(_))), "{interrupted}: {retry:?}");
+    }
+
+    let finished = "adding-jwt-finished";
+    assert_eq!(pay(&adding, finished, &[ANN, REFRESHED_JWT]).await, receipt(finished));
+    assert_eq!(pay(&adding, finished, &[GUEST, REFRESHED_JWT]).await, Handled(None));
+    assert_eq!(pay(&adding, "continued-jwt", &[ANN, REFRESHED_JWT]).await, Refused(422));
+}
+
 async fn in_redis(version: &str) -> (RedisServer, RedisRecords) {
     let snapshot = format!("{DATA}/released-{version}/records.rdb");
     let server = RedisServer::options().data(snapshot).start().await;
@@ -259,4 +293,17 @@ async fn each_kind_of_caller_of_0_2_23_opens_in_redis() {
 async fn each_kind_of_caller_of_0_2_23_opens_in_sqlite() {
     let (_folder, records) = in_sqlite("0.2.23").await;
     check_0_2_23(records).await;
+}
+
+#[tokio::test]
+async fn the_second_records_of_0_3_0_open_in_redis() {
+    needs(Optional::Redis7);
+    let (_server, records) = in_redis("0.3.0").await;
+    check_0_3_0(records).await;
+}
+
+#[tokio::test]
+async fn the_second_records_of_0_3_0_open_in_sqlite() {
+    let (_folder, records) = in_sqlite("0.3.0").await;
+    check_0_3_0(records).await;
 }
