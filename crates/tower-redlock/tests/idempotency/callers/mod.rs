@@ -2,6 +2,7 @@
 
 mod added_callers;
 pub(crate) mod default_callers;
+mod empty_names;
 mod extension_keys;
 mod separation;
 mod spellings;
