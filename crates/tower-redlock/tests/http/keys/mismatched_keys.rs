@@ -2,20 +2,19 @@
 
 use axum::routing::post;
 use axum::{Router, extract::Path};
-use http::{Request, StatusCode, request::Parts};
+use http::{Request, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use redlock_core::{Key, Redlock};
 use redlock_tests::{Log, assert_printed, own_process};
 use tonic::Status;
 use tower_redlock::extract::{Permits, Read, Write};
-use tower_redlock::idempotency::{IdempotencyLayer, MemoryRecords};
 use tower_redlock::{LockResource, LockScope, Locked, RedlockLayer, Rejection, key};
 use tracing::Level;
 
 use crate::support::send;
 
-/// The fixes that the three warnings name.
-const FIXES: [&str; 3] = ["`Key::hashed(…)`", "`Locked<_, Write>`", "scope_only(…).tenant(…)"];
+/// The fixes that the two warnings name.
+const FIXES: [&str; 2] = ["`Key::hashed(…)`", "`Locked<_, Write>`"];
 
 #[derive(serde::Deserialize)]
 struct AccountId(String);
@@ -71,13 +70,13 @@ async fn status(app: &Router, way: &str, id: &str) -> StatusCode {
 }
 
 /// Counts the warnings with each of the [`FIXES`].
-fn warnings(log: &Log) -> [usize; 3] {
+fn warnings(log: &Log) -> [usize; 2] {
     assert!(!log.text().contains("account:") && !log.text().contains("sha256"), "{}", log.text());
     FIXES.map(|fix| log.lines(fix).len())
 }
 
 /// Locks an account in these ways, one after the other, on a new handle.
-async fn warnings_of(ways: &[&str], id: &str) -> [usize; 3] {
+async fn warnings_of(ways: &[&str], id: &str) -> [usize; 2] {
     let log = Log::listen(Level::WARN);
     let app = service(&Redlock::in_memory());
     for way in ways {
@@ -96,19 +95,19 @@ fn the_manual_has_the_hashed_keys_that_are_tested() {
 async fn routes_that_lock_a_name_in_two_ways_log_each_cause_once_in_either_order() {
     own_process!();
     for (a, b, id, expected) in [
-        ("layer", "job", "Blue Room", [1, 0, 0]),
-        ("locked", "job", "Zürich", [1, 0, 0]),
-        ("locked", "write", "Atrium", [0, 1, 0]),
-        ("locked", "read", "Atrium", [0, 1, 0]),
-        ("layer", "write", "Blue Room", [0, 1, 0]),
-        ("unhashed", "write", "Blue Room", [0, 1, 0]),
-        ("job", "write", "Blue Room", [1, 1, 0]),
+        ("layer", "job", "Blue Room", [1, 0]),
+        ("locked", "job", "Zürich", [1, 0]),
+        ("locked", "write", "Atrium", [0, 1]),
+        ("locked", "read", "Atrium", [0, 1]),
+        ("layer", "write", "Blue Room", [0, 1]),
+        ("unhashed", "write", "Blue Room", [0, 1]),
+        ("job", "write", "Blue Room", [1, 1]),
     ] {
         for ways in [&[a, b][..], &[b, a], &[a, b, a, b], &[a, "permit", b]] {
             assert_eq!(warnings_of(ways, id).await, expected, "{ways:?} {id}");
         }
     }
-    assert_eq!(warnings_of(&["job", "locked", "read"], "Zürich").await, [1, 1, 0]);
+    assert_eq!(warnings_of(&["job", "locked", "read"], "Zürich").await, [1, 1]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,9 +120,9 @@ async fn routes_that_lock_a_name_in_one_way_log_nothing() {
         &["layer", "unhashed", "locked", "unhashed", "transfer"],
         &["job", "unhashed", "job"],
     ] {
-        assert_eq!(warnings_of(ways, "Blue Room").await, [0; 3], "{ways:?}");
+        assert_eq!(warnings_of(ways, "Blue Room").await, [0; 2], "{ways:?}");
     }
-    assert_eq!(warnings_of(&["layer", "unhashed"], "Atrium").await, [0; 3]);
+    assert_eq!(warnings_of(&["layer", "unhashed"], "Atrium").await, [0; 2]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +137,7 @@ async fn each_name_that_hashing_changes_is_logged_for_each_kind_of_lock() {
                 handles.each_ref().map(|redlock| redlock.lock(&key).name("rooms"));
             drop(tokio::try_join!(ordinary, reader.read(), writer.write(), permit.permits(2)));
         }
-        assert_eq!(warnings(&log), [4, 0, 0], "{name:?}");
+        assert_eq!(warnings(&log), [4, 0], "{name:?}");
         assert_eq!(log.lines("name=\"rooms\"").len(), 4);
     }
 }
@@ -162,79 +161,5 @@ async fn different_names_and_different_handles_may_lock_in_different_ways() {
         }
     }
 
-    assert_eq!(warnings(&log), [0; 3]);
-}
-
-/// A layer and its tenant.
-#[derive(Clone, Copy, Debug)]
-enum Layer {
-    Lock(Option<&'static str>),
-    Idempotency(Option<&'static str>),
-}
-
-/// Wraps the routes in these layers, of which the first is the outermost.
-fn wrapped(routes: Router, layers: &[Layer], redlock: &Redlock) -> Router {
-    let with_tenant = |lock: RedlockLayer, tenant: Option<&'static str>| match tenant {
-        Some(tenant) => lock.tenant(move |_: &Parts| tenant),
-        None => lock,
-    };
-    layers.iter().rev().fold(routes, |app, layer| match *layer {
-        Layer::Lock(tenant) => {
-            app.layer(with_tenant(RedlockLayer::scope_only(redlock.clone()), tenant))
-        }
-        Layer::Idempotency(tenant) => {
-            let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new())
-                .shared_between_callers();
-            let once = once.shared_between_callers().optional();
-            app.layer(once.lock(|lock| Ok(with_tenant(lock, tenant))).unwrap())
-        }
-    })
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_ignored_tenant_of_an_idempotency_layer_is_logged_once_if_it_would_change_a_key() {
-    use Layer::{Idempotency, Lock};
-
-    own_process!();
-    let acme = Some("acme");
-    for (layers, key, expected) in [
-        (&[Lock(None), Idempotency(acme)][..], "account:7", 1),
-        (&[Lock(Some("eu")), Idempotency(acme)], "tenant:2:eu:account:7", 1),
-        (&[Lock(acme), Idempotency(acme)], "tenant:4:acme:account:7", 0),
-        (&[Lock(acme), Idempotency(None)], "tenant:4:acme:account:7", 0),
-        (&[Idempotency(acme)], "tenant:4:acme:account:7", 0),
-        (&[Idempotency(acme), Lock(None)], "tenant:4:acme:account:7", 0),
-        (&[Lock(None), Idempotency(acme), Lock(acme)], "tenant:4:acme:account:7", 0),
-    ] {
-        for path in ["/locked/7", "/scope/7"] {
-            let log = Log::listen(Level::WARN);
-            let redlock = Redlock::in_memory();
-            let routes = Router::new()
-                .route("/locked/{id}", post(async |_: Locked<Path<AccountId>>| ()))
-                .route("/scope/{id}", post(unhashed))
-                .route("/unlocked", post(async || ()));
-            let app = wrapped(routes, layers, &redlock);
-            let request = |path| Request::post(path).header("idempotency-key", fastrand::u64(..));
-            assert_eq!(send(app.clone(), request("/unlocked")).await.status(), 200);
-            assert_eq!(warnings(&log), [0; 3], "{layers:?}");
-
-            let _held = redlock.lock(key).await.unwrap();
-            for _ in 0..2 {
-                assert_eq!(send(app.clone(), request(path)).await.status(), 423, "{layers:?}");
-                assert_eq!(warnings(&log), [0, 0, expected], "{layers:?} {path}");
-            }
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_without_an_idempotency_key_gets_its_tenant_only_from_a_lock_layer() {
-    let redlock = Redlock::in_memory();
-    let acme = Some("acme");
-    let _held = redlock.lock("tenant:4:acme:account:7").await.unwrap();
-    for (tenant, expected) in [(None, 200), (acme, 423)] {
-        let routes = Router::new().route("/scope/{id}", post(unhashed));
-        let app = wrapped(routes, &[Layer::Idempotency(acme), Layer::Lock(tenant)], &redlock);
-        assert_eq!(status(&app, "scope", "7").await, expected);
-    }
+    assert_eq!(warnings(&log), [0; 2]);
 }

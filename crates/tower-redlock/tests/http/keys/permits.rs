@@ -12,7 +12,7 @@ use axum::routing::post;
 use futures_util::future::join_all;
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
-use redlock_core::{ErrorKind, Key, LockError, Redlock};
+use redlock_core::{ErrorKind, Key, Redlock};
 use redlock_tests::{Fleet, HANG, eventually};
 use serde::Deserialize;
 use tokio::task::JoinHandle;
@@ -205,9 +205,10 @@ async fn tenants_share_permits_only_if_the_permit_layer_has_no_tenant() {
     ] {
         let redlock = Redlock::in_memory();
         let gate = Gate::default();
-        let mut once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).caller(tenant);
+        let once = IdempotencyLayer::new(redlock.clone(), MemoryRecords::new()).caller(tenant);
+        let mut outside = RedlockLayer::scope_only(redlock.clone());
         if is_outside {
-            once = once.lock(|lock| Ok::<_, LockError>(lock.tenant(tenant))).unwrap();
+            outside = outside.tenant(tenant);
         }
         let mut permits = RedlockLayer::new(redlock.clone(), |_: &Parts| "provider");
         if ends_inheritance {
@@ -218,7 +219,8 @@ async fn tenants_share_permits_only_if_the_permit_layer_has_no_tenant() {
             .route("/fast", post(async || ()))
             .layer(RedlockLayer::scope_only(redlock).tenant(tenant))
             .layer(permits.permits(1).unwrap())
-            .layer(once);
+            .layer(once)
+            .layer(outside);
         let pay = |path, tenant| {
             Request::post(path).header("idempotency-key", "1").header("tenant", tenant)
         };

@@ -12,7 +12,6 @@ use axum::{Extension, Router, body::Body, response::Response};
 use futures_util::future::join_all;
 use http::{Method, StatusCode, header::AUTHORIZATION, request::Parts};
 use redlock_core::{Key, Redlock};
-use redlock_tests::{Log, own_process};
 use tokio::time::{sleep, timeout};
 use tower::{ServiceExt, limit::GlobalConcurrencyLimitLayer};
 use tower_redlock::idempotency::{EventId, IdempotencyLayer};
@@ -93,7 +92,6 @@ enum Layer {
     /// A lock on the account with `Disconnect::Cancel`.
     CancelledAccountKey,
     Once,
-    OnceWithTenant,
     /// An `IdempotencyLayer` whose key the clients don't send.
     OptionalOnce,
     Webhooks,
@@ -129,7 +127,6 @@ impl Layer {
                 app.route_layer(constant("account:7").wait(HOUR).on_disconnect(Disconnect::Cancel))
             }
             Once => app.route_layer(once),
-            OnceWithTenant => app.route_layer(once.lock(|lock| Ok(lock.tenant(tenant))).unwrap()),
             OptionalOnce => app.route_layer(once.key_field("key").optional()),
             Webhooks => app.route_layer(once.webhooks(EventId::field("id"))),
             ReadBody => app.route_layer(ReadBodyLayer::new(1024, MINUTE)),
@@ -214,7 +211,7 @@ const ADVISED: &[&[Layer]] = &[
     &[Webhooks, Scope, Commit],
     &[Once, Permits, Commit],
     &[Once, Permits, Tenant, Commit],
-    &[Scope, OnceWithTenant, Tenant, Commit],
+    &[Scope, Once, Tenant, Commit],
     &[Scope, RunUnlocked, Commit],
     &[Session, Once, Commit],
 ];
@@ -246,7 +243,7 @@ async fn a_lock_layer_inside_of_the_commit_loses_deposits_whatever_is_outside() 
         &[OptionalOnce, Commit, Scope],
         &[Webhooks, Commit, Scope],
         &[Once, Commit, Permits],
-        &[Scope, OnceWithTenant, Commit, Tenant],
+        &[Scope, Once, Commit, Tenant],
         &[Scope, Commit, RunUnlocked],
     ];
     for layers in forbidden {
@@ -278,15 +275,4 @@ async fn a_get_that_outlives_its_client_commits_with_a_larger_limit_or_outside_o
 async fn a_detach_layer_on_the_route_does_not_save_the_commit_of_a_get_that_outlives_its_client() {
     assert!(!commits_a_get_whose_client_leaves(&[Scope, Commit]).await);
     assert!(!commits_a_get_whose_client_leaves(&[Scope, Commit, UnlimitedScope]).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_warning_of_an_ignored_tenant_keeps_the_commit_inside_of_the_layer_that_it_advises() {
-    own_process!();
-    let log = Log::listen(tracing::Level::WARN);
-
-    Bank::new(&[Scope, OnceWithTenant, Commit]).deposit(Method::POST, 1).await;
-
-    let warnings = log.lines("ignore the tenant");
-    assert!(warnings[0].contains("outside of any middleware that commits"), "{warnings:?}");
 }

@@ -5,8 +5,11 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::post;
+use http::request::Parts;
 use http::{HeaderName, Method, Request, StatusCode};
+use redlock_core::Redlock;
 use tower_redlock::idempotency::{EXPIRES_IN, EventId, HEADER, IdempotencyLayer, Unfinished};
+use tower_redlock::{LockScope, RedlockLayer};
 
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
@@ -109,5 +112,29 @@ async fn unrecorded_headers_adds_to_the_default_and_to_earlier_calls() {
     for name in secrets {
         assert!(first.headers().contains_key(name), "{name}");
         assert!(!retry.headers().contains_key(name), "{name}");
+    }
+}
+
+#[test]
+#[should_panic = "set it on a `RedlockLayer::scope_only` inside of this layer"]
+fn a_tenant_on_the_lock_of_the_layer_is_refused() {
+    let _layer = once(&Store::default()).lock(|lock| Ok(lock.tenant(|_: &Parts| "acme")));
+}
+
+#[tokio::test]
+async fn a_tenant_on_a_lock_layer_applies_to_requests_with_and_without_a_key() {
+    let redlock = Redlock::in_memory();
+    let _held = redlock.lock("tenant:4:acme:account").await.unwrap();
+    let tenant = RedlockLayer::scope_only(redlock.clone()).tenant(|_: &Parts| "acme");
+    let once = IdempotencyLayer::new(redlock, Store::default()).shared_between_callers();
+    let once = once.optional().lock(|lock| lock.ttl(Duration::from_secs(10))).unwrap();
+    let handler = async |scope: LockScope| scope.lock("account").await.map(drop);
+    let routes = Router::new().route("/", post(handler));
+    let inside = routes.clone().layer(tenant.clone()).layer(once.clone());
+    let outside = routes.layer(once).layer(tenant);
+
+    for (app, key) in [(inside, "a"), (outside, "b")] {
+        assert_eq!(send(&app, keyed(key), "").await.status(), 423);
+        assert_eq!(send(&app, Request::post("/"), "").await.status(), 423);
     }
 }
