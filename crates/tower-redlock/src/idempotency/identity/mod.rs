@@ -6,5 +6,7 @@ pub(super) mod fingerprint;
 pub(super) mod json;
 pub(super) mod key_hash;
 pub(super) mod key_source;
+pub(super) mod legacy;
 mod multipart;
 pub(super) mod record_id;
+pub(super) mod request;

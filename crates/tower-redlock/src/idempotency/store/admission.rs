@@ -163,12 +163,6 @@ impl<'a> Permit<'a> {
         Self { admission, stage, since: Instant::now(), is_answered: false }
     }
 
-    /// Restarts the latency measurement. A request may need several lookups, and the concurrency
-    /// limit adapts to the duration of a single lookup.
-    pub(crate) fn begin_last_lookup(&mut self) {
-        self.since = Instant::now();
-    }
-
     /// Releases the permit after a successful lookup, which may raise the concurrency limit by one.
     pub(crate) fn answered(mut self) {
         self.is_answered = true;

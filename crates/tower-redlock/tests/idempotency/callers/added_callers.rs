@@ -1,22 +1,24 @@
-//! A service that adds `caller`, while instances without it run beside the new ones.
+//! A service that has added `caller`, with `previously_without_caller`.
 
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use axum::routing::post;
 use axum::{Extension, Router};
 use http::request::{Builder, Parts};
 use http::{Request, Response};
+use parking_lot::Mutex;
 use redlock_core::Redlock;
 use redlock_tests::{HANG, Log, own_process};
 use tower_redlock::idempotency::{
-    EventId, IdempotencyLayer, PendingRecord, RecordId, RecordStore, Unfinished, WithoutCaller,
+    EventId, IdempotencyLayer, MemoryRecords, RecordId, RecordStore, Unfinished, WithoutCaller,
 };
 
-use crate::callers::default_callers::{interrupt, jwt};
+use crate::callers::default_callers::{earlier_with_token, interrupt, token};
+use crate::callers::stored::{Earlier, own_id};
 use crate::support::{problem, text};
-use crate::test_store::TestStore;
-use crate::{Store, Work, guessing, is_replayed, keyed, send};
+use crate::test_store::{Call, Observed, Observer};
+use crate::{Store, Work, is_replayed, keyed, send};
 
 const POLICIES: [Unfinished; 3] =
     [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun];
@@ -30,10 +32,6 @@ fn of(user: &str) -> Builder {
     keyed("order-1").header("x-consumer-id", user)
 }
 
-fn token(number: u32) -> (&'static str, String) {
-    ("authorization", format!("Bearer {}", jwt(&format!(r#"{{"sub":"ann","exp":{number}}}"#))))
-}
-
 fn credentials() -> [(&'static str, String); 5] {
     let plain = |name, value: &str| (name, value.to_owned());
     [
@@ -41,7 +39,7 @@ fn credentials() -> [(&'static str, String); 5] {
         plain("x-api-key", "ann"),
         plain("authorization", "bearer ann"),
         plain("cookie", "s=ann"),
-        token(1),
+        ("authorization", token(1)),
     ]
 }
 
@@ -49,247 +47,271 @@ fn ann((name, value): &(&str, String)) -> Builder {
     of("ann").header(*name, value)
 }
 
-/// The layer before, during and after the change.
-fn stages<T>(before: IdempotencyLayer<T>) -> [IdempotencyLayer<T>; 3] {
-    let after = before.clone().caller(user);
-    [before, after.clone().previously_without_caller(), after]
+fn with_token(expires: u32) -> Builder {
+    of("ann").header("authorization", token(expires))
 }
 
-fn waiting(policy: Unfinished) -> IdempotencyLayer<Store> {
-    guessing(&Store::default()).on_unfinished(policy).lock(|lock| Ok(lock.wait(HANG))).unwrap()
+/// The layer with and without `previously_without_caller`.
+fn layers<T: RecordStore>(store: T, policy: Unfinished) -> [IdempotencyLayer<T>; 2] {
+    let named =
+        IdempotencyLayer::new(Redlock::in_memory(), store).caller(user).on_unfinished(policy);
+    [named.clone().previously_without_caller(), named]
 }
 
-/// The stages that run side by side, in both orders.
-const NEIGHBORS: [(usize, usize); 5] = [(0, 1), (1, 0), (1, 1), (1, 2), (2, 1)];
+fn waiting(store: &Store, policy: Unfinished) -> IdempotencyLayer<Store> {
+    let [adding, _] = layers(Arc::clone(store), policy);
+    adding.wait(HANG)
+}
 
-/// Instances without `caller` still run. No request is handled twice, within the limits of a layer
-/// without `caller`.
+fn tells_id(layer: IdempotencyLayer<Store>) -> Router {
+    let handler = async |Extension(id): Extension<RecordId>| id.to_string();
+    Router::new().route("/", post(handler)).layer(layer)
+}
+
+/// Collects the ids under which the layer writes.
+#[derive(Default)]
+struct Writes(Mutex<HashSet<RecordId>>);
+
+impl Observer for Writes {
+    async fn before(&self, call: Call, id: &RecordId) {
+        if !matches!(call, Call::Find | Call::Peek) {
+            self.0.lock().insert(*id);
+        }
+    }
+}
+
 #[tokio::test]
-async fn a_duplicate_is_locked_out_and_then_replayed_while_a_caller_is_added() {
+async fn a_new_request_writes_only_under_its_own_id() {
+    for credentials in &credentials() {
+        for policy in POLICIES {
+            let store =
+                Arc::new(Observed { store: MemoryRecords::new(), observer: Writes::default() });
+            let [adding, _] = layers(Arc::clone(&store), policy);
+
+            send(&Work::ungated().app(adding), ann(credentials), "").await;
+
+            let written = store.observer.0.lock();
+            assert_eq!(*written, [own_id("ann", "order-1")].into(), "{credentials:?}, {policy:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn instances_with_and_without_the_call_lock_a_duplicate_out_and_then_replay_it() {
     for (credentials, policy) in
         credentials().iter().flat_map(|one| POLICIES.map(|policy| (one, policy)))
     {
-        for (first, second) in NEIGHBORS {
+        for (first, second) in [(0, 0), (0, 1), (1, 0)] {
             let case = format!("{credentials:?}, {policy:?}, from {first} to {second}");
             let work = Work::default();
-            let store = Store::default();
-            let apps = stages(guessing(&store).on_unfinished(policy)).map(|layer| work.app(layer));
-            let app = apps[first].clone();
-            let request = ann(credentials);
+            let apps = layers(Store::default(), policy).map(|layer| work.app(layer));
 
-            let running = tokio::spawn(async move { send(&app, request, "").await });
-            work.gate.entered().await;
-            tokio::select! {
-                twin = send(&apps[second], ann(credentials), "") => assert_eq!(twin.status(), 423, "{case}"),
-                () = work.gate.entered() => panic!("handled twice: {case}"),
-            }
-            work.gate.open();
-            running.await.unwrap();
-            let retry = send(&apps[second], ann(credentials), "").await;
-
-            assert!(is_replayed(&retry), "{case}");
-            assert!(!retry.headers().contains_key("redlock-record"), "{case}");
-            assert_eq!(
-                send(&apps[second], ann(credentials), "other").await.status(),
-                422,
-                "{case}"
-            );
-            assert_eq!(work.times(), 1, "{case}");
-            assert_eq!(store.unfinished(9).await.unwrap(), [], "{case}");
-        }
-    }
-}
-
-#[tokio::test]
-async fn a_refreshed_token_is_not_handled_again_while_a_caller_is_added() {
-    for (first, second) in NEIGHBORS {
-        for is_interrupted in [false, true] {
-            let work = Work::ungated();
-            let apps = stages(waiting(Unfinished::Refuse)).map(|layer| work.app(layer));
-
-            if is_interrupted {
-                interrupt(&apps[first], ann(&token(1))).await;
-            } else {
-                drop(send(&apps[first], ann(&token(1)), "").await);
-            }
-            let status = match (is_interrupted, first.min(second)) {
-                (true, _) => 409,
-                (false, 0) => 422,
-                (false, _) => 201,
+            let duplicate = async {
+                work.gate.entered().await;
+                let response = send(&apps[second], ann(credentials), "").await;
+                work.gate.open();
+                response
             };
-            let retry = send(&apps[second], ann(&token(2)), "").await;
+            let (_, duplicate) = tokio::join!(send(&apps[first], ann(credentials), ""), duplicate);
+            let retry = send(&apps[second], ann(credentials), "").await;
+            let other = send(&apps[second], ann(credentials), "other").await;
 
-            assert_eq!(retry.status(), status, "from {first} to {second}");
-            assert_eq!(work.times(), 1, "from {first} to {second}");
+            assert_eq!(duplicate.status(), 423, "{case}");
+            assert!(is_replayed(&retry), "{case}");
+            assert_eq!(other.status(), 422, "{case}");
+            assert_eq!(work.times(), 1, "{case}");
         }
     }
 }
 
 #[tokio::test]
-async fn an_interrupted_request_keeps_its_id_while_a_caller_is_added() {
+async fn users_with_one_earlier_id_run_at_once_and_get_their_own_responses() {
+    for (name, value) in &credentials() {
+        let [adding, _] = layers(Store::default(), Unfinished::Refuse);
+        let slow = Work::default();
+        let apps = [slow.app(adding.clone()), tells_id(adding)];
+        let of = |user| of(user).header(*name, value);
+
+        let of_bob = async {
+            slow.gate.entered().await;
+            let response = send(&apps[1], of("bob"), "").await;
+            slow.gate.open();
+            response
+        };
+        let (_, of_bob) = tokio::join!(send(&apps[0], of("ann"), ""), of_bob);
+
+        assert_eq!(text(of_bob).await, own_id("bob", "order-1").to_string());
+        assert_eq!(text(send(&apps[1], of("ann"), "").await).await, "1");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_began_without_a_caller_finishes_under_its_earlier_id() {
     for credentials in &credentials() {
-        for (first, second) in NEIGHBORS {
-            let layers = stages(waiting(Unfinished::PassToHandler));
-            interrupt(&Work::ungated().app(layers[first].clone()), ann(credentials)).await;
-            let unfinished = layers[second].recovery().unfinished(9).await.unwrap();
-            let [(id, _)] = unfinished[..] else { panic!("{unfinished:?}") };
-            let tells_id = post(async |Extension(id): Extension<RecordId>| id.to_string());
-            let app = Router::new().route("/", tells_id).layer(layers[second].clone());
+        let store = Store::default();
+        let earlier = Earlier::new("order-1").with(credentials.0, &credentials.1);
+        earlier.interrupt(&store).await;
+        let layer = waiting(&store, Unfinished::PassToHandler);
+        let app = tells_id(layer.clone());
 
-            let retry = send(&app, ann(credentials), "").await;
+        interrupt(&Work::ungated().app(layer), ann(credentials)).await;
+        let finished = send(&app, ann(credentials), "").await;
+        let retry = send(&app, ann(credentials), "").await;
 
-            match second {
-                0 => assert_eq!(retry.status(), 409, "that instance would give it another id"),
-                _ => assert_eq!(text(retry).await, id.to_string()),
-            }
-        }
+        assert_eq!(text(finished).await, earlier.id().to_string());
+        assert!(is_replayed(&retry));
+        assert!(!retry.headers().contains_key("redlock-record"));
+        assert!(store.find(&own_id("ann", "order-1")).await.unwrap().is_none());
     }
 }
 
 #[tokio::test]
-async fn a_recovered_request_is_handled_once_while_a_caller_is_added() {
-    for (first, was_done) in [(0, false), (0, true), (1, false), (1, true)] {
+async fn a_refreshed_token_is_refused_before_while_and_after_an_earlier_request_is_finished() {
+    let work = Work::default();
+    let store = Store::default();
+    let earlier = earlier_with_token(1);
+    earlier.interrupt(&store).await;
+    let [adding, _] = layers(store, Unfinished::PassToHandler);
+    let app = work.app(adding);
+
+    let before = send(&app, with_token(2), "").await;
+    let during = async {
+        work.gate.entered().await;
+        let response = send(&app, with_token(2), "").await;
+        work.gate.open();
+        response
+    };
+    let (finished, during) = tokio::join!(send(&app, with_token(1), ""), during);
+    let after = send(&app, with_token(2), "").await;
+
+    assert_eq!(finished.status(), 201);
+    for (refused, status) in [(before, 409), (during, 423), (after, 422)] {
+        assert_eq!(refused.status(), status);
+        assert!(!text(refused).await.contains(&earlier.id().to_string()));
+    }
+    assert_eq!(work.times(), 1);
+}
+
+/// A crash came between the attempt and its alias, and the retry with the second token has run.
+#[tokio::test]
+async fn an_attempt_without_an_alias_is_not_continued_after_a_retry_with_another_token() {
+    for (is_finished, status) in [(false, 409), (true, 422)] {
         let work = Work::ungated();
-        let layers = stages(waiting(Unfinished::Refuse));
-        let recovery = layers[1].recovery();
-        let apps = layers.map(|layer| work.app(layer));
+        let store = Store::default();
+        Earlier::new("order-1").with("authorization", token(1)).interrupt(&store).await;
+        earlier_with_token(2).interrupt(&store).await;
+        if is_finished {
+            earlier_with_token(2).finish(&store).await;
+        }
+        let app = work.app(waiting(&store, Unfinished::PassToHandler));
 
-        interrupt(&apps[first], of("ann")).await;
-        assert_eq!(send(&apps[1], of("ann"), "").await.status(), 409);
+        assert_eq!(send(&app, with_token(1), "").await.status(), status);
+        assert_eq!(work.times(), 0);
+    }
+}
 
-        let (id, _) = recovery.unfinished(9).await.unwrap()[0];
-        let attempt = recovery.lock(&id).await.unwrap().unwrap();
+#[tokio::test]
+async fn an_attempt_under_the_own_id_comes_before_an_earlier_attempt_but_not_before_a_response() {
+    let store = Store::default();
+    let layer = waiting(&store, Unfinished::PassToHandler);
+    let earlier = Earlier::new("order-1");
+    for user in ["ann", "bob"] {
+        interrupt(&Work::ungated().app(layer.clone()), of(user)).await;
+    }
+    let app = tells_id(layer);
+
+    earlier.interrupt(&store).await;
+    assert_eq!(text(send(&app, of("ann"), "").await).await, own_id("ann", "order-1").to_string());
+
+    earlier.finish(&store).await;
+    assert_eq!(text(send(&app, of("bob"), "").await).await, "paid");
+}
+
+#[tokio::test]
+async fn a_copy_under_the_earlier_id_is_never_replayed() {
+    for key in ["order-1", "8e03978e-40d5-43dd-bc93-6894a57f9324"] {
+        let store = Store::default();
+        Earlier::new(key).with_stored("redlock-record", "copy").finish(&store).await;
+        let app = tells_id(waiting(&store, Unfinished::Refuse));
+
+        let response = send(&app, keyed(key).header("x-consumer-id", "bob"), "").await;
+
+        assert_eq!(text(response).await, own_id("bob", key).to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_recovered_request_that_began_without_a_caller_is_handled_only_if_it_was_aborted() {
+    for (expires, was_done, status) in
+        [(1, true, 200), (2, true, 422), (1, false, 201), (2, false, 201)]
+    {
+        let work = Work::ungated();
+        let store = Store::default();
+        let earlier = earlier_with_token(1);
+        earlier.interrupt(&store).await;
+        let layer = waiting(&store, Unfinished::Refuse);
+        let app = work.app(layer.clone());
+        assert_eq!(send(&app, with_token(expires), "").await.status(), 409);
+
+        let attempt = layer.recovery().lock(&earlier.id()).await.unwrap().unwrap();
         if was_done {
             attempt.complete(Response::new("paid")).await.unwrap();
         } else {
             attempt.abort().await.unwrap();
         }
-        assert_eq!(is_replayed(&send(&apps[1], of("ann"), "").await), was_done);
 
-        send(&apps[0], of("ann"), "").await;
-        assert_eq!(work.times(), if was_done { 1 } else { 2 });
-    }
-}
-
-#[tokio::test]
-async fn users_with_one_earlier_id_get_their_own_responses_once_they_are_named() {
-    for credentials in &credentials() {
-        let work = Work::ungated();
-        let [before, during, _] = stages(waiting(Unfinished::Refuse)).map(|layer| work.app(layer));
-        let of = |user| of(user).header(credentials.0, &credentials.1);
-        interrupt(&during, of("cay")).await;
-        for (user, number) in [("ann", "2"), ("bob", "3"), ("ann", "2"), ("bob", "3")] {
-            assert_eq!(text(send(&during, of(user), "").await).await, number);
+        for _ in 0..2 {
+            assert_eq!(send(&app, with_token(expires), "").await.status(), status);
         }
-        assert_eq!(send(&before, of("cay"), "").await.status(), 409);
-
-        let [_, during, _] = stages(waiting(Unfinished::Refuse)).map(|layer| work.app(layer));
-        for (user, number) in [("ann", "4"), ("bob", "5"), ("ann", "4"), ("bob", "5")] {
-            assert_eq!(text(send(&during, of(user), "").await).await, number);
-        }
+        assert_eq!(work.times(), usize::from(!was_done));
+        assert_eq!(layer.recovery().unfinished(9).await.unwrap(), []);
     }
-}
-
-#[tokio::test]
-async fn a_guest_does_not_get_the_response_of_a_named_user() {
-    let work = Work::ungated();
-    let [_, during, _] = stages(guessing(&Store::default())).map(|layer| work.app(layer));
-
-    send(&during, of("user:ann"), "").await;
-    let guest = send(&during, of("guest:1"), "").await;
-
-    assert_eq!(text(guest).await, "2");
-}
-
-#[tokio::test]
-async fn a_request_that_did_no_work_is_handled_by_an_instance_without_a_caller() {
-    for (credentials, policy) in
-        credentials().iter().flat_map(|one| POLICIES.map(|policy| (one, policy)))
-    {
-        let layer = waiting(policy).record_if(|response| response.status != 429);
-        let [before, during, _] = stages(layer).map(|layer| Work::ungated().app(layer));
-        send(&during, ann(credentials).header("answer", 429), "").await;
-        assert_eq!(send(&before, ann(credentials), "").await.status(), 201, "{policy:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_is_not_handled_unless_an_instance_without_a_caller_can_find_it() {
-    let work = Work::ungated();
-    let store = Arc::new(TestStore::default());
-    let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store)).guessing_callers();
-
-    let [before, during, _] =
-        stages(layer.on_unfinished(Unfinished::Rerun)).map(|layer| work.app(layer));
-    store.begin_fails.store(true, Ordering::SeqCst);
-    assert_eq!(send(&during, of("ann"), "").await.status(), 503);
-
-    store.begin_fails.store(false, Ordering::SeqCst);
-    store.save_fails.store(true, Ordering::SeqCst);
-    assert_eq!(send(&during, of("ann"), "").await.status(), 201);
-    assert_eq!(send(&before, of("ann"), "").await.status(), 409);
-    assert_eq!(work.times(), 1);
 }
 
 #[tokio::test]
 async fn the_other_ways_to_name_a_caller_can_be_added_too() {
     type Setup = fn(IdempotencyLayer<Store, WithoutCaller>) -> IdempotencyLayer<Store>;
-    let webhooks: Setup = |layer| layer.webhooks(EventId::field("id"));
-    let by_field: Setup = |layer| layer.key_field("id").guessing_callers();
-    let changes: [(Setup, Setup); 3] = [
-        (by_field, |layer| layer.key_field("id").shared_between_callers()),
-        (by_field, webhooks),
-        (webhooks, |layer| layer.webhooks(EventId::field("id")).caller(user)),
+    let event = r#"{"id":1}"#;
+    let anonymous = Earlier::new("1").with_body(event);
+    let guessed = anonymous.clone().with("authorization", "Basic YTpi");
+    let changes: [(_, Setup); 3] = [
+        (&guessed, |layer| layer.key_field("id").shared_between_callers()),
+        (&guessed, |layer| layer.webhooks(EventId::field("id"))),
+        // `webhooks` alone ignores credentials.
+        (&anonymous, |layer| layer.webhooks(EventId::field("id")).caller(user)),
     ];
 
-    for (before, after) in changes {
-        let work = Work::ungated();
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), Store::default());
-        let apps = [before(layer.clone()), after(layer).previously_without_caller()]
-            .map(|layer| work.app(layer));
-        for first in [0, 1] {
-            let request = || {
-                Request::post("/")
-                    .header("x-consumer-id", "ann")
-                    .header("authorization", "Basic YTpi")
-            };
-            let event = format!(r#"{{"id":{first}}}"#);
-            send(&apps[first], request(), event.clone()).await;
-            assert!(is_replayed(&send(&apps[1 - first], request(), event).await));
-        }
+    for (earlier, setup) in changes {
+        let store = Store::default();
+        earlier.finish(&store).await;
+        let layer = setup(IdempotencyLayer::new(Redlock::in_memory(), store));
+        let app = Work::ungated().app(layer.previously_without_caller());
+        let request = || {
+            Request::post("/").header("x-consumer-id", "ann").header("authorization", "Basic YTpi")
+        };
+
+        assert_eq!(text(send(&app, request(), event).await).await, "paid");
+        assert_eq!(text(send(&app, request(), r#"{"id":2}"#).await).await, "1");
     }
 }
 
 #[tokio::test]
-async fn a_409_names_only_the_own_record_and_the_log_the_one_that_the_handler_had() {
+async fn a_409_names_an_earlier_id_only_to_its_token_and_the_log_always_does() {
     own_process!();
-    let log = Log::listen(tracing::Level::WARN);
 
-    let cookie = ("cookie", "s=ann".to_owned());
-    for (first, second, sent, repeated, is_own) in [
-        (0, 0, &cookie, &cookie, true),
-        (0, 1, &cookie, &cookie, true),
-        (1, 1, &token(1), &token(2), true),
-        (1, 2, &cookie, &cookie, true),
-        // Nothing proves that these come from the sender of the first request.
-        (1, 0, &cookie, &cookie, false),
-        (1, 0, &token(1), &token(2), false),
-        (0, 0, &token(1), &token(2), false),
-    ] {
-        let case = format!("from {first} to {second}, {}", sent.0);
-        let layers = stages(waiting(Unfinished::Refuse));
-        let handler = async |record: PendingRecord| {
-            record.leave_unfinished(Response::new(record.id().to_string()))
-        };
-        let apps = layers.map(|layer| Router::new().route("/", post(handler)).layer(layer));
+    for (expires, is_named) in [(1, true), (2, false)] {
+        let log = Log::listen(tracing::Level::WARN);
+        let store = Store::default();
+        let earlier = earlier_with_token(1);
+        earlier.interrupt(&store).await;
+        let id = earlier.id().to_string();
+        let app = tells_id(waiting(&store, Unfinished::Refuse));
 
-        let id = text(send(&apps[first], ann(sent), "").await).await;
-        let earlier = log.lines("was interrupted").len();
-        let refused = problem(send(&apps[second], ann(repeated), "").await).await;
+        let refused = problem(send(&app, with_token(expires), "").await).await;
 
-        assert_eq!(refused["status"], 409, "{case}");
-        assert_eq!(refused["record_id"].as_str(), is_own.then_some(&*id), "{case}");
-        assert_eq!(refused.to_string().contains(&id), is_own, "{case}");
-        assert!(log.lines("was interrupted")[earlier].contains(&id), "{case}");
+        assert_eq!(refused["status"], 409);
+        assert_eq!(refused["record_id"].as_str(), is_named.then_some(&*id));
+        assert_eq!(refused.to_string().contains(&id), is_named);
+        assert!(log.text().contains(&id), "{}", log.text());
     }
 }

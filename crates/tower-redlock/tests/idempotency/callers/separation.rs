@@ -5,46 +5,13 @@ use axum::{Extension, Router};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header};
 use tower_redlock::idempotency::{
-    Attempt, Existing, Fingerprint, IdempotencyLayer, PendingRecord, Record, RecordId, RecordStore,
-    Unfinished,
+    Attempt, Existing, Fingerprint, PendingRecord, Record, RecordId, RecordStore, Unfinished,
 };
 use tower_redlock::key::KeyRejection;
 
-use crate::callers::default_callers::hash;
+use crate::callers::stored::hash;
 use crate::support::text;
-use crate::{Store, Work, guessing, is_replayed, keyed, once, send};
-
-#[tokio::test]
-async fn a_response_is_not_replayed_to_another_caller() {
-    let work = Work::ungated();
-    let app = work.app(guessing(&Store::default()));
-    let of = |credentials: &str| keyed("k").header(header::AUTHORIZATION, credentials);
-
-    assert_eq!(text(send(&app, of("Bearer alice"), "").await).await, "1");
-
-    let other = send(&app, of("Bearer mallory"), "").await;
-    assert!(!is_replayed(&other));
-    assert_eq!(text(other).await, "2");
-    assert!(!is_replayed(&send(&app, keyed("k"), "").await), "without credentials");
-
-    let twice = of("Bearer alice").header(header::AUTHORIZATION, "Bearer mallory");
-    assert!(!is_replayed(&send(&app, twice, "").await));
-
-    let again = send(&app, of("Bearer alice"), "").await;
-    assert!(is_replayed(&again));
-    assert_eq!(text(again).await, "1");
-}
-
-#[tokio::test]
-async fn a_response_is_not_replayed_to_a_caller_with_another_api_key() {
-    let app = Work::ungated().app(guessing(&Store::default()));
-    let of = |api_key: &str| keyed("k").header("x-api-key", api_key);
-    for (request, replayed) in
-        [(of("alice"), false), (of("mallory"), false), (keyed("k"), false), (of("alice"), true)]
-    {
-        assert_eq!(is_replayed(&send(&app, request, "").await), replayed);
-    }
-}
+use crate::{Store, Work, is_replayed, keyed, once, send, upgraded};
 
 #[tokio::test]
 async fn a_named_caller_replaces_the_credentials() {
@@ -132,31 +99,6 @@ async fn credentials_are_removed_when_a_record_is_stored_and_when_it_is_replayed
 }
 
 #[tokio::test]
-async fn the_spelling_of_credentials_does_not_change_the_caller() {
-    let latin_1 = b"gr\xfcn".to_vec();
-    let utf_8 = "grün".as_bytes().to_vec();
-    for (name, spellings) in [
-        (
-            "authorization",
-            [&b"Bearer t"[..], b"bearer t", b"BEARER  t"].map(<[u8]>::to_vec).to_vec(),
-        ),
-        ("authorization", vec![b"token t".to_vec(), b"Token t".to_vec()]),
-        ("x-api-key", vec![latin_1.clone(), utf_8.clone()]),
-        ("x-api-key", vec![utf_8, latin_1]),
-    ] {
-        let work = Work::ungated();
-        let app = work.app(guessing(&Store::default()));
-        for (number, value) in spellings.iter().enumerate() {
-            let request = keyed("k").header(name, HeaderValue::from_bytes(value).unwrap());
-            let is_first = number == 0;
-            let answer = send(&app, request, "").await;
-            assert_eq!(is_replayed(&answer), !is_first, "{}", value.escape_ascii());
-        }
-        assert_eq!(work.times(), 1);
-    }
-}
-
-#[tokio::test]
 async fn a_fingerprinted_header_is_the_same_in_latin_1_and_utf_8() {
     let work = Work::ungated();
     let order = HeaderName::from_static("x-order");
@@ -192,10 +134,6 @@ fn released() -> (RecordId, Fingerprint) {
     let halves = [0xe677f5380f04c4f29784a8bd6e672b16_u128, 0x805221a2fceaf230405cc2ff6de3abb0];
     let fingerprint = halves.map(u128::to_be_bytes).concat().try_into().unwrap();
     (id.parse().unwrap(), Fingerprint::from_bytes(fingerprint))
-}
-
-fn upgraded(store: &Store) -> IdempotencyLayer<Store> {
-    once(store).caller(|_: &Parts| "ann").previously_without_caller()
 }
 
 fn lower_case() -> http::request::Builder {
@@ -236,8 +174,7 @@ async fn an_interrupted_request_of_release_0_2_is_not_handled_again_and_keeps_it
     let layer = upgraded(&store).on_unfinished(Unfinished::PassToHandler);
     let app = Router::new().route("/", any(handler)).layer(layer);
     assert_eq!(text(send(&app, lower_case(), "").await).await, id.to_string());
-    let usual = keyed("k").header(header::AUTHORIZATION, "Bearer t");
-    assert!(is_replayed(&send(&app, usual, "").await));
+    assert!(is_replayed(&send(&app, lower_case(), "").await));
 }
 
 #[tokio::test]

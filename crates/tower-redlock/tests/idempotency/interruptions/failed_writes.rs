@@ -7,7 +7,6 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::{any, post};
 use futures_util::future::join_all;
-use http::request::{Builder, Parts};
 use http::{Response, StatusCode};
 use redlock_core::config::Safety;
 use redlock_core::config::Safety::{Guarded, Plain};
@@ -18,7 +17,7 @@ use tower_redlock::idempotency::Unfinished::{PassToHandler, Refuse, Rerun};
 use tower_redlock::idempotency::{EXPIRES_IN, IdempotencyLayer, RecordStore, Unfinished};
 use tower_redlock::layer::Disconnect;
 
-use crate::callers::default_callers::{interrupt, jwt};
+use crate::callers::default_callers::interrupt;
 use crate::support::{Gate, text};
 use crate::test_store::TestStore;
 use crate::{Work, is_replayed, keyed, send};
@@ -35,7 +34,9 @@ fn layer<T: RecordStore + Clone>(
     safety: Safety,
     policy: Unfinished,
 ) -> IdempotencyLayer<T> {
-    IdempotencyLayer::new(locks(safety), store.clone()).guessing_callers().on_unfinished(policy)
+    IdempotencyLayer::new(locks(safety), store.clone())
+        .shared_between_callers()
+        .on_unfinished(policy)
 }
 
 /// Returns a store whose writes of attempts wait at the gate.
@@ -50,11 +51,6 @@ fn silent_store() -> TestStore {
 
 async fn attempts(store: &TestStore) -> usize {
     store.unfinished(usize::MAX).await.unwrap().len()
-}
-
-fn with_jwt(expires: u32) -> Builder {
-    let token = jwt(&format!(r#"{{"sub":"ann","exp":{expires}}}"#));
-    keyed("k").header("authorization", format!("Bearer {token}"))
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,17 +83,17 @@ async fn a_retry_whose_attempt_is_not_confirmed_in_time_keeps_the_trace_of_the_f
 
 #[tokio::test(start_paused = true)]
 async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocked() {
-    let requests: [fn() -> Builder; 3] =
-        [|| keyed("k"), || with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
-    for request in requests {
+    // With `previously_without_caller`, the lookup and the write are separate calls.
+    for looks_up_first in [false, true] {
         for patience in [SECOND, 10 * SECOND] {
             let store = Arc::new(silent_store());
             let work = Work::ungated();
             let layer = layer(&store, Guarded, Refuse);
+            let layer = if looks_up_first { layer.previously_without_caller() } else { layer };
             let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
             let app = work.app(layer.clone());
 
-            _ = timeout(patience, send(&app, request(), "")).await;
+            _ = timeout(patience, send(&app, keyed("k"), "")).await;
             assert_eq!(attempts(&store).await, 1);
             assert_eq!(work.times(), 0);
 
@@ -106,10 +102,10 @@ async fn an_attempt_whose_reply_never_comes_is_removed_before_its_key_is_unlocke
             assert_eq!(attempts(&store).await, 0);
 
             sleep(2 * SECOND).await;
-            assert_eq!(send(&app, request(), "").await.status(), 201);
+            assert_eq!(send(&app, keyed("k"), "").await.status(), 201);
 
             layer.detached().finished().await;
-            assert!(is_replayed(&send(&app, request(), "").await));
+            assert!(is_replayed(&send(&app, keyed("k"), "").await));
         }
     }
 }
@@ -176,7 +172,7 @@ async fn early_removals_are_tried_once_and_do_not_crowd_out_a_response() {
     // The limit on repeated writes is shared by the whole process.
     own_process!();
     let store = Arc::new(TestStore { abort_fails: true.into(), ..silent_store() });
-    let app = Work::ungated().app(layer(&store, Guarded, Refuse).shared_between_callers());
+    let app = Work::ungated().app(layer(&store, Guarded, Refuse));
 
     join_all((0..1000).map(|key| send(&app, keyed(&key.to_string()), ""))).await;
     sleep(20 * SECOND).await;
@@ -289,12 +285,11 @@ async fn a_repeated_save_does_not_take_the_response_of_another_holder_for_its_ow
 
 #[tokio::test(start_paused = true)]
 async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request() {
-    for (cookie, body, status, grpc, gives_way) in [
-        ("s=ann", "10", StatusCode::OK, "0", true),
-        ("s=bob", "10", StatusCode::OK, "0", false),
-        ("s=ann", "99", StatusCode::OK, "0", false),
-        ("s=ann", "10", StatusCode::PAYMENT_REQUIRED, "0", false),
-        ("s=ann", "10", StatusCode::OK, "14", false),
+    for (body, status, grpc, gives_way) in [
+        ("10", StatusCode::OK, "0", true),
+        ("99", StatusCode::OK, "0", false),
+        ("10", StatusCode::PAYMENT_REQUIRED, "0", false),
+        ("10", StatusCode::OK, "14", false),
     ] {
         let store = Arc::new(TestStore::default());
         let work = Work::default();
@@ -304,77 +299,15 @@ async fn a_superseded_response_gives_way_only_to_a_success_of_the_same_request()
 
         let overtakes = async {
             work.gate.entered().await;
-            send(&other, keyed("k").header("cookie", cookie), body).await;
+            send(&other, keyed("k"), body).await;
             work.gate.open();
         };
-        let request = send(&app, keyed("k").header("cookie", "s=ann"), "10");
+        let request = send(&app, keyed("k"), "10");
         let (response, ()) = tokio::join!(request, overtakes);
 
-        let case = format!("{cookie}, {body}, {status}, gRPC {grpc}");
+        let case = format!("{body}, {status}, gRPC {grpc}");
         assert_eq!(response.headers().contains_key(EXPIRES_IN), gives_way, "{case}");
         assert_eq!(text(response).await, if gives_way { "other" } else { "1" }, "{case}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_request_whose_alias_another_holder_has_taken_is_neither_handled_nor_interrupted() {
-    let (store, gate) = slow_store();
-    let work = Work::ungated();
-    let app = work.app(layer(&store, Guarded, Refuse));
-    let other = work.app(layer(&store.records, Guarded, Refuse));
-
-    let overtakes = async {
-        gate.entered().await;
-        assert_eq!(send(&other, with_jwt(2), "").await.status(), 201);
-        gate.open();
-    };
-
-    assert_eq!(tokio::join!(send(&app, with_jwt(1), ""), overtakes).0.status(), 503);
-    assert_eq!(attempts(&store).await, 0);
-    assert_eq!(work.times(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_leftover_alias_of_a_403_causes_no_second_charge_while_a_caller_is_added() {
-    let store = Arc::new(TestStore { abort_fails: true.into(), ..TestStore::default() });
-    let work = Work::ungated();
-    let before = layer(&store, Guarded, Refuse);
-    let after = before.clone().caller(|_: &Parts| "ann");
-    let apps = [before, after.clone().previously_without_caller(), after].map(|one| work.app(one));
-
-    assert_eq!(send(&apps[0], with_jwt(1).header("answer", 403), "").await.status(), 403);
-    assert_eq!(attempts(&store).await, 1, "the alias is left");
-    assert_eq!(send(&apps[1], with_jwt(2), "").await.status(), 201);
-    for (stage, app) in apps.iter().enumerate() {
-        assert!(is_replayed(&send(app, with_jwt(2), "").await), "stage {stage}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_response_is_sent_and_replayed_although_the_store_fails_before_it_is_copied() {
-    let requests: [fn() -> Builder; 2] =
-        [|| with_jwt(1), || keyed("k").header("authorization", "bearer ann")];
-    for request in requests {
-        for adds_caller in [false, true] {
-            let store = Arc::new(TestStore::default());
-            let work = Work::default();
-            let before = layer(&store, Guarded, Refuse);
-            let during = before.clone().caller(|_: &Parts| "ann").previously_without_caller();
-            let app = work.app(if adds_caller { during } else { before.clone() });
-
-            let fails = async {
-                work.gate.entered().await;
-                store.find_fails.store(true, SeqCst);
-                work.gate.open();
-            };
-            assert_eq!(tokio::join!(send(&app, request(), ""), fails).0.status(), 201);
-
-            store.find_fails.store(false, SeqCst);
-            assert!(is_replayed(&send(&app, request(), "").await));
-
-            send(&work.app(before), request(), "").await;
-            assert_eq!(work.times(), 1);
-        }
     }
 }
 

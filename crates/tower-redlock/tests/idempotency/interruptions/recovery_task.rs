@@ -18,10 +18,10 @@ use tower_redlock::idempotency::{
     RecordStore, Unfinished, WriteResult,
 };
 
-use crate::callers::default_callers::{interrupt, jwt};
+use crate::callers::default_callers::earlier_with_token;
 use crate::support::text;
 use crate::test_store::TestStore;
-use crate::{Store, Work, keyed, once, send};
+use crate::{Store, keyed, once, send};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -196,9 +196,8 @@ async fn a_long_pass_reports_its_remaining_failures_at_its_end() {
 #[tokio::test(start_paused = true)]
 async fn the_recovery_neither_visits_nor_locks_the_alias_of_an_interrupted_request() {
     let store = Store::default();
-    let layer = once(&store).guessing_callers();
-    let token = format!("Bearer {}", jwt(r#"{"sub":"ann","exp":1}"#));
-    interrupt(&Work::ungated().app(layer.clone()), keyed("a").header("authorization", token)).await;
+    let layer = once(&store);
+    earlier_with_token(1).interrupt(&store).await;
     let entries = store.unfinished(9).await.unwrap();
     let [(request, _), (alias, _)] = entries[..] else { panic!("{entries:?}") };
     let mut visited = Vec::new();

@@ -547,25 +547,6 @@ async fn a_full_server_refuses_new_requests_and_stores_the_responses_of_running_
     }
 }
 
-#[tokio::test]
-async fn a_response_that_fills_the_server_is_stored_for_both_spellings_of_its_credentials() {
-    let server = RedisServer::start().await;
-    let work = Work::default();
-    let app = work
-        .app(layer(&records(&server).await).guessing_callers().on_unfinished(Unfinished::Rerun));
-    let request = |scheme| keyed("k").header("authorization", format!("{scheme} 1"));
-
-    let fill = async {
-        work.gate.entered().await;
-        server.config_set("maxmemory", "1").await;
-        work.gate.open();
-    };
-    tokio::join!(send(&app, request("bearer"), ""), fill);
-    server.config_set("maxmemory", "0").await;
-
-    assert!(is_replayed(&send(&app, request("Bearer"), "").await));
-}
-
 /// New requests get a 503 until the address leads to the primary.
 #[tokio::test]
 async fn a_replica_only_replays_and_the_store_follows_the_address_to_the_new_primary() {

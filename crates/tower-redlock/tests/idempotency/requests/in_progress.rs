@@ -6,14 +6,14 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Path;
 use axum::routing::post;
-use http::request::{Builder, Parts};
+use http::request::Builder;
 use http::{HeaderName, StatusCode, header};
 use redlock_core::{Key, Redlock};
 use tower_redlock::idempotency::{EventId, IdempotencyLayer, Unfinished};
 use tower_redlock::{LockResource, LockScope, Locked, Rejection};
 
 use crate::support::{problem, text};
-use crate::{Store, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send, upgraded};
 
 #[derive(serde::Deserialize)]
 struct Account(String);
@@ -86,11 +86,6 @@ async fn status_beside_the_first(
     second.status()
 }
 
-fn with_added_caller() -> IdempotencyLayer<Store> {
-    let user = |parts: &Parts| if parts.headers.contains_key("is-bob") { "bob" } else { "alice" };
-    once(&Store::default()).caller(user).previously_without_caller()
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_gets_a_status_below_400() {
     for (layer, body) in [
@@ -98,7 +93,8 @@ async fn a_duplicate_gets_a_status_below_400() {
         (once(&Store::default()).on_unfinished(Unfinished::Rerun), "5"),
         (once(&Store::default()).on_rejection(Rejection::status), "5"),
         (once(&Store::default()).webhooks(event_id()), "another counter"),
-        (with_added_caller(), "5"),
+        (upgraded(&Store::default()), "5"),
+        (upgraded(&Store::default()).on_unfinished(Unfinished::Rerun), "5"),
     ] {
         assert_eq!(status_beside_the_first(layer, keyed("k"), body).await, 202);
     }
@@ -109,13 +105,6 @@ async fn other_content_under_the_same_key_is_no_duplicate() {
     let layer = once(&Store::default());
 
     assert_eq!(status_beside_the_first(layer, keyed("k"), "700").await, 423);
-}
-
-#[tokio::test(start_paused = true)]
-async fn another_caller_with_the_same_key_is_no_duplicate() {
-    let of_bob = keyed("k").header("is-bob", "yes");
-
-    assert_eq!(status_beside_the_first(with_added_caller(), of_bob, "5").await, 423);
 }
 
 #[tokio::test]

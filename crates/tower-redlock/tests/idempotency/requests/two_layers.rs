@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use http::Method;
-use http::request::Parts;
 use tower_redlock::idempotency::{EventId, HEADER, IdempotencyLayer, RecordStore, Unfinished};
 
 use crate::callers::default_callers::interrupt;
+use crate::callers::stored::Earlier;
 use crate::support::problem;
-use crate::{Store, Work, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send, upgraded};
 
 type Layer = IdempotencyLayer<Store>;
 
@@ -111,10 +111,10 @@ async fn clones_that_differ_only_in_where_they_require_a_key_are_one_layer() {
 #[tokio::test(start_paused = true)]
 async fn two_clones_finish_a_request_that_began_without_a_caller() {
     let work = Work::ungated();
-    let before = once(&Store::default()).on_unfinished(Unfinished::PassToHandler).wait(MINUTE);
+    let store = Store::default();
+    Earlier::new("k").with("authorization", "Bearer ann").interrupt(&store).await;
     let request = || keyed("k").header("authorization", "Bearer ann");
-    interrupt(&work.app(before.clone().guessing_callers()), request()).await;
-    let layer = before.caller(|_: &Parts| "ann").previously_without_caller();
+    let layer = upgraded(&store).on_unfinished(Unfinished::PassToHandler);
     let app = work.app(layer.clone()).layer(layer.optional());
 
     assert_eq!(send(&app, request(), "").await.status(), 201);

@@ -112,25 +112,17 @@ async fn an_event_whose_status_alone_is_stored_gets_that_status() {
 }
 
 #[tokio::test]
-async fn layers_with_and_without_the_call_find_the_events_of_each_other() {
-    for is_shared in [false, true] {
-        let work = Work::ungated();
-        let layer = IdempotencyLayer::new(Redlock::in_memory(), Store::default());
-        let mut earlier = layer.clone().guessing_callers();
-        let mut later = layer.webhooks(EventId::field("id"));
-        if is_shared {
-            earlier = earlier.shared_between_callers();
-            later = later.shared_between_callers();
-        }
+async fn shared_layers_with_and_without_the_call_find_the_events_of_each_other() {
+    let work = Work::ungated();
+    let layer = once(&Store::default());
+    let earlier = work.app(layer.clone().key_field("id").on_unfinished(Unfinished::Rerun));
+    let later = work.app(layer.webhooks(EventId::field("id")));
 
-        let earlier = work.app(earlier.key_field("id").on_unfinished(Unfinished::Rerun));
-        let later = work.app(later);
-        for (first, second, event) in
-            [(&earlier, &later, r#"{"id":1}"#), (&later, &earlier, r#"{"id":2}"#)]
-        {
-            send(first, Request::post("/"), event).await;
-            assert!(is_replayed(&send(second, Request::post("/"), event).await));
-        }
+    for (first, second, event) in
+        [(&earlier, &later, r#"{"id":1}"#), (&later, &earlier, r#"{"id":2}"#)]
+    {
+        send(first, Request::post("/"), event).await;
+        assert!(is_replayed(&send(second, Request::post("/"), event).await));
     }
 }
 

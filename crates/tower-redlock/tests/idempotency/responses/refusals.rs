@@ -6,7 +6,7 @@ use axum::routing::post;
 use http::Request;
 use http::request::Builder;
 
-use crate::{Store, Work, guessing, is_replayed, keyed, once, send};
+use crate::{Store, Work, is_replayed, keyed, once, send};
 
 fn routes(work: &Work) -> Router {
     let work = work.clone();
@@ -47,7 +47,7 @@ async fn record_if_lets_the_retry_of_a_404_run() {
 #[tokio::test]
 async fn the_401_for_a_request_with_a_cookie_is_replayed() {
     let work = Work::ungated();
-    let app = routes(&work).layer(guessing(&Store::default()));
+    let app = routes(&work).layer(once(&Store::default()));
     let request = || keyed("k").uri("/orders").header("cookie", "s=ann").header("answer", 401);
 
     send(&app, request(), "").await;

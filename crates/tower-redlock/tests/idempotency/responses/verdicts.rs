@@ -114,13 +114,12 @@ struct Case {
     is_retry: bool,
     /// `record_if` excludes each response.
     excludes: bool,
-    guesses_caller: bool,
     /// The handler is below `nest_service`, where a 404 may be that of a router.
     is_nested: bool,
 }
 
 const fn first(policy: Unfinished) -> Case {
-    Case { policy, is_retry: false, excludes: false, guesses_caller: false, is_nested: false }
+    Case { policy, is_retry: false, excludes: false, is_nested: false }
 }
 
 const RETRY: Case = Case { is_retry: true, ..first(PassToHandler) };
@@ -134,12 +133,7 @@ impl Case {
         let redlock = Redlock::in_memory();
         let _busy = redlock.lock("busy").await.unwrap();
         let store = Store::default();
-        let layer = IdempotencyLayer::new(redlock, store.clone());
-        let layer = if self.guesses_caller {
-            layer.guessing_callers()
-        } else {
-            layer.shared_between_callers()
-        };
+        let layer = IdempotencyLayer::new(redlock, store.clone()).shared_between_callers();
         let app = |layer: Layer| {
             if self.is_nested {
                 Router::new().fallback_service(routes()).layer(layer)
@@ -234,7 +228,7 @@ async fn record_if_does_not_erase_begun_work() {
 async fn a_401_and_a_404_are_stored_like_each_other_refusal() {
     let steps = ["", "argument", "begin finish"];
     for policy in [Refuse, PassToHandler, Rerun] {
-        Case { guesses_caller: true, ..first(policy) }.check(&steps, &["401"], Stored).await;
+        first(policy).check(&steps, &["401"], Stored).await;
         Case { is_nested: true, ..first(policy) }.check(&steps, &["404"], Stored).await;
     }
 }

@@ -9,7 +9,7 @@ use redlock_core::Redlock;
 use redlock_tests::HANG;
 use tower_redlock::idempotency::{Existing, IdempotencyLayer, MemoryRecords, RecordId, Unfinished};
 
-use crate::callers::default_callers::{interrupt, jwt};
+use crate::callers::default_callers::{interrupt, token};
 use crate::test_store::{Call, Observed, Observer};
 use crate::{Work, keyed, send};
 
@@ -45,15 +45,11 @@ async fn calls(caller: &str, authorization: &str, policy: Unfinished, requests: 
     let store = Arc::new(Observed { store: MemoryRecords::new(), observer: Spy::default() });
     let spy = &store.observer;
     let layer = IdempotencyLayer::new(Redlock::in_memory(), Arc::clone(&store))
-        .guessing_callers()
+        .caller(|_: &Parts| "ann")
         .on_unfinished(policy);
     let layer = layer.record_if(|response| response.status != 429);
     let layer = layer.lock(|lock| Ok(lock.wait(HANG))).unwrap();
-    let layer = match caller {
-        "guessed" => layer,
-        "named" => layer.caller(|_: &Parts| "ann"),
-        _ => layer.caller(|_: &Parts| "ann").previously_without_caller(),
-    };
+    let layer = if caller == "added" { layer.previously_without_caller() } else { layer };
     let app = Work::ungated().app(layer.clone());
     let request = || -> Builder { keyed("order-1").header("authorization", authorization) };
     let mut lines = String::new();
@@ -71,10 +67,10 @@ async fn calls(caller: &str, authorization: &str, policy: Unfinished, requests: 
 
 #[tokio::test(start_paused = true)]
 async fn each_kind_of_caller_has_its_calls_to_the_store_in_a_fixed_order() {
-    let token = format!("Bearer {}", jwt(r#"{"sub":"ann","exp":1}"#));
+    let token = token(1);
     let mut seen = String::new();
 
-    for caller in ["named", "guessed", "added"] {
+    for caller in ["named", "added"] {
         for (credentials, authorization) in
             [("a fixed token", "Bearer ann"), ("another spelling", "bearer ann"), ("a JWT", &token)]
         {

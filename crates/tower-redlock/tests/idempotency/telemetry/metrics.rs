@@ -9,7 +9,8 @@ use redlock_tests::{HANG, own_process};
 use tower::ServiceExt;
 use tower_redlock::idempotency::EventId;
 
-use crate::{Store, Work, keyed, once, send};
+use crate::callers::stored::Earlier;
+use crate::{Store, Work, keyed, send, upgraded};
 
 /// Returns the counts since the last call.
 fn outcomes(snapshotter: &Snapshotter) -> BTreeMap<String, u64> {
@@ -30,12 +31,14 @@ async fn each_request_is_counted_once_with_its_outcome() {
     let snapshotter = recorder.snapshotter();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let work = Work::default();
-    let layer = once(&Store::default()).guessing_callers();
+    let store = Store::default();
+    Earlier::new("earlier").bound_to(&[("cookie", "s=bob")]).finish(&store).await;
+    let layer = upgraded(&store);
     let incidents = ["outcome_unknown", "response_not_stored", "unavailable"];
     assert_eq!(outcomes(&snapshotter), incidents.map(|name| (name.to_owned(), 0)).into());
 
     let app = work.app(layer.clone());
-    let ann = || keyed("k").header("cookie", "s=ann");
+    let ann = || keyed("k");
     let first = tokio::spawn(app.clone().oneshot(ann().body(Body::empty()).unwrap()));
     work.gate.entered().await;
     send(&app, ann(), "").await;
@@ -43,7 +46,7 @@ async fn each_request_is_counted_once_with_its_outcome() {
     first.await.unwrap().unwrap();
     send(&app, ann(), "").await;
     send(&app, ann(), "other").await;
-    send(&app, keyed("k"), "").await;
+    send(&app, keyed("earlier"), "").await;
     send(&app, Request::post("/"), "").await;
     send(&app, Request::get("/"), "").await;
     send(&work.app(layer.clone().optional()), Request::post("/"), "").await;

@@ -12,6 +12,7 @@ use tower::ServiceExt;
 use tower_redlock::idempotency::{EventId, IdempotencyLayer, Unfinished};
 use tracing::Level;
 
+use crate::callers::stored::Earlier;
 use crate::support::Gate;
 use crate::test_store::TestStore;
 use crate::{Store, Work, is_replayed, keyed, once, send};
@@ -105,7 +106,7 @@ async fn a_retry_that_keeps_the_id_of_a_guessed_caller_has_no_hash_of_its_key() 
     own_process!();
     let store = Store::default();
     let request = || keyed("k").header("authorization", "Bearer secret");
-    interrupt(&Work::ungated().app(once(&store).guessing_callers()), request()).await;
+    Earlier::new("k").with("authorization", "Bearer secret").interrupt(&store).await;
     let id = unfinished_id(&store).await;
     let layer = logging(&store).previously_without_caller();
     let app = Work::ungated().app(layer.on_unfinished(Unfinished::PassToHandler));
@@ -190,7 +191,7 @@ async fn the_retry_of_an_interrupted_request_is_logged_only_if_it_runs() {
 }
 
 #[tokio::test]
-async fn a_request_with_several_ids_is_logged_once_with_the_listed_id_and_no_credentials() {
+async fn a_new_request_is_logged_once_with_the_listed_id_and_no_credentials() {
     own_process!();
     let shared = format!("{KEY_HASH} method=POST path=/");
     let named = format!("{KEY_HASH} method=POST path=/ caller=alice");

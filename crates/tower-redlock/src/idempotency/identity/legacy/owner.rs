@@ -13,13 +13,16 @@
 
 use std::collections::BTreeSet;
 
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::credentials::CALLER_HEADERS;
 use super::random_key::is_random;
 use crate::idempotency::identity::fingerprint::{Fingerprint, hash};
 use crate::idempotency::identity::key_source::KeySource;
-use crate::idempotency::settings::NOTE;
+
+/// The stored header that labels a record under a legacy id, because stores have no field for such
+/// a label. It is removed from each replay. Its name and its values must not change.
+pub(crate) const NOTE: HeaderName = HeaderName::from_static("redlock-record");
 
 /// A header counts as a credential if its name contains one of these strings.
 const CREDENTIAL_WORDS: [&str; 17] = [
@@ -57,11 +60,15 @@ const NOT_CREDENTIAL_WORDS: [&str; 7] =
 /// payload-only.
 const OF_GUEST: &str = "guest";
 
-/// The value of [`NOTE`] in the copy of a response that is stored under its legacy id, for
-/// instances without `caller`.
-pub(crate) const COPY: &str = "copy";
+/// The value of [`NOTE`] in the copy of a response, which versions up to 0.3.0 stored under the
+/// legacy id of a request that had a caller.
+const COPY: &str = "copy";
 
-pub(crate) fn has_note(record: &HeaderMap, note: &str) -> bool {
+pub(crate) fn is_copy(record: &HeaderMap) -> bool {
+    has_note(record, COPY)
+}
+
+fn has_note(record: &HeaderMap, note: &str) -> bool {
     record.get(NOTE).is_some_and(|stored| stored == note)
 }
 
@@ -142,7 +149,7 @@ impl Owner {
     /// if `record` has the headers of a [`COPY`] and the idempotency key is not random. Another
     /// user may then have chosen the same key.
     pub(crate) fn may_not_be_caller_of(self, record: &HeaderMap) -> bool {
-        has_note(record, COPY) && !self.has_random_key
+        is_copy(record) && !self.has_random_key
     }
 
     /// Returns the value of the [`NOTE`] header to store with the response: [`OF_GUEST`] if the
