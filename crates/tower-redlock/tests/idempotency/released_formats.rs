@@ -227,6 +227,25 @@ async fn check_0_3_0<T: RecordStore + Clone>(store: T) {
     assert_eq!(pay(&adding, "continued-jwt", &[ANN, REFRESHED_JWT]).await, Refused(422));
 }
 
+/// Version 0.4.0 salted its fingerprints, also that of a request which it `continued` under an
+/// earlier id.
+async fn check_0_4_0<T: RecordStore + Clone>(store: T) {
+    let named = named(&store);
+    let adding = named.clone().previously_without_caller();
+    let other_content = named.clone().fingerprint_headers([header::COOKIE]);
+    assert_eq!(attempts(&named).await.len(), 1);
+
+    assert_eq!(pay(&named, "salted-finished", &[ANN]).await, receipt("salted-finished"));
+    assert_eq!(pay(&named, "salted-interrupted", &[ANN]).await, Refused(409));
+    for key in ["salted-finished", "salted-interrupted"] {
+        assert_eq!(pay(&other_content, key, &[ANN, COOKIE]).await, Refused(422));
+    }
+
+    let continued = "continued-cookie";
+    assert_eq!(pay(&adding, continued, &[ANN, COOKIE]).await, receipt(continued));
+    assert_eq!(pay(&adding, continued, &[BOB, ("cookie", "sid=bob")]).await, Refused(422));
+}
+
 async fn in_redis(version: &str) -> (RedisServer, RedisRecords) {
     let snapshot = format!("{DATA}/released-{version}/records.rdb");
     let server = RedisServer::options().data(snapshot).start().await;
@@ -306,4 +325,17 @@ async fn the_second_records_of_0_3_0_open_in_redis() {
 async fn the_second_records_of_0_3_0_open_in_sqlite() {
     let (_folder, records) = in_sqlite("0.3.0").await;
     check_0_3_0(records).await;
+}
+
+#[tokio::test]
+async fn the_salted_fingerprints_of_0_4_0_open_in_redis() {
+    needs(Optional::Redis7);
+    let (_server, records) = in_redis("0.4.0").await;
+    check_0_4_0(records).await;
+}
+
+#[tokio::test]
+async fn the_salted_fingerprints_of_0_4_0_open_in_sqlite() {
+    let (_folder, records) = in_sqlite("0.4.0").await;
+    check_0_4_0(records).await;
 }
