@@ -19,6 +19,11 @@ pub(crate) fn content_type(headers: &HeaderMap) -> Option<HeaderValue> {
     content_type.as_bytes().starts_with(b"application/grpc").then(|| content_type.clone())
 }
 
+/// Returns whether these headers have the status with which a router answers an unknown method.
+pub(crate) fn is_unimplemented(response: &HeaderMap) -> bool {
+    response.get(STATUS).is_some_and(|status| status == "12")
+}
+
 /// Returns whether a response with these headers has to end with trailers if it has a message.
 /// `request` is the [`content_type`] of its request. gRPC-Web has its status in the body instead.
 pub(crate) fn needs_trailers(request: Option<&HeaderValue>, response: &HeaderMap) -> bool {

@@ -182,12 +182,13 @@ fn a_failed_search_that_counts_as_not_found_charges_twice() {
     }));
 }
 
+/// A 5xx would leave the request unfinished even without `begin_work`.
 #[test]
 #[should_panic(expected = "no final answer")]
-fn begin_work_after_the_charge_replays_a_timeout_for_ever() {
+fn begin_work_after_the_charge_replays_the_4xx_for_a_timeout_for_ever() {
     retries(route(async |record: PendingRecord| {
-        let decision = find_or_charge(&record).await?;
-        Ok::<_, NoAnswer>(record.begin_work().finish(status(decision)))
+        let decision = find_or_charge(&record).await.map_err(|_| StatusCode::LOCKED)?;
+        Ok::<_, StatusCode>(record.begin_work().finish(status(decision)))
     }));
 }
 

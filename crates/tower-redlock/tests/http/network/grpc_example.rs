@@ -397,15 +397,15 @@ impl Orders for FailingShop {
 const CONTINUES: Variant = |(once, lock)| (once.on_unfinished(Unfinished::PassToHandler), lock);
 
 #[tokio::test]
-async fn the_error_of_a_handler_is_stored() {
+async fn the_failure_of_a_handler_leaves_its_call_unfinished() {
     own_process!();
     let instance = Instance::with_shop(EXAMPLE, |_| FailingShop { begins_work: false });
 
     instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
     let retry = instance.pay(7, &[TOKEN, KEY]).await.unwrap_err();
 
-    assert_eq!(retry.code(), Code::Unavailable);
-    assert!(retry.metadata().contains_key("idempotent-replayed"));
+    assert_eq!(retry.code(), Code::Aborted);
+    assert_eq!(retry.metadata().get("problem-type").unwrap(), "outcome-unknown");
 }
 
 #[tokio::test]

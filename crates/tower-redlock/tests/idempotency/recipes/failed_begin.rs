@@ -67,7 +67,8 @@ fn the_guide_has_the_failed_begin_that_is_tested() {
 #[tokio::test(start_paused = true)]
 async fn the_retry_after_a_failed_begin_is_handled_only_if_the_error_was_discarded() {
     for policy in [Unfinished::Refuse, Unfinished::PassToHandler, Unfinished::Rerun] {
-        for (step, status, runs) in [("begin", 201, 1), ("begin, without discard", 503, 0)] {
+        let failed = if policy == Unfinished::Refuse { 409 } else { 503 };
+        for (step, status, runs) in [("begin", 201, 1), ("begin, without discard", failed, 0)] {
             let work = Work::ungated();
             let app = app(&work, &Store::default(), policy);
 
@@ -76,7 +77,7 @@ async fn the_retry_after_a_failed_begin_is_handled_only_if_the_error_was_discard
             let last = send(&app, keyed("a"), "").await;
 
             assert_eq!(retry.status(), status, "{policy:?}, {step}");
-            assert!(is_replayed(&last));
+            assert_eq!(is_replayed(&last), status != 409);
             assert_eq!(work.times(), runs);
         }
     }

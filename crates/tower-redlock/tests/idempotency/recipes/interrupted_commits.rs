@@ -117,17 +117,13 @@ async fn assert_booked_once(fault: Fault, outcomes: &[bool]) {
 
         let retries = [spend(&app, &key).await, spend(&app, &key).await];
         let booked = bank.number("SELECT spent FROM accounts FOR UPDATE").await;
-        let status = if fault == Fault::Kill { 409 } else { 500 };
-        assert_eq!(retries, [status; 2], "{key}");
+        assert_eq!(retries, [409; 2], "{key}");
         assert_eq!(booked, i64::from(is_committed), "{key}");
         assert_eq!(spend(&app, &format!("other-{key}")).await, 200, "{key}");
 
-        if fault == Fault::Kill {
-            settle(&once, is_committed).await;
-            assert_eq!([spend(&app, &key).await, spend(&app, &key).await], [200; 2], "{key}");
-        }
-        let is_booked = is_committed || fault == Fault::Kill;
-        assert_eq!(bank.take_booked().await, 1 + i64::from(is_booked), "{key}, and the other key");
+        settle(&once, is_committed).await;
+        assert_eq!([spend(&app, &key).await, spend(&app, &key).await], [200; 2], "{key}");
+        assert_eq!(bank.take_booked().await, 2, "{key}, and the other key");
     }
 }
 
@@ -146,6 +142,6 @@ async fn the_account_books_once_if_the_reply_to_its_commit_is_lost() {
 }
 
 #[tokio::test]
-async fn the_account_books_nothing_if_its_commit_fails() {
+async fn the_account_books_only_the_retry_if_its_commit_fails() {
     assert_booked_once(Fault::FailedCommit, &[false]).await;
 }

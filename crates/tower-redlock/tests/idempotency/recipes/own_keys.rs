@@ -129,7 +129,7 @@ async fn pay(
         Err(error @ (ApiError::InProgress | ApiError::KeyReused | ApiError::LookupFailed)) => {
             record.discard(error.into_response())
         }
-        // The payment may have been made, so the layer stores the error.
+        // The payment may have been made, so no retry runs the handler.
         Err(error) => error.into_response(),
     }
 }
@@ -401,26 +401,24 @@ async fn the_retry_after_a_discarded_error_of_the_database_pays() {
 }
 
 #[tokio::test]
-async fn without_discard_a_brief_error_of_the_database_is_replayed_and_nothing_is_paid() {
+async fn without_discard_a_brief_error_of_the_database_blocks_the_key_and_nothing_is_paid() {
     let shop = Shop::start().await;
 
     shop.order_during_an_error(&shop.without_discard()).await;
     let retry = order(&shop.without_discard()).await;
 
-    assert_eq!(retry.status(), 500);
-    assert!(is_replayed(&retry));
+    assert_eq!(retry.status(), 409);
     assert_eq!(shop.payments().await, 0);
 }
 
 #[tokio::test]
-async fn the_error_of_a_failed_commit_is_replayed_and_the_payment_is_not_repeated() {
+async fn a_payment_whose_commit_has_failed_is_not_repeated() {
     let shop = Shop::start().await;
     send(&shop.switching(), keyed("a"), FAILING_COMMIT).await;
 
     let retry = send(&shop.without_own_keys(), keyed("a"), FAILING_COMMIT).await;
 
-    assert_eq!(retry.status(), 500);
-    assert!(is_replayed(&retry));
+    assert_eq!(retry.status(), 409);
     assert_eq!(shop.payments().await, 1);
 }
 
@@ -451,11 +449,12 @@ async fn a_replayed_receipt_has_a_flash_message_only_from_a_middleware_outside()
 
 #[tokio::test]
 async fn a_replayed_error_is_marked_as_a_replay_too_and_its_status_prevents_the_flash_message() {
-    let shop = Shop::start().await;
-    let app = shop.switching().layer(map_response(flash_after_replay));
-    send(&app, keyed("a"), FAILING_COMMIT).await;
+    let app = crate::Work::ungated().app(crate::once(&crate::Store::default()));
+    let app = app.layer(map_response(flash_after_replay));
+    let declined = || keyed("a").header("answer", 402);
+    send(&app, declined(), "").await;
 
-    let retry = send(&app, keyed("a"), FAILING_COMMIT).await;
+    let retry = send(&app, declined(), "").await;
 
     assert!(is_replayed(&retry));
     assert_eq!(retry.headers().get(SET_COOKIE), None);

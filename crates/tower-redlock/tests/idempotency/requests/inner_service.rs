@@ -84,7 +84,7 @@ async fn an_attempt_and_its_record_have_the_fencing_token_of_their_lock() {
     );
 
     send(&app, keyed("a"), "").await;
-    send(&app, keyed("b").header("answer", "500"), "").await;
+    send(&app, keyed("b").header("answer", "402"), "").await;
     let tokens = store.tokens.lock().clone();
 
     let [a, a_saved, b, b_saved] = tokens[..] else { panic!("{tokens:?}") };

@@ -156,7 +156,7 @@ async fn a_lock_that_is_granted_too_late_blames_the_servers() {
 }
 
 #[tokio::test]
-async fn a_stored_rejection_is_logged_only_if_it_is_a_server_error() {
+async fn a_rejection_after_work_stays_unfinished_only_if_it_is_a_server_error() {
     own_process!();
     let log = Log::listen(Level::WARN);
     let redlock = Redlock::in_memory();
@@ -171,7 +171,7 @@ async fn a_stored_rejection_is_logged_only_if_it_is_a_server_error() {
         let retry = pay(&app).await;
 
         assert_eq!(first.status(), status);
-        assert!(is_replayed(&retry));
-        assert_eq!(log.lines("a server error is stored").len(), warnings);
+        assert_eq!(is_replayed(&retry), status == 423);
+        assert_eq!(log.lines("a handler has failed").len(), warnings);
     }
 }

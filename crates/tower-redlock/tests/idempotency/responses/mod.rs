@@ -2,6 +2,7 @@
 
 mod after_work;
 mod expiry;
+mod failures;
 mod framing;
 mod grpc_frames;
 mod placeholders;

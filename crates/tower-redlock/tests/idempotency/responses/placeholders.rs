@@ -5,7 +5,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, post};
 use axum::{Extension, Router};
 use http::StatusCode;
-use tower_redlock::idempotency::{EventId, HEADER};
+use tower_redlock::idempotency::{EventId, HEADER, Unfinished};
 
 use crate::{Store, is_replayed, keyed, once, send};
 
@@ -34,8 +34,10 @@ async fn statuses(route: MethodRouter) -> [u16; 2] {
 #[tokio::test]
 async fn the_retry_of_a_placeholder_gets_a_410() {
     let failure = async || (StatusCode::INTERNAL_SERVER_ERROR, Extension(Declined));
-    for route in [post(decline), post(failure)] {
-        let layer = once(&Store::default());
+    // Under the default policy, a 500 is not stored.
+    for (route, policy) in [(post(decline), Unfinished::Refuse), (post(failure), Unfinished::Rerun)]
+    {
+        let layer = once(&Store::default()).on_unfinished(policy);
 
         assert_eq!(statuses(route.layer(layer)).await, [402, 410]);
     }

@@ -181,7 +181,7 @@ async fn an_own_423_for_the_first_lock_is_not_stored_after_a_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_response_of_a_handler_that_goes_on_without_its_lock_is_stored() {
+async fn a_handler_that_goes_on_without_its_lock_does_not_run_again() {
     let succeeds = async |scope: LockScope| assert!(scope.lock("account").await.is_err());
 
     assert_stored(succeeds, 200).await;
@@ -192,9 +192,14 @@ async fn the_response_of_a_handler_that_goes_on_without_its_lock_is_stored() {
             call_another_service().await;
             StatusCode::from_u16(status).unwrap()
         };
-        assert_stored(charge, status).await;
         let in_a_task = move |scope| async move { tokio::spawn(charge(scope)).await.unwrap() };
-        assert_stored(in_a_task, status).await;
+        if status < 500 {
+            assert_stored(charge, status).await;
+            assert_stored(in_a_task, status).await;
+        } else {
+            assert_unfinished(charge, status).await;
+            assert_unfinished(in_a_task, status).await;
+        }
     }
 
     let stale = async |scope: LockScope| {
@@ -356,23 +361,23 @@ async fn a_handler_may_discard_the_rejection_for_a_lost_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_own_response_after_a_lost_lock_is_stored() {
+async fn an_own_response_after_a_lost_lock_counts_by_its_status() {
     let handler = async |Extension(redlock): Extension<Redlock>| {
         let permit = redlock.lock("provider").permits(9).max_hold(Duration::from_secs(1));
         permit.run(|_| pending::<()>()).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
     };
-    assert_stored(handler, 500).await;
+    assert_unfinished(handler, 500).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lost_lock_of_another_service_is_stored_by_the_handler_that_passes_it_on() {
+async fn the_lost_lock_of_another_service_is_a_failure_of_the_handler_that_passes_it_on() {
     let handler = async || {
         let lock = RedlockLayer::new(Redlock::in_memory(), key::path());
         let lock = lock.max_hold(Duration::from_secs(1)).unwrap();
         let other = Router::new().route("/", post(pending::<()>)).layer(lock);
         send(&other, Request::post("/"), "").await
     };
-    assert_stored(handler, 500).await;
+    assert_unfinished(handler, 500).await;
 }
 
 #[tokio::test(start_paused = true)]

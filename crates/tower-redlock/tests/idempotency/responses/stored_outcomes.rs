@@ -26,7 +26,7 @@ use crate::support::{problem, text};
 use crate::{Store, Work, is_replayed, keyed, once, send};
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_response_below_the_layer_is_stored_with_any_status() {
+async fn a_timeout_response_below_the_layer_leaves_the_request_unfinished() {
     for status in [408, 500, 502, 503, 504].map(|status| StatusCode::from_u16(status).unwrap()) {
         let charged = Arc::new(AtomicUsize::new(0));
         let charge = Arc::clone(&charged);
@@ -38,10 +38,8 @@ async fn a_timeout_response_below_the_layer_is_stored_with_any_status() {
         let app =
             Router::new().route("/", any(handler)).layer(timeout).layer(once(&Store::default()));
 
-        for replayed in [false, true, true] {
-            let answer = send(&app, keyed("k"), "").await;
-            assert_eq!(answer.status(), status);
-            assert_eq!(is_replayed(&answer), replayed);
+        for status in [status, StatusCode::CONFLICT, StatusCode::CONFLICT] {
+            assert_eq!(send(&app, keyed("k"), "").await.status(), status);
         }
 
         assert_eq!(charged.load(Ordering::SeqCst), 1, "{status}");
@@ -161,7 +159,7 @@ async fn the_rejection_of_a_later_lock_is_stored_although_the_first_one_was_reje
 }
 
 #[tokio::test]
-async fn the_rejection_of_a_lease_that_ends_too_soon_is_stored() {
+async fn the_rejection_of_a_lease_that_ends_too_soon_leaves_the_request_unfinished() {
     let redlock = Redlock::in_memory();
     let work = Work::ungated();
     let inside = work.clone();
@@ -173,9 +171,8 @@ async fn the_rejection_of_a_lease_that_ends_too_soon_is_stored() {
     };
     let app = Router::new().route("/", any(handler)).layer(once(&Store::default()));
 
-    for replayed in [false, true] {
-        let answer = send(&app, keyed("k"), "").await;
-        assert_eq!(is_replayed(&answer), replayed);
+    for status in [500, 409] {
+        assert_eq!(send(&app, keyed("k"), "").await.status(), status);
     }
 
     assert_eq!(work.times(), 1);
@@ -402,7 +399,7 @@ async fn the_lock_lost_response_of_an_inner_layer_is_not_stored_if_the_handler_h
 }
 
 #[test]
-fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
+fn a_detached_inner_handler_that_its_runtime_drops_stays_unfinished() {
     let runtime = || tokio::runtime::Runtime::new().unwrap();
     let work = Work::default();
     let below = RedlockLayer::new(Redlock::in_memory(), |_: &_| "account");
@@ -410,6 +407,7 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
     let once = once(&Store::default())
         .lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel).on_lost(Lost::Continue)))
         .unwrap();
+    let recovery = once.recovery();
     let inside = work.clone();
     let handler = move |_: Request<Body>| async move {
         inside.done.fetch_add(1, Ordering::SeqCst);
@@ -444,8 +442,8 @@ fn a_detached_inner_handler_that_its_runtime_drops_is_stored() {
 
     work.gate.open();
     let again = second.block_on(send(&app, keyed("k"), ""));
-    assert_eq!(again.status(), StatusCode::INTERNAL_SERVER_ERROR);
-    assert!(is_replayed(&again));
+    assert!(again.status().is_client_error());
+    assert_eq!(second.block_on(recovery.unfinished(9)).unwrap().len(), 1);
     assert_eq!(work.times(), 1);
 }
 
@@ -494,13 +492,13 @@ async fn the_404_of_a_handler_and_other_answers_of_a_fallback_are_stored() {
 }
 
 #[tokio::test]
-async fn successes_and_errors_are_replayed() {
+async fn successes_and_refusals_are_replayed() {
     let work = Work::ungated();
     let app = work.app(once(&Store::default()).shared_between_callers());
 
     for status in [
-        "200", "201", "303", "400", "401", "402", "403", "404", "408", "409", "413", "422", "423",
-        "425", "429", "500", "502", "503", "504",
+        "200", "201", "303", "400", "401", "402", "403", "404", "409", "413", "422", "423", "425",
+        "429",
     ] {
         let request = || keyed(status).header("answer", status);
 

@@ -116,8 +116,9 @@ async fn a_response_is_saved_in_a_postgresql_transaction_of_the_handler() {
 
 #[cfg(feature = "sqlite")]
 #[tokio::test]
-async fn a_response_that_is_not_the_saved_one_is_stored_unless_it_is_discarded() {
-    for policy in [Unfinished::Refuse, Unfinished::Rerun] {
+async fn a_response_that_is_not_the_saved_one_lets_a_retry_run_only_if_it_is_discarded() {
+    for (policy, retried) in [(Unfinished::Refuse, (409, false)), (Unfinished::Rerun, (503, true))]
+    {
         let pool = sqlite_in_memory().await;
         let layer = prepare(&pool).await.on_unfinished(policy);
         let database = pool.clone();
@@ -145,7 +146,7 @@ async fn a_response_that_is_not_the_saved_one_is_stored_unless_it_is_discarded()
         };
 
         assert_eq!(sends("a", "rollback").await, (503, false));
-        assert_eq!(sends("a", "commit").await, (503, true), "{policy:?}");
+        assert_eq!(sends("a", "commit").await, retried, "{policy:?}");
         assert_eq!(sends("b", "rollback, discard").await, (503, false));
         assert_eq!(sends("b", "commit").await, (201, false), "{policy:?}");
         assert_eq!(sends("c", "commit, discard").await, (503, false));

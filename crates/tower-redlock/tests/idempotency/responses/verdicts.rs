@@ -1,6 +1,7 @@
 //! Whether the response of a request is stored, its attempt is kept, or its attempt is removed.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -71,6 +72,8 @@ async fn handler(record: PendingRecord, scope: LockScope, headers: HeaderMap) ->
             "leave" => response = record.leave_unfinished(response),
             "lock" => response = scope.lock("busy").await.map(drop).into_response(),
             "other" => scope.lock("free").await.map(drop).unwrap(),
+            "ensure" => drop(scope.ensure(Duration::from_secs(3600)).unwrap_err()),
+            "check" => scope.ensure(Duration::ZERO).unwrap(),
             "commit" => {}
             _ => panic!("no step `{step}`"),
         }
@@ -248,12 +251,39 @@ async fn a_refusal_that_the_handler_has_decided_on_is_stored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_error_is_stored_while_no_work_was_done() {
+async fn a_refusal_without_begin_work_is_stored() {
     for policy in [Refuse, PassToHandler, Rerun] {
-        for answers in [&REFUSALS[..], &FAILURES] {
-            first(policy).check(&["", "ask", "argument"], answers, Stored).await;
-        }
+        first(policy).check(&["", "ask", "argument", "ask check"], &REFUSALS, Stored).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_is_kept_if_its_retry_is_refused_or_looks_the_work_up() {
+    first(Refuse).check(&["", "ask", "argument"], &FAILURES, Kept).await;
+    first(Refuse).check(&["commit"], &["201", "402"], Kept).await;
+    first(PassToHandler).check(&["ask", "ask commit"], &FAILURES, Kept).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_is_stored_if_its_retry_would_repeat_the_work() {
+    first(PassToHandler).check(&["", "argument", "ensure"], &FAILURES, Stored).await;
+    first(Rerun).check(&["", "ask", "argument", "ask ensure"], &FAILURES, Stored).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_error_after_a_failed_ensure_is_kept_like_a_failure() {
+    let errors = &REFUSALS[1..];
+    first(Refuse).check(&["ensure", "ensure check"], errors, Kept).await;
+    first(PassToHandler).check(&["ask ensure"], errors, Kept).await;
+    first(PassToHandler).check(&["ensure"], errors, Stored).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_ensure_does_not_overrule_the_handler_or_record_if() {
+    first(Refuse).check(&["ensure"], &["201", "303", "grpc 0", "trailer 0"], Stored).await;
+    first(Refuse).check(&["ensure begin finish"], &["402", "500"], Stored).await;
+    first(Refuse).check(&["ensure discard"], &["402", "500"], Removed).await;
+    first(Refuse).excluding().check(&["ensure"], &["402", "500"], Removed).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -324,13 +354,17 @@ async fn an_outer_layer_lets_the_retry_of_a_discarded_response_through() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outer_layer_stores_a_failure_without_work() {
-    for inner in [layer(Refuse), layer(Refuse).record_if(|_| false)] {
+async fn an_outer_layer_keeps_a_failure_unless_the_inner_one_has_stored_it() {
+    for (inner, steps, retried) in [
+        (layer(Refuse), "", 409),
+        (layer(Refuse).record_if(|_| false), "", 409),
+        (layer(Refuse), "begin finish", 500),
+    ] {
         let outer = layer(Refuse).service("outer");
         let app = routes().route_layer(inner).route_layer(outer.clone());
-        assert_eq!(call(&app, "", "500").await.status(), 500);
-        assert_eq!(unfinished(&outer).await, 0);
-        assert_eq!(call(&app, "", "200").await.status(), 500);
+        assert_eq!(call(&app, steps, "500").await.status(), 500);
+        assert_eq!(unfinished(&outer).await, usize::from(retried == 409));
+        assert_eq!(call(&app, "", "200").await.status(), retried);
     }
 }
 
@@ -396,12 +430,8 @@ async fn each_failure_that_is_stored_is_logged_with_its_id() {
         work.finish(fails(record).await)
     });
 
-    for (policy, route) in [
-        (Refuse, finishes),
-        (Refuse, post(fails)),
-        (PassToHandler, post(fails)),
-        (Rerun, post(fails)),
-    ] {
+    for (policy, route) in [(Refuse, finishes), (PassToHandler, post(fails)), (Rerun, post(fails))]
+    {
         let earlier = log.text().len();
         let app = Router::new().route("/", route).route_layer(layer(policy));
 

@@ -94,18 +94,3 @@ async fn missing_invalid_and_reused_keys_and_large_bodies_log_no_warning() {
 
     assert_eq!(log.text(), "");
 }
-
-#[tokio::test]
-async fn each_stored_server_error_has_a_warning_with_its_id() {
-    own_process!();
-    let log = Log::listen(Level::WARN);
-    let app = Work::ungated().app(once(&Store::default()));
-
-    for key in ["a", "b", "c"] {
-        send(&app, keyed(key).header("answer", 500), "").await;
-    }
-
-    let warnings = log.lines("a server error is stored");
-    assert_eq!(warnings.len(), 3);
-    assert!(warnings.iter().all(|warning| warning.contains(" id=")), "{warnings:?}");
-}

@@ -25,20 +25,23 @@ async fn records_in_memory_beside_real_lock_servers_are_logged_once() {
     }
 }
 
-#[tokio::test]
-async fn an_interrupted_request_is_logged_once_however_often_it_is_repeated() {
+#[tokio::test(start_paused = true)]
+async fn each_refused_retry_after_the_first_is_logged_with_the_level_debug() {
     own_process!();
-    let log = Log::listen(Level::WARN);
+    let log = Log::listen(Level::DEBUG);
     let app =
         Work::ungated().app(once(&Store::default()).lock(|lock| Ok(lock.wait(HANG))).unwrap());
 
-    for (key, warnings) in [("a", 1), ("b", 2)] {
+    for key in ["a", "b"] {
         interrupt(&app, keyed(key)).await;
         for _ in 0..3 {
             assert_eq!(send(app.clone(), keyed(key)).await.status(), 409);
         }
-        assert_eq!(log.lines("was interrupted").len(), warnings);
     }
+
+    let events = log.lines("a request was interrupted");
+    assert_eq!(events.len(), 6);
+    assert_eq!(events.iter().filter(|event| event.contains(" WARN ")).count(), 1);
 }
 
 #[tokio::test]

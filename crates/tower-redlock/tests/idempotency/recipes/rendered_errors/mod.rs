@@ -122,8 +122,8 @@ async fn a_middleware_that_commits_sees_an_error_by_its_status_and_not_by_its_ex
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_commit_is_a_410_for_the_retry_unless_it_is_rendered_inside_of_the_layer() {
-    for (is_rendered_inside, retry) in [(true, 500), (false, 410)] {
+async fn a_failed_commit_stays_unfinished_only_if_it_is_rendered_inside_of_the_layer() {
+    for (is_rendered_inside, retry) in [(true, 409), (false, 410)] {
         let commit = async |_: Response| ApiError {
             status: StatusCode::INTERNAL_SERVER_ERROR,
             code: "commit",
