@@ -14,7 +14,7 @@ use tower_redlock::client::{RetryError, RetryLayer};
 use super::{Answer, send};
 
 /// Sends a request to a service that gives these answers in turn. An answer is `lost`, or a status
-/// with an optional header.
+/// followed by the names of headers. The name `problem` stands for problem details.
 async fn call(request: Builder, answers: &[&str]) -> Result<Answer, RetryError> {
     let retries = u32::try_from(answers.len() - 1).unwrap();
     let answers: Vec<_> = answers.iter().map(|answer| response(answer)).collect();
@@ -26,21 +26,28 @@ async fn call(request: Builder, answers: &[&str]) -> Result<Answer, RetryError> 
 }
 
 fn response(answer: &str) -> io::Result<Response<Body>> {
-    let response = match answer.split_once(' ') {
-        None if answer == "lost" => return Err(io::ErrorKind::ConnectionReset.into()),
-        None => Response::builder().status(answer),
-        Some((status, header)) => Response::builder().status(status).header(header, 1),
-    };
+    if answer == "lost" {
+        return Err(io::ErrorKind::ConnectionReset.into());
+    }
+    let mut words = answer.split(' ');
+    let response = Response::builder().status(words.next().unwrap());
+    let response = words.fold(response, |response, name| match name {
+        "problem" => response.header("content-type", "application/problem+json; charset=utf-8"),
+        name => response.header(name, 1),
+    });
     Ok(response.body(Body::empty()).unwrap())
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_after_a_try_with_an_unknown_outcome_is_an_error_with_the_key() {
-    for unknown in ["lost", "408", "423 retry-after", "429", "502", "503", "504"] {
+    // Varnish sends a 503 with `Retry-After` in place of a response that it has lost.
+    let unavailable = ["503", "503 retry-after", "503 problem"];
+    let others = ["lost", "408", "423 retry-after", "429", "502 retry-after problem", "504"];
+    for unknown in unavailable.into_iter().chain(others) {
         for refusal in ["401", "403", "404"] {
             let request = Request::post("/").header("idempotency-key", "k");
 
-            let error = call(request, &[unknown, "503 retry-after", refusal]).await.unwrap_err();
+            let error = call(request, &[unknown, "429 retry-after", refusal]).await.unwrap_err();
 
             assert_eq!(error.idempotency_key().unwrap(), "k");
             assert_eq!(error.tries(), 3);
@@ -51,7 +58,8 @@ async fn a_refusal_after_a_try_with_an_unknown_outcome_is_an_error_with_the_key(
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_is_returned_if_no_try_can_have_done_the_work() {
-    for answers in [&["401"][..], &["429 retry-after", "401"], &["503 retry-after", "401"]] {
+    for answers in [&["401"][..], &["429 retry-after", "401"], &["503 retry-after problem", "401"]]
+    {
         let answer = call(Request::post("/"), answers).await.unwrap();
 
         assert_eq!(answer.status, 401, "{answers:?}");
