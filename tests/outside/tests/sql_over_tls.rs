@@ -33,9 +33,9 @@ fn idempotency_records_are_stored_in_postgres_over_tls() {
     block_on(async {
         records(&required).await.create_table().await.unwrap();
         assert_eq!(records(&verified).await.delete_expired().await.unwrap(), 0);
-        // This URL means `verify-ca`, with which SQLx panics if the build has two providers.
-        let verified_ca = verified.replace("sslmode=verify-full&", "");
-        assert_eq!(records(&verified_ca).await.delete_expired().await.unwrap(), 0);
+        // If this URL meant `verify-ca`, SQLx would panic in a build with two providers.
+        let without_mode = verified.replace("sslmode=verify-full&", "");
+        assert_eq!(records(&without_mode).await.delete_expired().await.unwrap(), 0);
 
         let stranger = format!("{}?sslmode=verify-full", postgres.tls_url("postgres"));
         let error = SqlRecords::connect(&stranger).await.unwrap_err();
