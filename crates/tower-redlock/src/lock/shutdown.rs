@@ -13,9 +13,9 @@
 //! - **The discard of a request body** (`lock/unread.rs`) reads the rest of an HTTP/1 upload, so
 //!   that its connection stays usable. The drop of an unread body starts it. It ends with the body,
 //!   after 1 second, or after 16 MiB of a body whose size is unknown.
-//! - **The write of a record** (`idempotency/writes.rs`) stores an attempt or a response. Each
-//!   recorded request starts such writes. A write ends with the answer of the store or after 2
-//!   minutes, and `serve` waits for it.
+//! - **A late write** (`idempotency/in_place.rs`) stores an attempt or a response for which its
+//!   request has stopped waiting. It ends with the answer of the store or after 2 minutes, and
+//!   `serve` waits for it.
 //! - **A late release** (`lock/scope/owner.rs`) keeps a request's lock after the request has ended,
 //!   because its record is still being written. The task ends when that write ends or the lease is
 //!   lost. If the write stores an attempt, the task ends after at most 30 seconds.
@@ -24,13 +24,13 @@
 //! - **A count** (`idempotency/store/overdue.rs`) finds the requests that have been unfinished for
 //!   15 minutes. A request starts it, at most once a minute. It ends with the answer of the store,
 //!   or after 5 seconds.
-//! - **The ping of a SQL connection** (`idempotency/store/sql/run.rs`) waits for the answer to a
+//! - **The ping of a SQL connection** (`idempotency/store/sql/lent.rs`) waits for the answer to a
 //!   statement whose future was dropped. It ends with that answer, when the pool is closed, or
 //!   after 10 seconds.
-//! - **The return of a SQL connection** (`idempotency/store/sql/run.rs`) gives a PostgreSQL
-//!   connection back to its pool after each answered statement. The task ends when the pool has run
-//!   its `after_release` hook and has pinged the connection. If these two steps take more than 4
-//!   seconds, the task closes the connection.
+//! - **The return of a SQL connection** (`idempotency/store/sql/lent.rs`) gives a PostgreSQL
+//!   connection back to its pool, unless it passes to the next statement. The task ends when the
+//!   pool has run its `after_release` hook and has pinged the connection. If these two steps take
+//!   more than 4 seconds, the task closes the connection.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use axum::Router;
 use axum::routing::any;
 use http::StatusCode;
 use redlock_core::Redlock;
-use redlock_tests::{HANG, eventually};
+use redlock_tests::HANG;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::timeout::TimeoutLayer;
 use tower_redlock::LockScope;
@@ -29,21 +29,43 @@ async fn a_request_that_ends_before_it_has_the_answer_is_not_interrupted() {
     let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
     let layer = layer.lock(|lock| Ok(lock.on_disconnect(Disconnect::Cancel))).unwrap();
     let app = work.app(layer.clone());
-    let recovery = layer.recovery();
-    let mut request = Box::pin(send(&app, keyed("k"), ""));
-    tokio::select! {
-        _ = &mut request => panic!("a response before the attempt was stored"),
-        () = gate.entered() => gate.open(),
-    }
-    let is_stored = async || recovery.unfinished(9).await.unwrap().len() == 1;
 
-    eventually(HANG, "the attempt is stored", is_stored).await;
-    drop(request);
+    tokio::select! {
+        _ = send(&app, keyed("k"), "") => panic!("a response before the attempt was stored"),
+        () = gate.entered() => {}
+    }
+    assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::LOCKED);
+    gate.open();
     layer.detached().finished().await;
 
-    assert_eq!(recovery.unfinished(9).await.unwrap().len(), 0);
+    assert_eq!(layer.recovery().unfinished(9).await.unwrap().len(), 0);
     assert_eq!(work.times(), 0);
     assert_eq!(send(&app, keyed("k"), "").await.status(), StatusCode::CREATED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_for_which_its_request_still_waits_has_no_task() {
+    let attempts = Gate::default();
+    let responses = Gate::default();
+    let store = TestStore {
+        begin_gate: Some(attempts.clone()),
+        save_gate: Some(responses.clone()),
+        ..TestStore::default()
+    };
+    let layer = IdempotencyLayer::new(Redlock::in_memory(), store).shared_between_callers();
+    let layer = interruptible(layer);
+    let app = Work::ungated().app(layer.clone());
+    let count_tasks = async {
+        for gate in [attempts, responses] {
+            gate.entered().await;
+            assert_eq!(layer.detached().len(), 0);
+            gate.open();
+        }
+    };
+
+    let (response, ()) = tokio::join!(send(&app, keyed("k"), ""), count_tasks);
+
+    assert_eq!(response.status(), StatusCode::CREATED);
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,6 +19,7 @@ pub(super) struct Network {
     unanswered: AtomicUsize,
     held: AtomicUsize,
     calls_until_loss: AtomicUsize,
+    pings: AtomicUsize,
     pings_until_silence: AtomicUsize,
 }
 
@@ -85,6 +86,11 @@ impl Network {
         has_id && self.calls_until_loss.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
     }
 
+    /// Returns how often PostgreSQL was pinged.
+    pub(super) fn pings(&self) -> usize {
+        self.pings.load(SeqCst)
+    }
+
     /// Lets a connection to PostgreSQL go silent at this ping. The next ping has the number 1.
     pub(super) fn go_silent_at(&self, ping: usize) {
         self.pings_until_silence.store(ping, SeqCst);
@@ -95,8 +101,7 @@ impl Network {
     }
 
     fn goes_silent_at(&self, request: &[u8]) -> bool {
-        // A ping is the message `Sync`, alone or after the `Query` of a rollback.
-        matches!(request, [b'S', 0, 0, 0, 4] | [b'Q', .., b'S', 0, 0, 0, 4])
+        is_ping(request)
             && self.pings_until_silence.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)) == Ok(1)
     }
 
@@ -114,6 +119,7 @@ impl Network {
             tokio::select! {
                 read = client.read(&mut request) => {
                     let length @ 1.. = read? else { return Ok(()) };
+                    self.pings.fetch_add(is_ping(&request[..length]).into(), SeqCst);
                     if self.goes_silent_at(&request[..length]) {
                         return io::copy(&mut client, &mut io::sink()).await.map(drop);
                     }
@@ -134,6 +140,11 @@ impl Network {
             }
         }
     }
+}
+
+/// A ping is the message `Sync`, alone or after the `Query` of a rollback.
+fn is_ping(request: &[u8]) -> bool {
+    matches!(request, [b'S', 0, 0, 0, 4] | [b'Q', .., b'S', 0, 0, 0, 4])
 }
 
 struct Counted<'a>(&'a AtomicUsize);
