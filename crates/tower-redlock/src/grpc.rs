@@ -24,6 +24,11 @@ pub(crate) fn is_unimplemented(response: &HeaderMap) -> bool {
     response.get(STATUS).is_some_and(|status| status == "12")
 }
 
+/// Returns whether the headers of a response have the status of a call that has failed.
+pub(crate) fn is_error(headers: &HeaderMap) -> bool {
+    headers.get(STATUS).is_some_and(|status| status != "0")
+}
+
 /// Returns whether a response with these headers has to end with trailers if it has a message.
 /// `request` is the [`content_type`] of its request. gRPC-Web has its status in the body instead.
 pub(crate) fn needs_trailers(request: Option<&HeaderValue>, response: &HeaderMap) -> bool {

@@ -3,17 +3,16 @@
 //! A server calls its service as soon as the head of a request has arrived. The body may follow
 //! much later, when the next holder of the lock has already written.
 
-use std::any::Any;
-use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use axum::body::{Body, Bytes};
+use bytes::Bytes;
 use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 
 use super::check::Check;
+use crate::lock::{RequestBody, error_for_reader};
 use crate::rejection::Rejection;
 use crate::{BoxError, BoxFuture};
 
@@ -26,31 +25,31 @@ impl Refusal {
     }
 }
 
-/// Makes a body fail instead of ending if the check fails then. Only an axum `Body` is wrapped,
-/// because wrapping any other body would change the type that the inner service gets.
-pub(super) fn check_at_end<B: 'static>(mut body: B, check: Option<Check>) -> (B, Refusal) {
-    let refusal = match (<dyn Any>::downcast_mut::<Body>(&mut body), check) {
-        (Some(body), Some(check)) if !body.is_end_stream() => wrap(body, check),
-        _ => Refusal(None),
-    };
-    (body, refusal)
-}
-
-fn wrap(body: &mut Body, check: Check) -> Refusal {
+/// Makes a body fail instead of ending if the check fails then.
+pub(super) fn check_at_end(
+    body: RequestBody,
+    check: Option<Check>,
+    is_grpc: bool,
+) -> (RequestBody, Refusal) {
+    let Some(check) = check else { return (body, Refusal(None)) };
+    if body.is_end_stream() {
+        return (body, Refusal(None));
+    }
     let refusal = Arc::default();
-    let check = Box::pin(async move { check.run().await });
-    *body = Body::new(CheckedAtEnd {
-        rest: Some(mem::take(body)),
+    let body = RequestBody::new(CheckedAtEnd {
+        rest: Some(body),
+        is_grpc,
         last: None,
-        check: Some(check),
+        check: Some(Box::pin(async move { check.run().await })),
         refusal: Arc::clone(&refusal),
     });
-    Refusal(Some(refusal))
+    (body, Refusal(Some(refusal)))
 }
 
 struct CheckedAtEnd {
     /// `None` once the body has ended.
-    rest: Option<Body>,
+    rest: Option<RequestBody>,
+    is_grpc: bool,
     /// The last frame, which waits for the check. A reader that knows the length of the body may
     /// never ask for more.
     last: Option<Frame<Bytes>>,
@@ -67,9 +66,11 @@ impl http_body::Body for CheckedAtEnd {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let is_grpc = self.is_grpc;
         if let Some(rest) = &mut self.rest {
-            // axum recognizes the error of a size limit only if it is wrapped at most twice.
-            let polled = Pin::new(&mut *rest).poll_frame(cx).map_err(axum::Error::into_inner);
+            let polled = Pin::new(&mut *rest).poll_frame(cx);
+            // A cancelled stream has no check at its end, so it must not look complete.
+            let polled = polled.map_err(|error| error_for_reader(error, is_grpc));
             match ready!(polled).transpose()? {
                 Some(frame) if frame.is_data() && !rest.is_end_stream() => {
                     return Poll::Ready(Some(Ok(frame)));
@@ -95,6 +96,7 @@ impl http_body::Body for CheckedAtEnd {
 
     fn size_hint(&self) -> SizeHint {
         let waiting = self.last.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
-        self.rest.as_ref().map_or_else(|| SizeHint::with_exact(waiting as u64), Body::size_hint)
+        let rest = self.rest.as_ref();
+        rest.map_or_else(|| SizeHint::with_exact(waiting as u64), RequestBody::size_hint)
     }
 }

@@ -80,7 +80,6 @@
 //! Authenticate the calling services, because a client that sends a very large token locks out all
 //! other clients.
 
-#[cfg(feature = "axum")]
 mod body;
 mod check;
 mod layer;

@@ -3,13 +3,15 @@
 //! A request can start these tasks:
 //!
 //! - **A moved handler** (`lock/finish.rs`) finishes a request that was dropped under a lock, with
-//!   `Disconnect::Finish`. It ends with its response, a lost lock or `max_hold`, or after 30
-//!   seconds, and `serve` waits for it.
+//!   `Disconnect::Finish`. It ends with its response, a lost lock, `max_hold` or a cut body, or when
+//!   no older one has returned for 30 seconds. `serve` waits for it.
 //! - **A detached handler** (`lock/handle.rs`) finishes a request whose client has left. Each
 //!   request with `Disconnect::Detach` starts one. It ends with its response, a lost lock or
 //!   `max_hold`, and `serve` waits for it.
 //! - **The tracker of a response body** (`lock/detached.rs`) lets `serve` wait for that body. Each
 //!   response with `Hold::Body` starts one, and it ends with the body.
+//! - **The reader of a stored response** (`lock/read_on.rs`) finishes a stream whose client has left.
+//!   It ends with the stream or a lost lock, or after 30 seconds, and `serve` waits for it.
 //! - **The discard of a request body** (`lock/unread.rs`) reads the rest of an HTTP/1 upload, so
 //!   that its connection stays usable. The drop of an unread body starts it. It ends with the body,
 //!   after 1 second, or after 16 MiB of a body whose size is unknown.

@@ -5,6 +5,8 @@ use http::{HeaderName, HeaderValue};
 use redlock_core::LockError;
 use redlock_core::status::ServerAnswer;
 
+use super::counters::lock_label;
+
 /// The policy for requests while a majority of the lock servers is unavailable.
 ///
 /// By default, such a request gets a 503. For some work, such as refreshing a cache, running twice
@@ -92,7 +94,7 @@ impl OnUnavailable {
 
     /// Counts requests without a lock on the servers. `lock` is the name of the layer.
     pub(super) fn count(self, lock: &'static str, requests: u64) {
-        let lock = if lock.is_empty() { "unnamed" } else { lock };
+        let lock = lock_label(lock);
         crate::metric::emit!(
             counter!("redlock_fallback_total", "lock" => lock, "policy" => self.name())
                 .increment(requests)

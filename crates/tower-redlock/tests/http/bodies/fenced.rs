@@ -15,6 +15,7 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use redlock_core::{FencingToken, Key};
 use tower::ServiceExt;
+use tower_http::limit::RequestBodyLimitLayer;
 use tower_redlock::fencing::{self, FenceLayer, FenceStore, MemoryFences};
 use tower_redlock::key;
 
@@ -29,6 +30,13 @@ async fn write(file: State<File>, body: Bytes) {
 fn files(file: &File, fences: impl FenceStore) -> Router {
     let fence = FenceLayer::new(fences, key::path());
     Router::new().route("/", put(write)).route_layer(fence).with_state(Arc::clone(file))
+}
+
+/// Like `files`, behind a layer that changes the type of the body.
+fn limited_files(file: &File, limit: usize) -> Router {
+    let fence = FenceLayer::new(MemoryFences::new(), key::path());
+    let layers = (RequestBodyLimitLayer::new(limit), fence);
+    Router::new().route("/", put(write)).route_layer(layers).with_state(Arc::clone(file))
 }
 
 /// A body that arrives when the gate opens.
@@ -73,6 +81,35 @@ async fn the_late_body_of_an_old_holder_does_not_overwrite_the_data_of_the_new_o
     assert_eq!(*file.lock(), "new");
     assert_eq!(old.status(), StatusCode::PRECONDITION_FAILED);
     assert_eq!(problem(old).await["type"], "https://docs.rs/tower-redlock/#stale-token");
+}
+
+#[tokio::test]
+async fn a_body_limit_before_the_layer_does_not_remove_the_check_at_the_end() {
+    let file = File::default();
+    let app = limited_files(&file, 100);
+    let gate = Gate::default();
+    let old = tokio::spawn(upload(app.clone(), 1, late(&gate, "old")));
+    gate.entered().await;
+
+    upload(app, 2, Body::from("new")).await;
+    gate.open();
+    let old = old.await.unwrap();
+
+    assert_eq!(*file.lock(), "new");
+    assert_eq!(old.status(), StatusCode::PRECONDITION_FAILED);
+}
+
+#[tokio::test]
+async fn a_body_over_a_limit_before_the_layer_is_413() {
+    let file = File::default();
+    let gate = Gate::default();
+    gate.open();
+
+    let too_large = upload(limited_files(&file, 3), 1, late(&gate, "text")).await;
+    let fits = upload(limited_files(&file, 4), 1, late(&gate, "text")).await;
+
+    assert_eq!(too_large.status(), StatusCode::PAYLOAD_TOO_LARGE);
+    assert_eq!(fits.status(), StatusCode::OK);
 }
 
 #[tokio::test]

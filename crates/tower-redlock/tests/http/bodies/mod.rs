@@ -1,5 +1,7 @@
 //! The bodies of requests and responses.
 
+mod cut_bodies;
+mod dropped_streams;
 mod fenced;
 mod request_bodies;
 mod response_bodies;

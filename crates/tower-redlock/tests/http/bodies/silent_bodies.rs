@@ -8,10 +8,12 @@ use axum::body::{Body, Bytes};
 use axum::routing::{MethodRouter, post};
 use futures_util::{StreamExt, stream};
 use http::{Request, StatusCode};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use redlock_core::Redlock;
 use redlock_tests::HANG;
 use tokio::time::{Instant, sleep, timeout};
-use tower::ServiceExt;
+use tower::{Layer, ServiceExt};
 use tower_redlock::{LockScope, RedlockLayer, key};
 
 use crate::is_held;
@@ -48,6 +50,18 @@ async fn a_body_that_is_silent_for_a_minute_fails_and_frees_its_key() {
         assert_eq!(answer, (StatusCode::BAD_REQUEST, seconds), "{content_type}");
         assert!(!is_held(&redlock, "path:/").await);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_limit_covers_a_body_of_any_type() {
+    let layer = RedlockLayer::new(Redlock::in_memory(), key::path());
+    let service = layer.layer(Router::new().route("/", post(read)));
+    let silent = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
+
+    let response = service.oneshot(Request::post("/").body(silent).unwrap());
+    let response = timeout(HANG, response).await.expect("a response in time").unwrap();
+
+    assert_eq!(response.status(), StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test(start_paused = true)]

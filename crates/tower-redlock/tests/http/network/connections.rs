@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
-use axum::routing::post;
+use axum::routing::{get, post};
 use http::{Response, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -137,7 +137,7 @@ async fn http2(address: SocketAddr) -> Http2 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_reset_while_its_body_is_sent_releases_the_lock() {
+async fn a_download_that_is_reset_releases_the_lock() {
     let fleet = Fleet::start(3).await;
     let redlock = redlock_on(&fleet);
     let (chunks, receiver) = mpsc::channel::<Bytes>(1);
@@ -149,11 +149,12 @@ async fn a_stream_reset_while_its_body_is_sent_releases_the_lock() {
         });
         Body::from_stream(chunks)
     };
-    let app = Router::new().route("/", post(handler)).layer(locking(&redlock).hold(Hold::Body));
+    let app = Router::new().route("/", get(handler)).layer(locking(&redlock).hold(Hold::Body));
     let (address, _server) = serve(app).await;
     let mut client = http2(address).await;
 
-    let response = client.send_request(payment(address)).await.unwrap();
+    let download = Request::get(format!("http://{address}/")).body(Empty::new()).unwrap();
+    let response = client.send_request(download).await.unwrap();
     let mut body = response.into_body();
     chunks.send(Bytes::from_static(b"chunk")).await.unwrap();
     assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "chunk");

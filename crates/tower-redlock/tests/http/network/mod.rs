@@ -6,4 +6,5 @@ mod grpc;
 mod grpc_example;
 mod grpc_streams;
 mod hostile_clients;
+mod leaving_clients;
 mod nginx;

@@ -9,3 +9,4 @@ mod metrics_at_zero;
 mod named_locks;
 mod outage_log;
 mod secrets_in_logs;
+mod stops;

@@ -1,0 +1,100 @@
+//! A request's part in the [backlog](crate::lock::backlog) of its route.
+
+use std::sync::atomic::Ordering;
+
+use http::{HeaderMap, StatusCode};
+use tokio::time::Instant;
+
+use super::LockScope;
+use crate::grpc;
+use crate::last_warning::warn_if_due;
+use crate::lock::backlog::MAX_ABANDONED;
+use crate::lock::counters::count_shed;
+use crate::rejection::Rejection;
+
+impl LockScope {
+    /// Admits a request whose handler may outlive its client, unless its route has fallen behind.
+    /// Only the first layer that asks decides, so that no request is refused halfway.
+    pub(in crate::lock) fn take_turn(&self) -> Result<(), Rejection> {
+        if self.turn().is_some() {
+            return Ok(());
+        }
+        let settings = self.settings();
+        let route = &self.shared.route;
+        if settings.state.backlog.admits(route) {
+            let turns = &settings.state.registry.turns;
+            self.shared.turn.get_or_init(|| turns.fetch_add(1, Ordering::Relaxed));
+            return Ok(());
+        }
+        count_shed(settings.name, 1);
+        warn_if_due!(
+            settings.state.last_shed,
+            name = settings.about(&[]).name(),
+            route = route.to_string(),
+            "a route refuses new requests, because {MAX_ABANDONED} clients in a row have left while \
+             their handlers still run; give it more capacity, or its clients more time"
+        );
+        Err(self.with_responder(Rejection::shed()))
+    }
+
+    /// Returns the turn of the request, and the scope that has taken it.
+    fn turn(&self) -> Option<(u64, &Self)> {
+        self.and_outer().find_map(|scope| Some((*scope.shared.turn.get()?, scope)))
+    }
+
+    /// Notes that the handler has returned. If it was abandoned, the younger ones get more time.
+    pub(in crate::lock) fn note_return(&self) {
+        let in_backlog = self.held().in_backlog.take();
+        if in_backlog.is_some()
+            && let Some((turn, scope)) = self.turn()
+        {
+            scope.settings().state.registry.returns.add(turn);
+        }
+    }
+
+    /// Returns when an abandoned handler that is older than this one has last returned.
+    pub(in crate::lock) fn last_return_of_older(&self) -> Option<Instant> {
+        let (turn, scope) = self.turn()?;
+        scope.settings().state.registry.returns.last_before(turn)
+    }
+}
+
+/// The client of a handler. If this value is dropped without an answer, the client has left.
+pub(in crate::lock) struct Client<'s> {
+    scope: &'s LockScope,
+    is_answered: bool,
+}
+
+impl<'s> Client<'s> {
+    pub(in crate::lock) fn new(scope: &'s LockScope) -> Self {
+        Self { scope, is_answered: false }
+    }
+
+    /// Takes the head of the response, or `None` if the inner service has failed.
+    pub(in crate::lock) fn answer(mut self, head: Option<(StatusCode, &HeaderMap)>) {
+        self.is_answered = true;
+        let scope = self.scope;
+        let (Some(&turn), Some((status, headers))) = (scope.shared.turn.get(), head) else {
+            return;
+        };
+        let is_success = status.as_u16() < 400 && !grpc::is_error(headers);
+        let is_waiting = scope.and_outer().skip(1).all(|outer| outer.held().left_at.is_none());
+        if is_success && is_waiting {
+            scope.settings().state.backlog.overtake(&scope.shared.route, turn);
+        }
+    }
+}
+
+impl Drop for Client<'_> {
+    fn drop(&mut self) {
+        if self.is_answered {
+            return;
+        }
+        let Some((turn, first)) = self.scope.turn() else { return };
+        let mut held = self.scope.held();
+        // A handler that was dropped with its request has ended the scope by now.
+        if !held.has_responded() {
+            held.in_backlog = Some(first.settings().state.backlog.add(&first.shared.route, turn));
+        }
+    }
+}
