@@ -60,6 +60,9 @@ pub(crate) struct Ended {
     pub(crate) samples: Vec<Sample>,
     /// The tokens whose adoption has failed.
     pub(crate) unadopted: Vec<String>,
+    /// The keys of its stopped handlers. A client of the last release waits for these instead.
+    #[serde(default)]
+    pub(crate) kept: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -96,6 +99,8 @@ pub(crate) struct Finished {
     pub(crate) left_by: Vec<String>,
     /// The tokens whose adoption has failed.
     pub(crate) unadopted: Vec<String>,
+    /// The keys of stopped handlers, by the label of their client.
+    pub(crate) kept: HashMap<String, Vec<String>>,
     /// When each client had released its locks, by its label.
     pub(crate) ended: HashMap<String, Stamp>,
     /// The measurements of each client.
@@ -242,6 +247,7 @@ impl Finished {
             Some(ended) => {
                 self.tally.merge(&ended.tally);
                 self.unadopted.extend(ended.unadopted);
+                self.kept.insert(client.to_owned(), ended.kept);
                 self.ended.insert(client.to_owned(), ended.at);
                 self.samples.insert(client.to_owned(), ended.samples);
             }

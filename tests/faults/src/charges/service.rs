@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
-use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router};
 use parking_lot::Mutex;
@@ -20,7 +19,7 @@ use tower_redlock::{LockScope, RedlockLayer};
 
 use super::ledger::Ledger;
 use super::payments::Shop;
-use super::stops::{self, Stops};
+use super::stops::Stops;
 use crate::Switch;
 use crate::processes::{Job, READY};
 use crate::report::Tally;
@@ -40,31 +39,33 @@ struct App {
 }
 
 /// Serves requests until `stop` is set, and ends the running ones. Returns what the recovery of
-/// payments has done.
-pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receiver<bool>) -> Tally {
+/// payments has done, and the keys that stopped handlers still keep.
+pub(crate) async fn serve(
+    redlock: &Redlock,
+    job: &Job,
+    mut stop: watch::Receiver<bool>,
+) -> (Tally, Vec<String>) {
     // Handlers panic on purpose.
     std::panic::set_hook(Box::new(|_| ()));
     let ledger = Ledger::open(&job.folder).await.expect("the ledger can be opened");
     let ttl = job.options.ttl;
     let stops = Stops::new(ttl);
+    tracing::subscriber::set_global_default(stops.clone()).expect("the only subscriber");
     let app = App { ledger: ledger.clone(), running: Arc::default(), stops: stops.clone(), ttl };
     let locked = RedlockLayer::new(redlock.clone(), lock_key)
         .wait(Duration::from_secs(5))
-        .on_disconnect(Disconnect::Detach);
+        .on_disconnect(Disconnect::Detach)
+        .log_keys(true);
     let detached = locked.detached();
     let charge = match job.options.lock {
-        Switch::On => {
-            let watched = post(charge).layer(from_fn_with_state(stops.clone(), stops::inside));
-            MethodRouter::<App>::layer(watched, locked)
-        }
+        Switch::On => MethodRouter::<App>::layer(post(charge), locked),
         Switch::Off => post(charge),
     };
-    let (shop, pay) = Shop::open(redlock, job, &stops).await;
+    let (shop, pay) = Shop::open(redlock, job).await;
     let router = Router::new()
         .route("/charges", charge)
         .route("/payments", pay)
         .route("/running/{account}", get(running))
-        .layer(from_fn_with_state(stops.clone(), stops::outside))
         .layer(CatchPanicLayer::new())
         .with_state(app);
     let listener = TcpListener::bind(("127.0.0.1", job.port)).await.expect("the port is free");
@@ -77,8 +78,7 @@ pub(crate) async fn serve(redlock: &Redlock, job: &Job, mut stop: watch::Receive
     detached.finished().await;
     ledger.close().await;
     let recovered = shop.close().await;
-    stops.wait_for_kept_keys().await;
-    recovered
+    (recovered, stops.kept_keys())
 }
 
 fn lock_key(parts: &Parts) -> Result<String, Answer> {
@@ -93,7 +93,8 @@ fn header<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
 /// The number of handlers that run for an account. One that was stopped counts while it keeps its key.
 async fn running(State(app): State<App>, Path(account): Path<String>) -> String {
     let running = app.running.lock().iter().filter(|running| **running == account).count();
-    (running + usize::from(app.stops.keep_keys())).to_string()
+    let is_kept = app.stops.kept_keys().contains(&format!("account:{account}"));
+    (running + usize::from(is_kept)).to_string()
 }
 
 /// Counts a handler while it runs.

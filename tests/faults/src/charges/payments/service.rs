@@ -7,7 +7,6 @@ use axum::BoxError;
 use axum::extract::{FromRequestParts, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::middleware::from_fn_with_state;
 use axum::routing::{MethodRouter, post};
 use parking_lot::Mutex;
 use redlock_core::Redlock;
@@ -20,7 +19,6 @@ use tower_redlock::layer::Detached;
 
 use super::provider::{Decision, Provider};
 use super::{MIN_AGE, Mishap, Order, TRY, Try};
-use crate::charges::stops::{self, Stops};
 use crate::processes::Job;
 use crate::report::Tally;
 
@@ -43,20 +41,20 @@ impl Shop {
     pub(in crate::charges) async fn open<S>(
         redlock: &Redlock,
         job: &Job,
-        stops: &Stops,
     ) -> (Self, MethodRouter<S>) {
         let provider = Provider::open(&job.folder).await.expect("the provider can be opened");
         let once = IdempotencyLayer::new(redlock.clone(), provider.records())
             .caller(|_: &Parts| "shop")
             .on_unfinished(Unfinished::PassToHandler)
-            .keep_for(Duration::MAX);
+            .keep_for(Duration::MAX)
+            .lock(|lock| Ok(lock.log_keys(true)))
+            .expect("valid settings");
         let app = App { provider, recovered: Arc::default() };
         let mut recovery = JoinSet::new();
         let task = app.clone();
         recovery.spawn(once.recovery().run(MIN_AGE, move |all, id| recover(task.clone(), all, id)));
         let shop = Self { app: app.clone(), detached: once.detached(), recovery };
-        let watched = post(pay).route_layer(from_fn_with_state(stops.clone(), stops::inside));
-        (shop, watched.route_layer(once).with_state(app))
+        (shop, post(pay).route_layer(once).with_state(app))
     }
 
     /// Ends the running payments and the recovery. Returns what the recovery has done.
