@@ -35,14 +35,20 @@ impl ReadOn {
         Some(Self { scope: scope.clone(), span: Span::current() })
     }
 
-    /// Reads the rest of the stream in a task, under the locks that its request still has.
+    /// Reads the rest of the stream in a task, under the locks that its request still has. A stream
+    /// that a layer has stopped, for example after the loss of its lock, is dropped instead.
     pub(crate) fn spawn(self, rest: Body) {
         if thread::panicking() {
             return;
         }
         let Self { scope, span } = self;
+        let is_stopped =
+            |scope: &LockScope| matches!(scope.held().stop, Some(Stop::Lost | Stop::Stream));
+        if scope.and_outer().any(is_stopped) {
+            return;
+        }
         let owners = scope.and_outer().filter_map(ScopeOwner::unless_ended).collect();
-        let reading = Reading { scope: scope.clone(), has_ended: false, rest, owners };
+        let reading = Reading { scope: scope.clone(), stop: Some(Stop::Stream), rest, owners };
         if Handle::try_current().is_ok() {
             let reading: BoxFuture<()> = Box::pin(reading.run());
             span.in_scope(|| scope.detached().spawn(reading));
@@ -53,7 +59,8 @@ impl ReadOn {
 /// Keeps the keys for one TTL if it is dropped before the stream has ended.
 struct Reading {
     scope: LockScope,
-    has_ended: bool,
+    /// What a drop means at this point. `None` once the stream has ended.
+    stop: Option<Stop>,
     // This field is declared before `owners`, so that the stream is dropped under its locks.
     rest: Body,
     owners: Vec<ScopeOwner>,
@@ -61,15 +68,22 @@ struct Reading {
 
 impl Reading {
     async fn run(mut self) {
-        let stop = tokio::select! {
+        self.stop = tokio::select! {
             biased;
-            _ = lost_around(&self.owners) => Stop::Lost,
-            () = drain(&mut self.rest) => {
-                self.has_ended = true;
-                return;
-            }
-            () = sleep(AFTER_DISCONNECT) => Stop::Abandoned,
+            _ = lost_around(&self.owners) => Some(Stop::Lost),
+            () = drain(&mut self.rest) => None,
+            () = sleep(AFTER_DISCONNECT) => Some(Stop::Abandoned),
         };
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        let Some(stop) = self.stop else { return };
+        if thread::panicking() {
+            return;
+        }
+        self.scope.stop_handler(Stop::Stream);
         let settings = self.scope.settings();
         stop.count(settings.name, 1);
         warn_if_due!(
@@ -80,13 +94,5 @@ impl Reading {
              says that its work is done; do the work before the response, and send no idempotency \
              key to an endless stream"
         );
-    }
-}
-
-impl Drop for Reading {
-    fn drop(&mut self) {
-        if !self.has_ended && !thread::panicking() {
-            self.scope.stop_handler(Stop::Stream);
-        }
     }
 }

@@ -67,8 +67,8 @@ impl LockScope {
                 name = about.name(),
                 key = about.keys(),
                 %method,
-                "a handler was stopped halfway, because its client has left before the end of the \
-                 request body; if it has to go on after that error, set `finish_within` on its layer"
+                "a handler was stopped halfway, because its request body has failed and its client \
+                 has left; if it has to go on after that error, set `finish_within` on its layer"
             ),
             Stop::Stream => warn_if_due!(
                 settings.state.last_stream,

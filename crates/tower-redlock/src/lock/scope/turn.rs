@@ -19,11 +19,13 @@ impl LockScope {
         if self.turn().is_some() {
             return Ok(());
         }
-        let settings = self.settings();
-        let route = &self.shared.route;
+        // An outer layer that takes the handler's locks would otherwise decide a second time.
+        let first = self.of_handler_locks();
+        let settings = first.settings();
+        let route = &first.shared.route;
         if settings.state.backlog.admits(route) {
             let turns = &settings.state.registry.turns;
-            self.shared.turn.get_or_init(|| turns.fetch_add(1, Ordering::Relaxed));
+            first.shared.turn.get_or_init(|| turns.fetch_add(1, Ordering::Relaxed));
             return Ok(());
         }
         count_shed(settings.name, 1);
@@ -73,14 +75,12 @@ impl<'s> Client<'s> {
     /// Takes the head of the response, or `None` if the inner service has failed.
     pub(in crate::lock) fn answer(mut self, head: Option<(StatusCode, &HeaderMap)>) {
         self.is_answered = true;
-        let scope = self.scope;
-        let (Some(&turn), Some((status, headers))) = (scope.shared.turn.get(), head) else {
-            return;
-        };
+        let Some((status, headers)) = head else { return };
         let is_success = status.as_u16() < 400 && !grpc::is_error(headers);
-        let is_waiting = scope.and_outer().skip(1).all(|outer| outer.held().left_at.is_none());
-        if is_success && is_waiting {
-            scope.settings().state.backlog.overtake(&scope.shared.route, turn);
+        // Only the layer that has taken the turn is sure to see a client leave.
+        let shared = &self.scope.shared;
+        if is_success && shared.turn.get().is_some() {
+            shared.settings.state.backlog.clear(&shared.route);
         }
     }
 }

@@ -5,8 +5,6 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use redlock_core::locks::LostReason;
-
 use super::LockScope;
 use crate::lock::timer::sleep;
 use crate::rejection::Rejection;
@@ -74,12 +72,13 @@ impl LockScope {
             biased;
             result = waiting, if may_wait != Some(Duration::ZERO) => return result,
             () = self.client_leaves(), if wait.ends_with_client() => Rejection::closing(),
-            () = end_of(may_wait) => Rejection::lost(LostReason::MaxHold).before_the_handler(),
+            () = end_of(may_wait) => Rejection::waited_too_long(),
         };
         Err(self.reject_lost(rejection))
     }
 
-    /// Resolves once a layer has moved the request to a task, which polls it at once.
+    /// Resolves once a layer has moved the request to a task, which polls it at once. A wait in the
+    /// task of an inner `Detach` layer may miss that, and then goes on, as that policy allows.
     async fn client_leaves(&self) {
         poll_fn(|_| if self.left_at().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
     }

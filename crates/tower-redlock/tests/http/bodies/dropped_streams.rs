@@ -235,6 +235,18 @@ async fn a_stored_stream_is_stopped_at_the_limit_of_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stored_stream_that_has_lost_its_lock_is_not_read_on() {
+    let redlock = Redlock::in_memory();
+    let gate = Gate::default();
+    let limited = until_body_ends(&redlock).max_hold(5 * SECOND).unwrap();
+    let route = streams(&gate).route_layer(once(&redlock)).route_layer(limited);
+
+    respond(route, Method::POST).await.into_body().collect().await.unwrap_err();
+
+    timeout(SECOND, gate.dropped()).await.expect("the stream stops");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_endless_stored_stream_that_never_waits_is_stopped() {
     let redlock = Redlock::in_memory();
     let layer = once(&redlock);

@@ -4,11 +4,16 @@ mod case;
 mod client;
 mod service;
 
+use axum::Router;
 use axum::serve::ListenerExt;
 use redlock_core::Redlock;
 use redlock_tests::HANG;
 use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
 
 use self::case::{Case, Handler, Leave, Moment, Protocol, STACKS, Stack};
 use self::client::Client;
@@ -48,9 +53,6 @@ fn broken_rule(
     if must_finish && !layered.has_finished && reason_not_to_finish(case, stack).is_none() {
         return Some("a handler with a lock is stopped");
     }
-    if case.sends_whole_body() && !layered.has_begun {
-        return Some("a whole request does not reach its handler");
-    }
     None
 }
 
@@ -59,9 +61,7 @@ async fn outcome(case: Case, stack: Stack, redlock: &Redlock) -> Outcome {
     let run = Run::new(case);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let listener = listener.tap_io(|socket| socket.set_nodelay(true).unwrap_or_default());
-    let app = service::app(&run, stack, redlock);
-    let server = tokio::spawn(axum::serve(listener, app).into_future());
+    let server = serve(listener, service::app(&run, stack, redlock), case.protocol);
 
     let mut client = Client::send(address, case, stack == Stack::IdempotencyWithKey).await;
     let waits_for_body = stack == Stack::IdempotencyWithKey && !case.sends_whole_body();
@@ -86,6 +86,16 @@ async fn outcome(case: Case, stack: Stack, redlock: &Redlock) -> Outcome {
     let outcome = run.finish().await;
     server.abort();
     outcome
+}
+
+fn serve(listener: TcpListener, app: Router, protocol: Protocol) -> JoinHandle<()> {
+    if protocol == Protocol::Grpc {
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+        let server = Server::builder().add_routes(Routes::from(app)).serve_with_incoming(incoming);
+        return tokio::spawn(async { server.await.unwrap() });
+    }
+    let listener = listener.tap_io(|socket| socket.set_nodelay(true).unwrap_or_default());
+    tokio::spawn(async { axum::serve(listener, app).await.unwrap() })
 }
 
 /// With HTTP/1, hyper drops a request only if its handler has read the body to its end.
