@@ -30,7 +30,7 @@
 //!   name in time, even if either primary restarts. The limit for resolvers in the guide to
 //!   failovers comes from this model.
 //! - [`probes`] checks the same behind a fixed address, where only a new connection shows the
-//!   failover. It gives the smallest `max_ttl` for each pause between two probes.
+//!   failover. Its locks need a proof that no replica has taken over.
 //! - [`marks`] and [`dates`] check the shortcut that lets unused servers skip their first
 //!   quarantine, for one server and for three. A server may vote at once only if it proves that it
 //!   has granted no lock since its start, and has run for longer than any lock lasts.

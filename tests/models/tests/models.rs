@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use redlock_models::cases::{Effort, Verdict, all};
 use redlock_models::mutant::Mutant;
 use redlock_models::names::{Event, Names};
-use redlock_models::probes::{LONGEST_PAUSE, Probes};
+use redlock_models::probes::Probes;
 use redlock_models::search::refute;
 
 #[test]
@@ -46,10 +46,8 @@ fn a_resolver_that_lags_one_second_longer_than_stated_allows_a_second_holder() {
 }
 
 #[test]
-fn a_max_ttl_one_second_below_what_the_pause_of_the_probes_needs_allows_a_second_holder() {
-    for (pause, stated) in [(Some(3), 11), (Some(8), 16), (Some(LONGEST_PAUSE), 28), (None, 28)] {
-        let probes = Probes::with_smallest_max_ttl(10, pause);
-        assert_eq!(probes.max_ttl, stated);
-        assert!(refute(&Probes { max_ttl: stated - 1, ..probes }, 50_000_000).found.is_some());
-    }
+fn a_max_ttl_one_second_below_what_a_hidden_replica_needs_allows_a_second_holder() {
+    let probes = Probes { max_ttl: 27, shows_replica: false, ..Probes::with_ttl(10) };
+
+    assert!(refute(&probes, 50_000_000).found.is_some());
 }
