@@ -7,6 +7,7 @@ mod cluster;
 mod config_file;
 mod deployment;
 mod doctor_procedures;
+mod empty_options;
 mod exclusion;
 mod exit_codes;
 mod first_process;
