@@ -29,6 +29,7 @@ mod printed_jobs;
 mod records;
 mod reports;
 mod scheduled_jobs;
+mod sessions;
 mod signals;
 
 use std::io;
