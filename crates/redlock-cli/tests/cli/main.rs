@@ -31,9 +31,11 @@ mod reports;
 mod scheduled_jobs;
 mod sessions;
 mod signals;
+mod skipped_runs;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -68,10 +70,20 @@ fn with_servers(fleet: &Fleet, arguments: &[&str]) -> Command {
 
 /// `redlock` as another program starts it, without a terminal.
 fn started_by(starter: &[&str], fleet: &Fleet, arguments: &[&str]) -> Command {
+    program_started_by(env!("CARGO_BIN_EXE_redlock").as_ref(), starter, fleet, arguments)
+}
+
+fn program_started_by(
+    program: &Path,
+    starter: &[&str],
+    fleet: &Fleet,
+    arguments: &[&str],
+) -> Command {
     let mut command = Command::from(clean_command(starter[0]));
     command
         .args(&starter[1..])
-        .args([env!("CARGO_BIN_EXE_redlock"), "--server-deadline", "4s"])
+        .arg(program)
+        .args(["--server-deadline", "4s"])
         .args(arguments)
         .env("REDLOCK_KEY_PREFIX", "\"\"")
         .env("REDLOCK_SERVERS", fleet.urls().join(","))
