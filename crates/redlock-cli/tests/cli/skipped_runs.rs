@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use redlock_tests::{Fleet, HANG, LONG_TTL, RedisServer, eventually};
+use redlock_tests::{Fleet, HANG, LONG_TTL, Optional, RedisServer, eventually, needs};
 use tempfile::NamedTempFile;
 use tokio::process::Command;
 
@@ -135,6 +135,21 @@ async fn a_user_without_permission_for_the_note_keeps_the_lock() {
 
     assert_eq!(skipped(narrow).await, "");
     assert_eq!(holder.finish().await.code, Some(0));
+}
+
+#[tokio::test]
+async fn the_stored_notes_of_a_lock_a_permit_and_a_hashed_name_are_read() {
+    needs(Optional::Redis7); // Redis 6.2 can't load the snapshot
+    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data");
+    let server = RedisServer::options().data(data.join("released-0.4.0/background.rdb"));
+    let fleet = Fleet::start_with(1, server).await;
+    for key in [&["job"][..], &["shared", "--permits", "1"], &["nightly report"]] {
+        let options = [key, &["--key-prefix", "app:"]].concat();
+
+        let message = eventually_explained(|| run(&fleet, &options)).await;
+
+        assert!(message.contains("is locked by web-1/4711"), "{message}");
+    }
 }
 
 /// Like [`run`], with the program of the last release.
